@@ -16,7 +16,7 @@ from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
 from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
+from gossip_jax.runner.tasks.images.classification import FIXED_WIDTH_MODELS
 from gossip_jax.runner.tasks.spec import TaskSpec
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import CommunicationSchedule

@@ -164,6 +164,7 @@ def test_training_on_digits_and_text_imports_no_optional_package():
         "import sys, gossip_jax.cli.train, gossip_jax.cli.demo; from gossip_jax.runner import Config\n"
         "from gossip_jax.runner.config import resolve\n"
         "resolve(Config()).load(), resolve(Config(dataset='text')).load()\n"
+        "assert 'flax' not in sys.modules  # until a built-in model is made\n"
         "assert not {'tensorflow_datasets', 'sklearn'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

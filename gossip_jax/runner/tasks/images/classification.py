@@ -6,7 +6,6 @@ from collections.abc import Callable
 from pathlib import PurePath
 from typing import Any
 
-import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import optax
@@ -16,10 +15,12 @@ from gossip_jax._base import axis
 from gossip_jax._training.metrics import num_correct
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.tasks.images.models import MLP, MODELS, make_model
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.util.spelling import flag
+
+_RESNETS = ("resnet18", "resnet18_narrow", "resnet18_thesis", "resnet18_thesis_narrow", "resnet20")
+FIXED_WIDTH_MODELS = (*_RESNETS, "vgg11")
 
 _EVAL_BATCH_SIZE = 500
 
@@ -34,11 +35,11 @@ ACCURACY = Metric(
 )
 
 
-def classification(model: nn.Module, dataset: Images, augment: bool = False) -> Learner:
+def classification(model: Any, dataset: Images, augment: bool = False) -> Learner:
     """Returns the initialisation, cross-entropy loss and accuracy of a classifier.
 
     Args:
-      model: maps float32 images [B, height, width, channels] and `train` to logits [B, classes].
+      model: a Flax module from float32 images [B, height, width, channels] and `train` to logits.
       dataset: gives the shape and the normalisation of the images.
       augment: whether to crop and flip training images at random.
 
@@ -102,13 +103,13 @@ def own_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
     return _task(name, load, datasets.may_be_prepared(dataset), (*reads, "reader"))
 
 
-def _make(
-    dataset: Images, model: str, width: int, augment: bool, dropout: float = MLP.dropout
-) -> Learner:
+def _make(dataset: Images, model: str, augment: bool, **of_mlp: Any) -> Learner:
+    from gossip_jax.runner.tasks.images.models import make_model  # Flax is slow to import
+
     if 1 in dataset.train.image.shape[1:3] and (augment or model != "mlp"):
         setting = flag("augment", True) if augment else flag("model", model)
         raise ValueError(f"{setting} needs images, but the inputs of this dataset are flat features")
-    return classification(make_model(model, dataset.num_classes, width, dropout), dataset, augment)
+    return classification(make_model(model, dataset.num_classes, **of_mlp), dataset, augment)
 
 
 def _task(
@@ -117,7 +118,7 @@ def _task(
     return TaskSpec(
         name=name,
         metrics=(ACCURACY,),
-        models=MODELS,
+        models=("mlp", *FIXED_WIDTH_MODELS),
         load=load,
         make=_make,
         options=("model", "width", "dropout", "augment"),

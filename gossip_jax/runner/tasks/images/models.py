@@ -225,16 +225,10 @@ _IMAGE_MODELS = {
     "vgg11": VGG11,
 }
 
-FIXED_WIDTH_MODELS = tuple(_IMAGE_MODELS)
-
-MODELS = ("mlp", *FIXED_WIDTH_MODELS)
-
 
 def make_model(name: str, num_classes: int, width: int, dropout: float = MLP.dropout) -> nn.Module:
-    """Returns one of `MODELS`. Only the MLP uses `width` and `dropout`."""
-    return (
-        _IMAGE_MODELS[name](num_classes) if name in _IMAGE_MODELS else MLP(num_classes, width, dropout)
-    )
+    """Returns a model by its value of `--model`. Only the MLP uses `width` and `dropout`."""
+    return MLP(num_classes, width, dropout) if name == "mlp" else _IMAGE_MODELS[name](num_classes)
 
 
 class BatchNorm(nn.Module):
