@@ -71,5 +71,5 @@ def _accuracy_by_class(config: Resolved, run: FinishedRun, classes: int) -> np.n
     for label in range(classes):
         chosen = np.flatnonzero(labels == label)[:size]
         examples = jax.tree.map(lambda leaf, chosen=chosen: leaf[chosen], dataset.test)
-        accuracies.append(float(task.metric.of(score(params, {}, examples)["accuracy"], size)))
+        accuracies.append(float(np.asarray(score(params, {}, examples)["accuracy"]) / size))
     return np.array(accuracies)

@@ -227,7 +227,7 @@ def _own_schedule_lags(setup: Setup) -> str | None:
     config = setup.config
     if not (config["balance"] or config.skips_steps or config["participation"] < 1):
         return None
-    if config.optimization.schedule != OWN or config.task.schedule() is not None:
+    if config.optimization.schedule != OWN or config.task.own().schedule is not None:
         return None
     return (
         "a schedule inside the task's optimizer counts each worker's own steps, so it lags on those "

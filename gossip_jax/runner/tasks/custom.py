@@ -85,7 +85,6 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
         stacked=functools.partial(_marks, source, "stacked"),
         outputs_first=functools.partial(_marks, source, "outputs_first"),
         frozen=functools.partial(_load_frozen, source),
-        schedule=lambda: source.load().schedule,
         own=source.load,
     )
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
-from numpy.typing import ArrayLike
 
 _AUTOMATIC = ".4g"
 
@@ -40,10 +39,6 @@ class Metric:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "label", self.label or self.name)
-
-    def of(self, scored: ArrayLike, num_examples: int) -> np.ndarray:
-        """Returns the metric from the output of `score` on `num_examples` examples."""
-        return np.asarray(scored) / (num_examples if self.is_mean else 1)
 
     @property
     def best(self) -> Callable[..., Any]:

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-import optax
 from jax import Array
 from jaxtyping import PyTree
 
@@ -85,7 +84,6 @@ class TaskSpec:
       outputs_first: likewise.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
-      schedule: loads the task's own learning-rate schedule, or returns None.
       own: imports a user's task. Only for `--task`.
       revision: of a built-in task. Increase it when a change alters the results of its runs.
     """
@@ -104,7 +102,6 @@ class TaskSpec:
     outputs_first: Callable[[PyTree], PyTree] = lambda params: None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     frozen: Callable[..., Any] = lambda memory_limit=None: None
-    schedule: Callable[[], optax.Schedule | None] = lambda: None
     own: Callable[[], Task] = _built_in
     revision: int = 1
 

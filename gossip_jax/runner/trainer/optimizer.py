@@ -136,7 +136,7 @@ def learning_rate(config: Resolved, peak: Any, updates_per_epoch: int) -> optax.
     """Returns `peak` if the learning rate is constant, else a function of the steps done."""
     settings, length = config.optimization, config.training
     if settings.schedule == OWN:
-        own = config.task.schedule()  # None if the task's optimizer has its own learning rate
+        own = config.task.own().schedule  # None if the task's optimizer has its own learning rate
         return (lambda step: own(jnp.asarray(step))) if own else peak
     factors: dict[int, float] = {}
     for factor, epochs in ((0.5, settings.halve_after), (0.1, settings.tenth_after)):

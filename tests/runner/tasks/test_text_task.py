@@ -244,9 +244,7 @@ def test_a_uniform_model_needs_eight_bits_per_byte():
     params, _ = jax.eval_shape(learner.init, keys.run_key(0))
     params = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), params)
     scores = jax.jit(learner.score)(params, {}, data.test)
-    of_all = {
-        metric.name: float(metric.of(scores[metric.name], len(data.test.part))) for metric in METRICS
-    }
+    of_all = {metric.name: float(scores[metric.name]) / len(data.test.part) for metric in METRICS}
     assert of_all == pytest.approx({"loss": math.log(256), "bits_per_byte": 8.0}, rel=1e-5)
     loss, _ = jax.jit(learner.loss)(params, {}, data.test, keys.run_key(0))
     assert float(loss) == pytest.approx(math.log(256), rel=1e-5)
