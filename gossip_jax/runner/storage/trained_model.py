@@ -29,8 +29,6 @@ from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
 
-_BLOCK = 2**18  # values of all workers, which are averaged at once
-
 
 class TrainedModel:
     """One replica at one checkpoint of a run. Arguments and errors are those of `runner.load_model`.
@@ -412,13 +410,7 @@ def _as_trained(leaf: Any) -> Any:
 def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
     """Returns the mean over workers, rounded as in the run's own evaluation.
 
-    It is taken in blocks of one size, so that leaves of all shapes share a compiled program.
+    The leaf must keep its shape: with another one, XLA may add the workers in another order.
     """
-    rows, size = stacked.reshape(len(stacked), -1), _BLOCK // len(stacked)
-    block, mean = np.zeros((len(rows), size), rows.dtype), np.empty(rows.shape[1], rows.dtype)
     with jax.enable_x64(stacked.dtype.itemsize >= 8):
-        for start in range(0, len(mean), size):
-            count = min(size, len(mean) - start)
-            block[:, :count] = rows[:, start : start + count]
-            mean[start : start + count] = np.asarray(mean_replica(block, weights))[:count]
-    return mean.reshape(stacked.shape[1:])
+        return np.array(mean_replica(stacked, weights))

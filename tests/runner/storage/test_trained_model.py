@@ -1,16 +1,12 @@
 """The mean replica that is exported is the one that the run has scored."""
 
 import numpy as np
-import pytest
 
 from gossip_jax import metrics
 from gossip_jax.runner.storage import trained_model
 
 
-@pytest.mark.parametrize("shape", [(), (4,), (3, 5)])
-def test_the_mean_in_blocks_is_that_of_the_whole_leaf(shape, monkeypatch):
-    monkeypatch.setattr(trained_model, "_BLOCK", 12)
-    stacked = np.random.default_rng(0).normal(size=(3, *shape)).astype(np.float32)
-    weights = np.array([1, 2, 4], np.float32)
-    expected = metrics.mean_replica(stacked, weights)
-    np.testing.assert_array_equal(trained_model._mean(stacked, weights), expected, strict=True)
+def test_the_mean_of_many_workers_is_rounded_as_in_an_evaluation():
+    """With jax 0.12, padding a leaf to a common shape would change the order of the sum."""
+    stacked = np.random.default_rng(0).normal(size=(16, 10)).astype(np.float32)
+    np.testing.assert_array_equal(trained_model._mean(stacked, None), metrics.mean_replica(stacked))
