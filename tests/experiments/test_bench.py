@@ -40,7 +40,7 @@ def test_the_worst_ratio_of_medians_comes_first():
         for pair in pairs
     )
     assert [(row.case, row.ratio) for row in rows] == [("slow", 3.5), ("fast", 0.5)]
-    assert ratios.table(rows, most=1).lines == (("optax: slow", "7.0 s", "2.0 s", "3.5"),)
+    assert ratios.table(rows, most=1).lines == (("optax: slow", "7.0 s", "3.5"),)
 
 
 @pytest.mark.slow

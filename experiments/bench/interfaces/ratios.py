@@ -44,7 +44,7 @@ def table(rows: Sequence[Timing], most: int | None = None) -> Grid:
     """A line for each case of `medians`, or only for the `most` worst cases of each interface."""
     cases, ratios = collections.defaultdict(dict), collections.defaultdict(list)
     for row in rows:
-        cases[row.interface, row.case][row.size] = _time(row.ours), _time(row.plain), f"{row.ratio:.1f}"
+        cases[row.interface, row.case][row.size] = _time(row.ours), f"{row.ratio:.1f}"
         ratios[row.interface].append(row.ratio)
     sizes = sorted({row.size for row in rows}, reverse=True)
     lines, seen = [], collections.Counter[str]()
@@ -52,7 +52,7 @@ def table(rows: Sequence[Timing], most: int | None = None) -> Grid:
         seen[interface] += 1
         if most is None or seen[interface] <= most:
             lines.append((f"{interface}: {case}", *(cell for size in sizes for cell in cells[size])))
-    header = ("interface", *(name for size in sizes for name in (size, "plain", "ratio")))
+    header = ("interface", *(name for size in sizes for name in (size, "x plain")))
     usual = ", ".join(f"{name} {statistics.median(found):.1f}" for name, found in ratios.items())
     return Grid("Interfaces", header, tuple(lines), f"The median ratio of all cases: {usual}.")
 

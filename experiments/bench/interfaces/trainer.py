@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import matplotlib
+
 from experiments.bench import commands
 from experiments.bench.interfaces import model
 from experiments.bench.interfaces.ratios import Size, Timing
@@ -62,6 +64,7 @@ def _run(folder: Path, *arguments: object) -> commands.Finished:
     cache = folder / "cache" / (_PLAIN if _PLAIN in arguments else _OURS)
     cache.mkdir(parents=True, exist_ok=True)
     environment = os.environ | {"JAX_NUM_CPU_DEVICES": str(model.WORKERS), "XDG_CACHE_HOME": str(cache)}
+    environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # its list of fonts is made only once
     environment.pop("JAX_COMPILATION_CACHE_DIR", None)
     if _PLAIN in arguments:
         environment["JAX_COMPILATION_CACHE_DIR"] = str(cache)
