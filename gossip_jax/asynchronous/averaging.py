@@ -14,25 +14,15 @@ from typing import NamedTuple
 import numpy as np
 from jax import Array
 
-from gossip_jax.asynchronous.layout import Layout, NonFiniteError, Piece, Placement, Snapshot
+from gossip_jax.asynchronous import messages
+from gossip_jax.asynchronous.layout import Chunks, NonFiniteError, Snapshot, assemble, unpack
 from gossip_jax.asynchronous.machine import DEPARTURE_GRACE, logger
-from gossip_jax.asynchronous.messages import (
-    Abort,
-    Accept,
-    Chunk,
-    Collect,
-    Endpoint,
-    Message,
-    Reason,
-    Signature,
-)
+from gossip_jax.asynchronous.messages import Abort, Accept, Chunk, Collect, Endpoint, Reason
 from gossip_jax.asynchronous.screening import Summary
 
 _ID_PREFIX = "mean-"
 _REPEAT_SECONDS = 0.25
 _ABSENT = (Reason.INACTIVE, Reason.INCOMPATIBLE, Reason.TIMEOUT)  # such a member asks for no replica
-_Chunks = dict[int, tuple[np.ndarray, ...]]
-_Values = list[tuple[Piece, np.ndarray]]
 
 
 class Replica(NamedTuple):
@@ -53,7 +43,7 @@ class _Answer:
     member: str
     request: Collect
     heard_at: float = 0.0
-    chunks: _Chunks = dataclasses.field(default_factory=dict)
+    chunks: Chunks = dataclasses.field(default_factory=dict)
     is_complete: bool = False
     reason: Reason | None = None
 
@@ -64,10 +54,9 @@ class _Answer:
 class Averager:
     """Collects the replicas of the other members for one peer, and sends its replica to them."""
 
-    def __init__(self, endpoint: Endpoint, layout: Layout, signature: Signature, timeout: float):
+    def __init__(self, endpoint: Endpoint, signature: messages.Signature, timeout: float):
         self.is_final = False  # the peer has made its last step, and waits for the others' last
-        self._endpoint, self._layout = endpoint, layout
-        self._signature, self._timeout = signature, timeout
+        self._endpoint, self._signature, self._timeout = endpoint, signature, timeout
         self._changed = threading.Condition()
         self._requests: dict[str, Collect] = {}  # that wait for a step boundary, by sender
         self._started: dict[str, str] = {}  # the ID of the last request that was taken up, by sender
@@ -75,7 +64,7 @@ class Averager:
         self._own: Replica | None = None  # while this peer takes a mean itself
         self._answer: _Answer | None = None
 
-    def receive(self, message: Message, is_training: bool) -> bool:
+    def receive(self, message: messages.Message, is_training: bool) -> bool:
         """Handles a message if it concerns a mean, and returns whether it did."""
         if not isinstance(message, Collect | Accept | Chunk | Abort):
             return False
@@ -104,7 +93,7 @@ class Averager:
                     self._started[request.sender] = request.exchange
                     threading.Thread(target=self._send, args=(request, replica), daemon=True).start()
 
-    def mean(self, own: Replica, placements: list[Placement]) -> list[Array] | None:
+    def mean(self, own: Replica) -> list[Array] | None:
         """Returns the mean of the usable replicas, or None if there is none."""
         id = _ID_PREFIX + uuid.uuid4().hex
         request = Collect(self._endpoint.name, id, self._signature, self.is_final, own.measured())
@@ -119,8 +108,7 @@ class Averager:
         finally:
             self._own = self._answer = None
         count = sum(reason is None for reason in reasons.values())
-        values = ((piece, value / count) for piece, value in total)
-        return self._layout.assemble(values, placements) if count else None
+        return assemble((piece / count for piece in total), own.snapshot.leaves) if count else None
 
     def close(self) -> None:
         """Refuses the requests that wait."""
@@ -128,9 +116,9 @@ class Averager:
             for request in self._requests.values():
                 self._reply(request, Reason.INACTIVE)
 
-    def _sum(self, request: Collect, own: Replica) -> tuple[_Values, dict[str, Reason | None]]:
+    def _sum(self, request: Collect, own: Replica) -> tuple[list[np.ndarray], dict[str, Reason | None]]:
         """Returns the sum of the replicas, and for each member why it was left out, or None."""
-        total: _Values = []
+        total: list[np.ndarray] = []
         name, remaining, reasons = request.sender, {request.sender}, dict[str, Reason | None]()
         while remaining := (remaining | self._endpoint.members()) - reasons.keys():
             member = min(remaining)  # in the same order everywhere, so that all round alike
@@ -140,16 +128,14 @@ class Averager:
                 reasons[member] = chunks
                 continue
             reasons[member] = None
-            for index, (piece, value) in enumerate(self._layout.values(chunks)):
+            for index, piece in enumerate(unpack(chunks, own.snapshot.leaves)):
                 if index == len(total):
-                    total.append(
-                        (piece, value.astype(np.float64 if value.itemsize > 4 else np.float32))
-                    )
+                    total.append(piece.astype(np.float64 if piece.itemsize > 4 else np.float32))
                 else:
-                    total[index][1][:] += value
+                    total[index] += piece
         return total, reasons
 
-    def _collect(self, member: str, request: Collect) -> _Chunks | Reason:
+    def _collect(self, member: str, request: Collect) -> Chunks | Reason:
         if member not in self._endpoint.members():
             return Reason.INACTIVE
         answer = _Answer(member, request)
@@ -201,11 +187,9 @@ class Averager:
             elif replica.measured().has_diverged(request.summary, is_copy=False):
                 self._reply(request, Reason.DIVERGED)
             else:
-                name, count = self._endpoint.name, replica.snapshot.num_chunks
-                for index in range(count):
-                    chunk = Chunk.of(
-                        name, request.exchange, index, count, replica.snapshot.chunk(index)
-                    )
+                about, snapshot = (self._endpoint.name, request.exchange), replica.snapshot
+                for index in range(snapshot.num_chunks):
+                    chunk = Chunk.of(*about, index, snapshot.num_chunks, snapshot.chunk(index))
                     self._endpoint.send(request.sender, chunk, self._timeout)
         except NonFiniteError:
             self._reply(request, Reason.NON_FINITE)
@@ -220,10 +204,10 @@ class Averager:
             self._changed.notify_all()
 
 
-def _own_chunks(own: Replica) -> _Chunks | Reason:
+def _own_chunks(own: Replica) -> Chunks | Reason:
     if own.summary.is_untrained:
         return Reason.STALE
     try:
-        return {index: own.snapshot.chunk(index) for index in range(own.snapshot.num_chunks)}
+        return own.snapshot.whole()
     except NonFiniteError:
         return Reason.NON_FINITE

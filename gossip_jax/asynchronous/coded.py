@@ -7,9 +7,8 @@ depend on the partner's probes, which arrive while the other leaves are sent.
 import collections
 import contextlib
 import functools
-import math
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
@@ -17,7 +16,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax.asynchronous import layout
-from gossip_jax.asynchronous.layout import Correction, Layout, Piece, Snapshot
+from gossip_jax.asynchronous.layout import Chunks, Correction, Layout, Snapshot
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._lattice import BLOCK, PROBES
 
@@ -30,13 +29,10 @@ class CodedSnapshot:
     def __init__(self, exact: Snapshot, bits: int, exchange: str):
         """Derives the noise that both sides share from the ID of the exchange."""
         self._bits, self._seed = bits, np.uint32(zlib.crc32(exchange.encode()))
-        large = {
-            i for i, kind in enumerate(exact.types) if _lattice.is_coded(jax.ShapeDtypeStruct(*kind))
-        }
-        self._coded = sorted(large - exact.variances)
-        self._plain = sorted({*range(len(exact.types))} - {*self._coded})
+        self._coded = [i for i, leaf in enumerate(exact.leaves) if _is_coded(leaf)]
+        self._plain = [i for i, leaf in enumerate(exact.leaves) if not _is_coded(leaf)]
         self._large, self._small = exact.subset(self._coded), exact.subset(self._plain)
-        self._blocks = sum(-(-math.prod(shape) // BLOCK) for shape, _ in self._large.types)
+        self._blocks = sum(-(-leaf.size // BLOCK) for leaf in self._large.leaves)
         groups = -(-self._blocks // _BLOCKS_PER_GROUP)
         self._probe_chunks = _split(groups, 4 * PROBES)
         self._code_chunks = _split(groups, BLOCK * bits // 8)
@@ -51,7 +47,7 @@ class CodedSnapshot:
         """Returns the partner's chunks that must have arrived before this one is made."""
         return range(len(self._probe_chunks) if index >= self._first_codes else 0)
 
-    def chunk(self, index: int, received: Mapping[int, Any]) -> tuple[np.ndarray, ...]:
+    def chunk(self, index: int, received: Chunks) -> tuple[np.ndarray, ...]:
         """Returns the bytes of a chunk. Call it once for each, in order."""
         if index < len(self._probe_chunks):
             return tuple(self._probe() for _ in self._probe_chunks[index])
@@ -62,12 +58,14 @@ class CodedSnapshot:
             self._encode(probes[group]) for group in self._code_chunks[index - self._first_codes]
         )
 
-    def correction(self, chunks: dict[int, Any], alpha: float) -> Correction:
+    def correction(self, chunks: Chunks, alpha: float) -> Correction:
         """See `Snapshot.correction`. The difference of the large leaves is an estimate."""
         plain = {i: chunks.pop(len(self._probe_chunks) + i) for i in range(self._small.num_chunks)}
         small = self._small.correction(plain, alpha)
         codes = (group for i in range(self._first_codes, self.num_chunks) for group in chunks.pop(i))
-        large = self._large.put(self._pieces(codes, alpha))
+        blocks, leaves = self._decoded(codes, alpha), self._large.leaves
+        pieces = (next(blocks)[: one.size - i] for one in leaves for i in range(0, one.size, BLOCK))
+        large = layout.assemble(pieces, leaves)
         values = dict(zip(self._plain + self._coded, small.values + large, strict=True))
         return Correction(
             [values[i] for i in sorted(values)], [self._plain[i] for i in small.nonnegative]
@@ -102,28 +100,22 @@ class CodedSnapshot:
         self._encoded.append(_encode(*self._rotated.popleft(), their_probes, self._seed, self._bits))
         return np.asarray(self._encoded[-1][0])
 
-    def _pieces(
-        self, their_codes: Iterator[np.ndarray], alpha: float
-    ) -> Iterator[tuple[Piece, np.ndarray]]:
-        def blocks() -> Iterator[np.ndarray]:
-            for theirs in their_codes:
-                codes, step = self._encoded.popleft()
-                difference = np.asarray(_decode(codes, theirs, step, self._seed, self._bits))
-                yield from layout.finite(difference) * np.float32(alpha)
-
-        remaining = blocks()
-        for leaf, (shape, _) in enumerate(self._large.types):
-            for start in range(0, size := math.prod(shape), BLOCK):
-                yield (
-                    Piece(leaf, slice(start, min(start + BLOCK, size))),
-                    next(remaining)[: size - start],
-                )
+    def _decoded(self, their_codes: Iterator[np.ndarray], alpha: float) -> Iterator[np.ndarray]:
+        """Yields the correction block by block."""
+        for theirs in their_codes:
+            codes, step = self._encoded.popleft()
+            difference = np.asarray(_decode(codes, theirs, step, self._seed, self._bits))
+            yield from layout.finite(difference) * np.float32(alpha)
 
 
 def for_exchange(of: Layout, params: Any, exchange: str) -> Snapshot | CodedSnapshot:
     """Starts the snapshot for an exchange, in the format that the layout has on the wire."""
     snapshot = of.snapshot(params)
     return CodedSnapshot(snapshot, of.wire_bits, exchange) if of.wire_bits else snapshot
+
+
+def _is_coded(leaf: layout.Leaf) -> bool:
+    return _lattice.is_coded(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)) and not leaf.is_variance
 
 
 def _split(groups: int, bytes_per_block: int) -> Sequence[range]:

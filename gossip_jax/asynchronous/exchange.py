@@ -1,4 +1,4 @@
-"""One side of an exchange: its state, what it asks the training loop to do, and its update rule.
+"""One side of an exchange: its state and its update rule.
 
 A peer has at most one open exchange, which goes through these phases:
 
@@ -14,7 +14,7 @@ an exchange in one direction: from the donor to a newcomer or a stale peer.
 import dataclasses
 import enum
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
@@ -55,33 +55,6 @@ class Exchange:
         """Whether the transfer has started and these chunks have arrived, or the exchange is closed."""
         is_started = self.phase not in BEFORE_TRANSFER
         return self.phase is Phase.CLOSED or (is_started and all(i in self.chunks for i in chunks))
-
-
-class TakeSnapshot(NamedTuple):
-    """Tells the caller to copy its parameters now, and to call `Machine.copied` when that is done."""
-
-    exchange: Exchange
-
-
-class Receive(NamedTuple):
-    """Tells the caller that a replica was asked for, which it must assemble on arrival."""
-
-    exchange: Exchange
-
-
-class Apply(NamedTuple):
-    """Tells the caller to add a correction to its parameters now."""
-
-    correction: Any
-
-
-class Replace(NamedTuple):
-    """Tells the caller to replace its parameters with a fetched replica now."""
-
-    replica: Any
-
-
-Action = TakeSnapshot | Receive | Apply | Replace | None
 
 
 def correction(own: Any, other: Any, alpha: float, dtype: np.dtype) -> Any:

@@ -29,8 +29,8 @@ _VARIANCE = re.compile(
 _WATCHED_SIZES = range(4, 2**16 + 1)  # of other arrays that may be variances
 
 
-Types = list[tuple[tuple[int, ...], np.dtype]]
-"""The shape and dtype of each leaf."""
+Chunks = dict[int, tuple[np.ndarray, ...]]
+"""The chunks of a snapshot that have arrived, by index."""
 
 
 class NonFiniteError(ArithmeticError):
@@ -51,19 +51,22 @@ class Correction(NamedTuple):
     nonnegative: list[int]
 
 
-class Placement(NamedTuple):
-    """Where a leaf lives. A result placed otherwise would make the user's step compile again."""
+class Leaf(NamedTuple):
+    """An exchanged array without its values. A result placed otherwise would recompile the step."""
 
-    sharding: jax.sharding.Sharding | None
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    is_variance: bool
+    sharding: jax.sharding.Sharding | None  # None for a NumPy array
     is_committed: bool
 
-    @classmethod
-    def of(cls, leaf: Any) -> "Placement":
-        """Returns the placement of a JAX or NumPy array."""
-        return cls(leaf.sharding, leaf.committed) if isinstance(leaf, Array) else cls(None, False)
+    @property
+    def size(self) -> int:
+        """The number of entries."""
+        return math.prod(self.shape)
 
     def put(self, array: np.ndarray) -> Array:
-        """Copies an array there."""
+        """Copies an array to the leaf's devices."""
         if self.sharding is None or self.is_committed:
             return jax.device_put(array, self.sharding)
         with jax.default_device(next(iter(self.sharding.device_set))):
@@ -124,6 +127,7 @@ class Layout:
 
     def replace(self, params: Any, selected: Sequence[Any]) -> Any:
         """Returns `params` with other values for the exchanged leaves."""
+        self.select(params)  # checks them
         leaves = jax.tree.leaves(params)
         for index, leaf in zip(self._indices, selected, strict=True):
             leaves[index] = leaf
@@ -153,25 +157,19 @@ class Layout:
 
     def snapshot(self, params: Any, is_exact: bool = False) -> "Snapshot":
         """Starts a copy on the device: in the wire dtype, or if `is_exact` without rounding."""
-        leaves, wire_dtype = self.select(params), None if is_exact else self.wire_dtype
-        copies, magnitudes = _copy(leaves, wire_dtype)
-        chunks, placements = _chunks(self._types, wire_dtype), [Placement.of(leaf) for leaf in leaves]
-        return Snapshot(copies, magnitudes, chunks, self._types, placements, self._variances)
+        wire_dtype = None if is_exact else self.wire_dtype
+        copies, magnitudes = _copy(self.select(params), wire_dtype)
+        return Snapshot(copies, magnitudes, self.describe(params), wire_dtype)
 
-    def placements(self, params: Any) -> list[Placement]:
-        """Returns where the exchanged leaves live."""
-        return [Placement.of(leaf) for leaf in self.select(params)]
-
-    def values(self, chunks: dict[int, Any]) -> Iterator[tuple[Piece, np.ndarray]]:
-        """Yields the pieces of an exact snapshot. Empties `chunks` to free memory."""
-        for piece, data in _pop_pieces(chunks, _chunks(self._types, None)):
-            yield piece, data.view(self._types[piece.leaf][1])
-
-    def assemble(
-        self, values: Iterator[tuple[Piece, np.ndarray]], placements: list[Placement]
-    ) -> list[Array]:
-        """Joins all pieces into leaves, in their own dtypes."""
-        return _put_leaves(values, self._types, placements)
+    def describe(self, params: Any) -> list[Leaf]:
+        """Returns what the exchanged leaves are, and where they live."""
+        leaves = []
+        for index, leaf in enumerate(self.select(params)):
+            sharding, committed = (
+                (leaf.sharding, leaf.committed) if isinstance(leaf, Array) else (None, False)
+            )
+            leaves.append(Leaf(*self._types[index], index in self._variances, sharding, committed))
+        return leaves
 
 
 class Snapshot:
@@ -182,18 +180,12 @@ class Snapshot:
     """
 
     def __init__(
-        self,
-        leaves: list[Any],
-        magnitudes: Array,
-        chunks: list[list[Piece]],
-        types: Types,
-        placements: list[Placement],
-        variances: frozenset[int],
+        self, copies: list[Any], magnitudes: Array, leaves: list[Leaf], dtype: np.dtype | None
     ):
-        """Takes the copies, and what describes the original leaves."""
-        self._leaves, self._magnitudes, self._chunks = leaves, magnitudes, chunks
-        self.types, self._placements, self.variances = types, placements, variances
-        self.num_chunks = len(chunks)
+        """Takes the copies, in the wire `dtype` if there is one, and describes the original leaves."""
+        self._copies, self._magnitudes, self.leaves = copies, magnitudes, leaves
+        self._chunks = _chunks(leaves, dtype)
+        self.num_chunks = len(self._chunks)
 
     def magnitudes(self) -> list[float]:
         """Returns the largest absolute value of each leaf, before it was rounded for the wire."""
@@ -207,7 +199,11 @@ class Snapshot:
         """Returns the bytes of each piece of a chunk; raises NonFiniteError if one is not finite."""
         return tuple(finite(self._on_host(piece)).view(np.uint8) for piece in self._chunks[index])
 
-    def correction(self, chunks: dict[int, Any], alpha: float) -> Correction:
+    def whole(self) -> Chunks:
+        """Returns all chunks."""
+        return {index: self.chunk(index) for index in range(self.num_chunks)}
+
+    def correction(self, chunks: Chunks, alpha: float) -> Correction:
         """Returns `α (other − own)` on the device, given the chunks of the other snapshot.
 
         For a variance it is `α other`, and `Layout.add` scales the current value by `1 − α`.
@@ -216,48 +212,44 @@ class Snapshot:
         Raises:
           NonFiniteError: the result is not finite.
         """
-        watched = {i for i, (shape, _) in enumerate(self.types) if math.prod(shape) in _WATCHED_SIZES}
-        watched -= self.variances
+        watched = {
+            i
+            for i, leaf in enumerate(self.leaves)
+            if leaf.size in _WATCHED_SIZES and not leaf.is_variance
+        }
 
-        def values() -> Iterator[tuple[Piece, np.ndarray]]:
+        def values() -> Iterator[np.ndarray]:
             for piece, data in _pop_pieces(chunks, self._chunks):
-                own, dtype = self._on_host(piece), self.types[piece.leaf][1]
-                if piece.elements.stop == self._leaves[piece.leaf].size:
-                    self._leaves[piece.leaf] = None
+                own, leaf = self._on_host(piece), self.leaves[piece.leaf]
+                if piece.elements.stop == leaf.size:
+                    self._copies[piece.leaf] = None
                 other = data.view(own.dtype)
                 if piece.leaf in watched and ((own < 0).any() or (other < 0).any()):
                     watched.remove(piece.leaf)
-                if piece.leaf in self.variances:
+                if leaf.is_variance:
                     own = np.zeros_like(own)
                 with np.errstate(over="ignore", invalid="ignore"):
-                    value = correction(own, other, alpha, dtype)
-                yield piece, finite(value)
+                    value = correction(own, other, alpha, leaf.dtype)
+                yield finite(value)
 
-        leaves = self.put(values())
-        return Correction(leaves, sorted(watched))
+        return Correction(assemble(values(), self.leaves), sorted(watched))
 
-    def put(self, values: Iterator[tuple[Piece, np.ndarray]]) -> list[Array]:
-        """Joins all pieces into arrays that are placed like the original leaves."""
-        return _put_leaves(values, self.types, self._placements)
-
-    def subset(self, leaves: list[int]) -> "Snapshot":
+    def subset(self, indices: list[int]) -> "Snapshot":
         """Moves some leaves of an exact snapshot into one of their own."""
-        copies, types = [self._leaves[i] for i in leaves], [self.types[i] for i in leaves]
-        for leaf in leaves:
-            self._leaves[leaf] = None
-        placements = [self._placements[i] for i in leaves]
-        variances = frozenset(new for new, old in enumerate(leaves) if old in self.variances)
-        return Snapshot(copies, self._magnitudes, _chunks(types, None), types, placements, variances)
+        copies = [self._copies[index] for index in indices]
+        for index in indices:
+            self._copies[index] = None
+        return Snapshot(copies, self._magnitudes, [self.leaves[index] for index in indices], None)
 
     def drain(self) -> Iterator[np.ndarray]:
         """Yields each leaf flattened on the host, and keeps none."""
-        while self._leaves:
-            yield np.asarray(self._leaves.pop(0)).reshape(-1)
+        while self._copies:
+            yield np.asarray(self._copies.pop(0)).reshape(-1)
 
     def _on_host(self, piece: Piece) -> np.ndarray:
-        if isinstance(leaf := self._leaves[piece.leaf], Array):
-            self._leaves[piece.leaf] = np.asarray(leaf).reshape(-1)  # drops the copy on the device
-        return self._leaves[piece.leaf][piece.elements]
+        if isinstance(leaf := self._copies[piece.leaf], Array):
+            self._copies[piece.leaf] = np.asarray(leaf).reshape(-1)  # drops the copy on the device
+        return self._copies[piece.leaf][piece.elements]
 
 
 @functools.partial(jax.jit, static_argnums=1)
@@ -276,43 +268,44 @@ def _add(
     ]
 
 
-def _chunks(types: Types, wire_dtype: np.dtype | None) -> list[list[Piece]]:
+def _chunks(leaves: list[Leaf], wire_dtype: np.dtype | None) -> list[list[Piece]]:
     """Splits the leaves into chunks of at most CHUNK_BYTES. Small leaves share a chunk."""
     chunks: list[list[Piece]] = [[]]
     free = CHUNK_BYTES
-    for leaf, (shape, dtype) in enumerate(types):
-        start, size, itemsize = 0, math.prod(shape), (wire_dtype or dtype).itemsize
+    for index, leaf in enumerate(leaves):
+        start, size, itemsize = 0, leaf.size, (wire_dtype or leaf.dtype).itemsize
         while start < size:
             if free < itemsize:
                 chunks.append([])
                 free = CHUNK_BYTES
             stop = min(size, start + free // itemsize)
-            chunks[-1].append(Piece(leaf, slice(start, stop)))
+            chunks[-1].append(Piece(index, slice(start, stop)))
             start, free = stop, free - (stop - start) * itemsize
     return chunks
 
 
-def _pop_pieces(
-    chunks: dict[int, Any], pieces: list[list[Piece]]
-) -> Iterator[tuple[Piece, np.ndarray]]:
+def _pop_pieces(chunks: Chunks, pieces: list[list[Piece]]) -> Iterator[tuple[Piece, np.ndarray]]:
     for index, of_chunk in enumerate(pieces):
         yield from zip(of_chunk, chunks.pop(index), strict=True)
 
 
-def _put_leaves(
-    values: Iterator[tuple[Piece, np.ndarray]],
-    types: Types,
-    placements: list[Placement],
-) -> list[Array]:
+def unpack(chunks: Chunks, leaves: list[Leaf]) -> Iterator[np.ndarray]:
+    """Yields the pieces of an exact snapshot. Empties `chunks` to free memory."""
+    for piece, data in _pop_pieces(chunks, _chunks(leaves, None)):
+        yield data.view(leaves[piece.leaf].dtype)
+
+
+def assemble(pieces: Iterator[np.ndarray], leaves: list[Leaf]) -> list[Array]:
     """Joins consecutive pieces into leaves, and moves each to the device as soon as it is complete."""
-    leaves = []
-    for (shape, dtype), placement in zip(types, placements, strict=True):
-        flat, filled = np.empty(math.prod(shape), dtype), 0
-        while filled < flat.size:
-            piece, value = next(values)
-            flat[piece.elements], filled = value, piece.elements.stop
-        leaves.append(placement.put(flat.reshape(shape)).block_until_ready())
-    return leaves
+    arrays = []
+    for leaf in leaves:
+        flat, filled = np.empty(leaf.size, leaf.dtype), 0
+        while filled < leaf.size:
+            piece = next(pieces)
+            flat[filled : filled + piece.size] = piece
+            filled += piece.size
+        arrays.append(leaf.put(flat.reshape(leaf.shape)).block_until_ready())
+    return arrays
 
 
 def finite(array: np.ndarray) -> np.ndarray:

@@ -11,17 +11,7 @@ from typing import Any
 
 from gossip_jax.asynchronous import messages
 from gossip_jax.asynchronous.events import Event, Kind
-from gossip_jax.asynchronous.exchange import (
-    BEFORE_TRANSFER,
-    Action,
-    Apply,
-    Exchange,
-    Phase,
-    Receive,
-    Replace,
-    Role,
-    TakeSnapshot,
-)
+from gossip_jax.asynchronous.exchange import BEFORE_TRANSFER, Exchange, Phase, Role
 from gossip_jax.asynchronous.messages import Abort, Accept, Chunk, Reason, Refuse, Signature, Start
 from gossip_jax.asynchronous.screening import Progress, Summary
 from gossip_jax.asynchronous.stats import RateCheck, Stats
@@ -104,8 +94,12 @@ class Machine:
 
     # Events of the training loop.
 
-    def step(self) -> Action:
-        """Handles a step boundary, and returns what to do with the parameters."""
+    def step(self) -> Exchange | None:
+        """Handles a step boundary, and returns the exchange that needs the parameters now, if any.
+
+        If it has a `result`, the caller applies that. Otherwise the caller starts it: a fetch by
+        awaiting the replica, and any other by taking a snapshot and then calling `copied`.
+        """
         now = self.clock()
         self.stats.steps += 1
         self.progress.count_step(now)
@@ -132,26 +126,26 @@ class Machine:
                 self._avoid(exchange.partner)
         return self.due() if self.open else self._initiate(now)
 
-    def due(self) -> Action:
-        """Advances an exchange that is waiting for the parameters, without counting a step."""
+    def due(self) -> Exchange | None:
+        """Like `step`, but it counts no step and contacts no peer."""
         exchange = self.open
         if exchange and exchange.phase is Phase.ACCEPTED:
             return self._take_snapshot(exchange)
         if not (exchange and exchange.other and exchange.phase is Phase.READY):
             return None
-        result, staleness = exchange.result, self.stats.steps - exchange.snapshot_step
+        staleness = self.stats.steps - exchange.snapshot_step
         self.progress.count_transfer(staleness)
         if exchange.role is Role.FETCH:
             self.stats.fetches += 1
             self.progress.step, self._missed_donors = exchange.other.step, frozenset()
             self._close(exchange, "fetch")
-            return Replace(result)
+            return exchange
         self.stats.exchanges += 1
         self.stats.total_staleness += staleness
         self.stats.max_staleness = max(self.stats.max_staleness, staleness)
         self.progress.step = max(self.progress.step, exchange.other.step)
         self._close(exchange, "apply")
-        return Apply(result)
+        return exchange
 
     def pause(self) -> None:
         """Refuses new exchanges until the next step, and withdraws from one that has sent nothing."""
@@ -290,14 +284,14 @@ class Machine:
     def _add_contact(self) -> None:
         self._due_contacts = min(self._due_contacts + 1, _MAX_DUE_CONTACTS)
 
-    def _initiate(self, now: float) -> Action:
+    def _initiate(self, now: float) -> Exchange | None:
         if not (self._due_contacts or self._donor):
             return None
         if now < max(self._backoff_until, self._reserved_until):
             return None
         candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
         if self._donor and self._donor[0] in candidates:
-            return Receive(self.fetch(*self._donor))
+            return self.fetch(*self._donor)
         if not (self._due_contacts and candidates):
             return None
         self._due_contacts -= 1
@@ -312,11 +306,11 @@ class Machine:
         )
         return self.open
 
-    def _take_snapshot(self, exchange: Exchange) -> TakeSnapshot:
+    def _take_snapshot(self, exchange: Exchange) -> Exchange:
         exchange.phase, exchange.snapshot_step = Phase.COPYING, self.stats.steps
         exchange.own, exchange.deadline = self.summary(), math.inf  # the copy is local
         self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
-        return TakeSnapshot(exchange)
+        return exchange
 
     def _answer(self, request: messages.Request) -> None:
         is_compatible = request.signature.digest == self.signature.digest
@@ -426,8 +420,7 @@ class Machine:
         self, exchange: Exchange, kind: Kind | None = None, reason: Reason | None = None
     ) -> None:
         self.open = None
-        exchange.phase, exchange.reason = Phase.CLOSED, reason
-        exchange.chunks, exchange.result = {}, None
+        exchange.phase, exchange.reason, exchange.chunks = Phase.CLOSED, reason, {}
         if exchange.role is Role.FETCH and reason not in (Reason.BUSY, Reason.AWAY):
             self._donor = None
         if self._has_refused_fetch:

@@ -42,49 +42,46 @@ class Signature:
 
 
 @dataclass(frozen=True)
-class Request:
-    """Asks to swap snapshots, or with `is_fetch` for a copy of the replica."""
+class OfExchange:
+    """A message that belongs to an exchange, whose ID both sides share."""
 
     sender: str
     exchange: str
+
+
+@dataclass(frozen=True)
+class Request(OfExchange):
+    """Asks to swap snapshots, or with `is_fetch` for a copy of the replica."""
+
     signature: Signature
     is_fetch: bool
     summary: Summary
 
 
 @dataclass(frozen=True)
-class Accept:
+class Accept(OfExchange):
     """Accepts a request."""
-
-    sender: str
-    exchange: str
 
 
 @dataclass(frozen=True)
-class Start:
+class Start(OfExchange):
     """Tells the initiator that the responder has taken its snapshot."""
 
-    sender: str
-    exchange: str
     summary: Summary
 
 
 @dataclass(frozen=True)
-class Refuse:
+class Refuse(OfExchange):
     """Refuses a request."""
 
-    sender: str
-    exchange: str
     reason: Reason
     signature: Signature
 
 
 @dataclass(frozen=True)
-class Chunk:
+class Chunk(OfExchange):
     """Part `index` of the `count` parts of a snapshot."""
 
-    sender: str
-    exchange: str
     index: int
     count: int
     data: Any
@@ -97,11 +94,9 @@ class Chunk:
 
 
 @dataclass(frozen=True)
-class Abort:
+class Abort(OfExchange):
     """Cancels an exchange that the sender has not applied."""
 
-    sender: str
-    exchange: str
     reason: Reason
 
 
@@ -121,11 +116,9 @@ class Pong:
 
 
 @dataclass(frozen=True)
-class Collect:
+class Collect(OfExchange):
     """Asks for a replica for the group's mean: the current one, or with `is_final` the last."""
 
-    sender: str
-    exchange: str
     signature: Signature
     is_final: bool
     summary: Summary

@@ -17,17 +17,17 @@ from jaxtyping import PyTree
 from gossip_jax.asynchronous.averaging import Averager, Replica
 from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
 from gossip_jax.asynchronous.events import Event
-from gossip_jax.asynchronous.exchange import (
-    Action,
-    Apply,
-    Exchange,
-    Phase,
-    Receive,
-    Replace,
-    Role,
-    TakeSnapshot,
+from gossip_jax.asynchronous.exchange import Exchange, Phase, Role
+from gossip_jax.asynchronous.layout import (
+    Chunks,
+    Correction,
+    Layout,
+    Leaf,
+    NonFiniteError,
+    Snapshot,
+    assemble,
+    unpack,
 )
-from gossip_jax.asynchronous.layout import Correction, Layout, NonFiniteError, Placement, Snapshot
 from gossip_jax.asynchronous.machine import Machine, logger
 from gossip_jax.asynchronous.messages import Chunk, Endpoint, Reason
 from gossip_jax.asynchronous.stats import Stats
@@ -87,7 +87,7 @@ class Peer:
             first_step=step,
             max_lag=max_lag,
         )
-        self._averager = Averager(endpoint, layout, self._machine.signature, timeout)
+        self._averager = Averager(endpoint, self._machine.signature, timeout)
         self._receiver = threading.Thread(target=self._receive, name=f"peer {self.name}", daemon=True)
         self._receiver.start()
 
@@ -132,12 +132,12 @@ class Peer:
         self._wait_for_device(params)
         with self._changed:
             self._machine.set_members(self._endpoint.members())
-            action = self._machine.step()
+            due = self._machine.step()
         try:
-            params = self._perform(action, params)
+            params = self._perform(due, params)
         except BaseException:  # an exchange without its snapshot would stay open for ever
-            if isinstance(action, TakeSnapshot | Receive):
-                self._notify(self._machine.fail, action.exchange, Reason.ERROR)
+            if due is not None:
+                self._notify(self._machine.fail, due, Reason.ERROR)
             raise
         self._averager.serve(lambda: self._replica(params))
         return params
@@ -159,10 +159,8 @@ class Peer:
         with self._changed:
             exchange = self._await_replica(magnitudes)
         if exchange is not None:
-            self._assemble(exchange, self._layout.placements(default))
-        with self._changed:
-            action = self._machine.due()
-        return self._perform(action, default)
+            self._assemble(exchange, self._layout.describe(default))
+        return self._settle(default)
 
     def mean(self, params: Params) -> Params:
         """Returns the mean of the group's current replicas, for evaluation or a checkpoint.
@@ -173,7 +171,7 @@ class Peer:
         end of training, use `leave(params, mean=True)`.
         """
         self._begin_call()
-        leaves = self._averager.mean(self._replica(params), self._layout.placements(params))
+        leaves = self._averager.mean(self._replica(params))
         return params if leaves is None else self._layout.replace(params, leaves)
 
     def leave(self, params: Params, *, mean: bool = False) -> Params:
@@ -230,19 +228,19 @@ class Peer:
         if pending is not None:
             pending.block_until_ready()
 
-    def _perform(self, action: Action, params: Params) -> Params:
-        match action:
-            case Apply(correction):
-                return self._correct(params, correction)
-            case Replace(leaves):
-                self._layout.select(params)
-                return self._layout.replace(params, leaves)
-            case TakeSnapshot(exchange) if exchange.role is Role.SERVE:
-                self._start(self._transfer, exchange, self._layout.snapshot(params, is_exact=True))
-            case TakeSnapshot(exchange):
-                self._start(self._transfer, exchange, for_exchange(self._layout, params, exchange.id))
-            case Receive(exchange):
-                self._start(self._assemble, exchange, self._layout.placements(params))
+    def _perform(self, due: Exchange | None, params: Params) -> Params:
+        """Ends or starts the exchange that `Machine.step` has returned."""
+        if due is None:
+            return params
+        if due.result is not None:
+            apply = self._layout.replace if due.role is Role.FETCH else self._correct
+            return apply(params, due.result)
+        if due.role is Role.FETCH:
+            self._start(self._assemble, due, self._layout.describe(params))
+        elif due.role is Role.SERVE:
+            self._start(self._transfer, due, self._layout.snapshot(params, is_exact=True))
+        else:
+            self._start(self._transfer, due, for_exchange(self._layout, params, due.id))
         return params
 
     def _correct(self, params: Params, correction: Correction) -> Params:
@@ -266,8 +264,8 @@ class Peer:
         with self._changed:
             machine.pause()
             self._changed.wait_for(lambda: not machine.open or machine.open.phase is Phase.READY)
-            action = machine.due()
-        return self._perform(action, params)
+            due = machine.due()
+        return self._perform(due, params)
 
     def _await_replica(self, magnitudes: Sequence[float]) -> Exchange | None:
         """Asks the training peers in turn, the quickest first, until a replica has arrived."""
@@ -337,12 +335,11 @@ class Peer:
         if chunks := self._await_chunks(exchange):
             self._notify(self._machine.combined, exchange, snapshot.correction(chunks, self._alpha))
 
-    def _assemble(self, exchange: Exchange, placements: list[Placement]) -> None:
+    def _assemble(self, exchange: Exchange, leaves: list[Leaf]) -> None:
         if chunks := self._await_chunks(exchange):
-            leaves = self._layout.assemble(self._layout.values(chunks), placements)
-            self._notify(self._machine.combined, exchange, leaves)
+            self._notify(self._machine.combined, exchange, assemble(unpack(chunks, leaves), leaves))
 
-    def _await_chunks(self, exchange: Exchange) -> dict[int, Any]:
+    def _await_chunks(self, exchange: Exchange) -> Chunks:
         """Returns the partner's snapshot, or nothing if the exchange was closed."""
         with self._changed:
             self._changed.wait_for(lambda: exchange.phase in (Phase.RECEIVED, Phase.CLOSED))

@@ -7,7 +7,7 @@ from typing import Any
 from gossip_jax._base import checks
 from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
 from gossip_jax.asynchronous.events import Event
-from gossip_jax.asynchronous.layout import Layout, Snapshot
+from gossip_jax.asynchronous.layout import Chunks, Layout, Snapshot, assemble, unpack
 
 
 def replay(
@@ -50,7 +50,7 @@ def replay(
     ends = [e for log in by_peer.values() for e in log if e.kind in ("apply", "fetch")]
     completed = {event.exchange for event in ends}
     snapshots: dict[str | None, dict[str, Snapshot | CodedSnapshot]] = collections.defaultdict(dict)
-    arrived: dict[tuple[str | None, str], dict[int, Any]] = {}  # chunks, by exchange and receiver
+    arrived: dict[tuple[str | None, str | None], Chunks] = {}  # by exchange and receiver
     replicas: dict[str, Any] = {}
 
     def run(name: str) -> Iterator[Event | None]:
@@ -66,14 +66,10 @@ def replay(
                 params = step(name, index, params)
             steps, key = event.step, (event.exchange, name)
             if event.kind == "serve" and event.exchange in completed:
-                exact = layout.snapshot(params, is_exact=True)
-                arrived[event.exchange, str(event.partner)] = {
-                    i: exact.chunk(i) for i in range(exact.num_chunks)
-                }
+                arrived[event.exchange, event.partner] = layout.snapshot(params, is_exact=True).whole()
             elif event.kind == "snapshot" and event.exchange in completed:
-                own = snapshots[event.exchange][name] = for_exchange(
-                    layout, params, str(event.exchange)
-                )
+                own = for_exchange(layout, params, str(event.exchange))
+                snapshots[event.exchange][name] = own
                 if len(snapshots[event.exchange]) == 2:
                     for receiver, chunks in _swap(snapshots.pop(event.exchange)).items():
                         arrived[event.exchange, receiver] = chunks
@@ -83,13 +79,11 @@ def replay(
                 while key not in arrived:
                     yield event
                 if own and event.kind == "apply":
-                    params, own = (
-                        layout.add(params, own.correction(arrived.pop(key), alpha), alpha),
-                        None,
-                    )
+                    params = layout.add(params, own.correction(arrived.pop(key), alpha), alpha)
+                    own = None
                 else:
-                    leaves = layout.assemble(layout.values(arrived.pop(key)), layout.placements(params))
-                    params = layout.replace(params, leaves)
+                    leaves = layout.describe(params)
+                    params = layout.replace(params, assemble(unpack(arrived.pop(key), leaves), leaves))
             yield None
         replicas[name] = params
 
@@ -105,10 +99,10 @@ def replay(
     return {name: replicas[name] for name in by_peer}
 
 
-def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, dict[int, Any]]:
+def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, Chunks]:
     """Returns the chunks that each of two peers receives from the other."""
     first, second = snapshots
-    received: dict[str, dict[int, Any]] = {first: {}, second: {}}
+    received: dict[str, Chunks] = {first: {}, second: {}}
     for index in range(snapshots[first].num_chunks):
         for sender, receiver in ((first, second), (second, first)):
             received[receiver][index] = snapshots[sender].chunk(index, received[sender])

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from gossip_jax.asynchronous import one_sided_exchanges
-from gossip_jax.asynchronous.exchange import Apply, Phase, Replace, Role, TakeSnapshot
+from gossip_jax.asynchronous.exchange import Phase, Role
 from gossip_jax.asynchronous.machine import Machine
 from gossip_jax.asynchronous.messages import Chunk, Reason, Request, Signature
 
@@ -64,21 +64,21 @@ class World:
             self.in_flight.append((self.now + self.rng.uniform(0, self.max_delay), to, message))
 
     def perform(self, worker, call):
-        exchange = worker.machine.open
-        action = call()
-        if isinstance(action, TakeSnapshot):
-            exchange, worker.snapshot = action.exchange, worker.value
+        if (exchange := call()) is None:
+            return
+        if exchange.result is None and exchange.role is not Role.FETCH:
+            worker.snapshot = worker.value
             chunks = [
                 Chunk(worker.machine.name, exchange.id, i, CHUNKS, worker.value, 4)
                 for i in range(CHUNKS)
             ]
             worker.unsent = [(exchange, chunk) for chunk in chunks]
-        elif isinstance(action, Apply):
-            worker.value += action.correction
-            self.applied[exchange.id].append(action.correction)
-        elif isinstance(action, Replace):
-            self.added += action.replica - worker.value
-            worker.value = action.replica
+        elif exchange.role is Role.SWAP:
+            worker.value += exchange.result
+            self.applied[exchange.id].append(exchange.result)
+        elif exchange.result is not None:
+            self.added += exchange.result - worker.value
+            worker.value = exchange.result
 
     def background(self, worker):
         machine = worker.machine
