@@ -189,10 +189,7 @@ class _Driver:
         """Waits until all workers are ready, or one timeout after the first; the others join later."""
         with self._changed:
             self._wait_for(lambda: any(link.is_ready for link in self._links))
-            deadline = time.monotonic() + self._timeout
-            self._wait_for(
-                lambda: all(link.is_ready for link in self._links) or time.monotonic() > deadline
-            )
+            self._wait_for(lambda: all(link.is_ready for link in self._links), self._timeout)
             for link in self._links:
                 link.must_fetch = not link.is_ready
 
@@ -234,8 +231,7 @@ class _Driver:
             self._wait_for(
                 lambda: is_complete() or any(one.with_state.epoch >= epoch for one in self._links)
             )
-            deadline = time.monotonic() + 2 * self._timeout
-            self._wait_for(lambda: is_complete() or time.monotonic() > deadline)
+            self._wait_for(is_complete, 2 * self._timeout)
             found = []
             for link, report in zip(self._links, reports, strict=True):
                 last, link.wanted = link.with_state if report.state is None else report, 0
@@ -250,8 +246,9 @@ class _Driver:
             with self._changed:
                 self._bill.add(num_bytes(report.state))
 
-    def _wait_for(self, condition: Callable[[], bool]) -> None:
-        while not condition():
+    def _wait_for(self, condition: Callable[[], bool], seconds: float = math.inf) -> None:
+        deadline = time.monotonic() + seconds
+        while not condition() and time.monotonic() <= deadline:
             if self._error is not None:
                 raise self._error
             self._pool.check()

@@ -9,7 +9,7 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -18,7 +18,8 @@ from gossip_jax.asynchronous import LocalGroup, RayGroup
 from gossip_jax.asynchronous.ray_group import connect_to_ray, import_ray
 from gossip_jax.runner.asynchronous.worker import LocalTraining, Worker
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.storage.provenance import identity
+from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.messages import log
@@ -64,23 +65,12 @@ def _require_private(owner: str, host: str) -> None:
         raise address.UntrustedNetworkError(owner, public, either("this command", "this call"))
 
 
-def _epoch_ends(setup: Setup) -> Callable[[int], int]:
-    """Returns `epoch -> the total of steps at its end`, without a reference to the data."""
-    settings, length = setup.config.training, setup.updates_per_epoch
-    last = setup.steps_after(settings.epochs)
-    return lambda epoch: settings.workers * min(epoch * length, last)
-
-
 class ThreadPool:
     """A thread for each worker, on the device that the run's placement gives it."""
 
     def __init__(self, setup: Setup):
-        group, local, placement = LocalGroup(), LocalTraining.of_setup(setup), setup.program.placement
-        devices = [placement.devices[i // placement.workers_per_device] for i in setup.workers]
-        self._workers = [
-            Worker(index, lambda: local, group, _epoch_ends(setup), device)
-            for index, device in enumerate(devices)
-        ]
+        group, local = LocalGroup(), LocalTraining(setup)
+        self._workers = [Worker(index, lambda: local, group) for index in setup.workers]
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
         """Calls a method of a `Worker`."""
@@ -125,7 +115,7 @@ class RayPool:
         about = {} if setup.is_streamed else setup.about
         load = functools.partial(_load, setup.config, about, needed, _trust_network)
         group = RayGroup(f"run-{uuid.uuid4().hex}")
-        self._actors = [actor.remote(index, load, group, _epoch_ends(setup)) for index in setup.workers]
+        self._actors = [actor.remote(i, functools.partial(load, i), group) for i in setup.workers]
         self._address, self._head_answered = setup.config.asynchrony.ray, time.monotonic()
         self._closed = threading.Event()
         threading.Thread(target=self._watch, daemon=True).start()
@@ -179,9 +169,16 @@ def _exit_without_ray() -> None:
 
 
 def _load(
-    config: Resolved, about: dict[str, Any], needed: Resources, trust_network: bool
+    config: Resolved, about: dict[str, Any], needed: Resources, trust_network: bool, worker: int
 ) -> LocalTraining:
-    """Sets up an actor's process like that of the command, and loads the task."""
+    """Sets up an actor's process like that of the command, and loads the task for one worker.
+
+    `about` identifies the data that the driver has read, and is empty to skip the comparison.
+
+    Raises:
+      ValueError: this machine has other data, or too little memory.
+      OSError: a file cannot be read.
+    """
     if not trust_network:  # its node may have joined since `connect`
         _require_private("its Ray node", import_ray().util.get_node_ip_address())
     accelerators = [needed[name] for name in ACCELERATORS if name in needed]
@@ -191,7 +188,10 @@ def _load(
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     if config.output.cache:
         cache.use()
-    return LocalTraining.load(config, about)
+    dataset = config.load()
+    if about and identity(dataset.about) != identity(about):
+        raise ValueError(f"the driver has read {about}, but this machine has {dataset.about}")
+    return LocalTraining(set_up(config, dataset, workers=[worker]))
 
 
 def parse_resources(entries: Sequence[str]) -> dict[str, float]:

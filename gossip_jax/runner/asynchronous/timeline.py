@@ -14,13 +14,8 @@ def timeline(events: Iterable[Event]) -> Figure:
 
     A line leads from one peer's snapshot to the moment at which the other applied it. The clocks of
     different machines are assumed to agree.
-
-    Raises:
-      ValueError: there are no events.
     """
     events = sorted(events, key=lambda event: event.time)
-    if not events:
-        raise ValueError("timeline: there are no events")
     names = sorted({event.peer for event in events}, key=lambda name: (len(name), name))
     lane = {name: number for number, name in enumerate(names)}
     start = next((event.time for event in events if event.step), events[0].time)

@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import functools
 import itertools
 import math
 import threading
@@ -16,24 +17,16 @@ import numpy as np
 from jax import Array
 
 from gossip_jax._base import keys
-from gossip_jax._base._typing import Jitted
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
 from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.leaves import host_copy
-from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
-from gossip_jax.runner.tasks.data import batch_shapes
 from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import scoring, usage
-from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY
-from gossip_jax.runner.trainer.partition import ShardStream, partition, read_stream
-from gossip_jax.runner.trainer.program import make_learner
+from gossip_jax.runner.trainer.partition import ShardStream, read_stream
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.step import FROZEN, Step
+from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.schedules.rounds import silent_round
@@ -42,112 +35,50 @@ _STEPS_PER_READ = 32
 _POLL_SECONDS = 0.05
 
 
-class LocalTraining(NamedTuple):
-    """The task as a worker sees it."""
+class LocalTraining:
+    """The task as a worker sees it. The workers of one process share it."""
 
-    config: Resolved
-    step: Jitted[[WorkerState, Any, Any, int, int, int], tuple[WorkerState, Array]]
-    """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, measured),
-    as `Step.on_batch` returns them"""
-    frozen: Any
-    stream: Stream
-    validate: Callable[[WorkerState, Any], tuple[dict[str, float], float]] | None = None
-    """(state, frozen) -> the validation scores and what they average over; None if the driver scores"""
+    def __init__(self, setup: Setup):
+        self.setup, self.config, program = setup, setup.config, setup.program
+        self._stream = setup.stream or ShardStream(setup.shards)
+        self._whole = dataclasses.replace(program.step, config=setup.config, learner=program.learner)
+        options = xla.compiler_options(jax.default_backend())
+        self.step = jax.jit(self._step, donate_argnums=0, compiler_options=options)
 
-    @classmethod
-    def of_setup(cls, setup: Setup) -> "LocalTraining":
-        """Shares the data and the model that this process has loaded."""
-        program = setup.program
-        stream = setup.stream or ShardStream(setup.shards)
-        step = _compiled(
-            Step(setup.config, program.learner, setup.updates_per_epoch, program.step.usage)
-        )
-        return cls(setup.config, step, program.frozen, stream)
+    def _step(
+        self, state: WorkerState, frozen: Any, batch: Any, worker: Array, own: Array, shared: Array
+    ) -> tuple[WorkerState, Array]:
+        """Takes the synchronous trainer's step, `Step.on_batch`, in a round without communication.
 
-    @classmethod
-    def load(cls, config: Resolved, about: dict[str, Any]) -> "LocalTraining":
-        """Loads the task on this machine.
-
-        Args:
-          config: the checked settings.
-          about: identifies the data that the driver has read; empty to skip the comparison.
-
-        Raises:
-          ValueError: this machine has other data.
-          OSError: a file cannot be read.
+        The optimizer's state therefore has the same structure, and checkpoints the same format. `own`
+        is the worker's step, and `shared` that of the schedule.
         """
-        dataset, frozen = config.load(), config.task.frozen()
-        if about and identity(dataset.about) != identity(about):
-            raise ValueError(f"the driver has read {about}, but this machine has {dataset.about}")
-        parts = partition(config, dataset, keys.run_key(config.training.seed))
-        fixed = make_learner(config, dataset) if frozen is None else None
+        key, traced = keys.run_key(self.config.training.seed), {**self.config.traced, FROZEN: frozen}
+        inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
+        step = functools.partial(self._whole.on_batch, traced, key, *inputs)
+        # The protocol needs a worker axis, even one of size 1.
+        return jax.vmap(step, out_axes=None, axis_size=1, axis_name="workers")()
 
-        def learner(frozen: Any) -> Learner:
-            return fixed or make_learner(config, None, frozen)
-
-        stream, used = parts.stream or ShardStream(parts.shards), GRADIENTS_ONLY
-        if config.data.task is not None:
-            settings = config.training
-            size = settings.micro_batch
-            batch = batch_shapes(read_stream(stream, settings, 0, range(1, 2)), size)
-
-            def shapes(frozen: Any, batch: Any, key: Array) -> tuple[Any, Array]:
-                model = learner(frozen).init(key)
-                return model[0], learner(frozen).loss(*model, batch, key)[0]
-
-            params, loss = jax.eval_shape(shapes, frozen, batch, keys.run_key(0))
-            used = usage.find(config, parts.updates_per_epoch, params, loss)
-        step = _compiled(Step(config, learner, parts.updates_per_epoch, used))
-        return cls(config, step, frozen, stream, _make_validation(config, learner, parts.validation))
+    def validate(self, state: WorkerState) -> tuple[dict[str, float], float]:
+        """Returns the validation scores, and what they average over."""
+        scorer = self.setup.program.scorer
+        sums = scorer.of_one((state.params, state.model_state), self.setup.validation)
+        return scorer.finished(sums, self.setup.sums), float(sums[-1])
 
     def batches(self, worker: int, steps_done: int) -> Iterator[Any]:
         """Yields a worker's batches after `steps_done` of its own steps, without end."""
         settings = self.config.training
         block, skipped = divmod(steps_done, _STEPS_PER_READ)
         for first in itertools.count(block * _STEPS_PER_READ + 1, _STEPS_PER_READ):
-            examples = read_stream(self.stream, settings, worker, range(first, first + _STEPS_PER_READ))
+            examples = read_stream(
+                self._stream, settings, worker, range(first, first + _STEPS_PER_READ)
+            )
             order = np.arange(len(jax.tree.leaves(examples)[0]))
             if settings.shuffle_intervals:
                 order = np.random.default_rng([settings.seed, worker, first]).permutation(len(order))
             for chosen in order.reshape(_STEPS_PER_READ, -1)[skipped:]:
                 yield jax.tree.map(lambda leaf, chosen=chosen: leaf[chosen], examples)
             skipped = 0
-
-
-def _make_validation(
-    config: Resolved, learner: Callable[[Any], Learner], examples: Any
-) -> Callable[[WorkerState, Any], tuple[dict[str, float], float]]:
-    score = jax.jit(lambda frozen, *arguments: scoring.score_batch(learner(frozen), *arguments))
-
-    def validate(state: WorkerState, frozen: Any) -> tuple[dict[str, float], float]:
-        model, metrics = (state.params, state.model_state), config.task.metrics
-        batches = scoring.batches_of(learner(frozen), examples)
-        scored, task = [score(frozen, model, one) for one in batches], learner(frozen)
-        sums = scoring.sums_of(None if task.finish else metrics, scored)
-        return scoring.finished(task, metrics, sums, scored[0].scores), float(sums[-1])
-
-    return validate
-
-
-def _compiled(whole: Step) -> Any:
-    """Returns the synchronous trainer's step in a round without communication.
-
-    The optimizer's state therefore has the same structure, and checkpoints the same format.
-    """
-
-    def step(state: WorkerState, frozen: Any, batch: Any, worker: Any, own: Any, shared: Any) -> Any:
-        key, traced = keys.run_key(whole.config.training.seed), {**whole.config.traced, FROZEN: frozen}
-        inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
-        # The protocol needs a worker axis, even one of size 1.
-        return jax.vmap(
-            lambda: whole.on_batch(traced, key, *inputs),
-            out_axes=None,
-            axis_size=1,
-            axis_name="workers",
-        )()
-
-    options = xla.compiler_options(jax.default_backend())
-    return jax.jit(step, donate_argnums=0, compiler_options=options)
 
 
 _Step = Callable[[WorkerState], tuple[WorkerState, np.ndarray]]
@@ -192,25 +123,15 @@ class Status(NamedTuple):
 class Worker:
     """Trains one replica until the steps of all workers add up to the run's total."""
 
-    def __init__(
-        self,
-        index: int,
-        load: Callable[[], LocalTraining],
-        group: Group,
-        epoch_ends: Callable[[int], int],
-        device: Any = None,
-    ):
+    def __init__(self, index: int, load: Callable[[], LocalTraining], group: Group):
         """Does nothing until `start`.
 
         Args:
           index: the worker's number.
-          load: returns the task. It is called in the worker's thread.
+          load: returns the task, whose setup has this worker. It is called in the worker's thread.
           group: the group to join.
-          epoch_ends: `epoch -> the total of steps at its end`.
-          device: where to train. Default: the first device of this process.
         """
         self._index, self._load, self._group = index, load, group
-        self._epoch_ends, self._device = epoch_ends, device
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         self._order = Order([], 0, 0.0, False, 0)  # wait
@@ -255,12 +176,13 @@ class Worker:
 
     def _run(self, checkpoint: list[Report]) -> None:
         try:
-            local, device = self._load(), self._device or jax.local_devices()[0]
+            local = self._load()
+            placement, (row,) = local.setup.program.placement, local.setup.rows([self._index])
+            device = placement.devices[row // placement.workers_per_device]
             epoch, counters = checkpoint[0].epoch, checkpoint[0].counters | {"steps": self._steps}
             # Popped, so that the thread's arguments do not keep the host copy.
-            state, frozen = jax.device_put((checkpoint.pop().state, local.frozen), device)
-            local = local._replace(frozen=frozen)
-            step = self._compile(local, state)
+            state, frozen = jax.device_put((checkpoint.pop().state, local.setup.program.frozen), device)
+            step = self._compile(local, state, frozen)
             with self._join(local.config, state.params) as peer:
                 self._is_ready = True
                 self._wait_for_permission(epoch)
@@ -281,14 +203,14 @@ class Worker:
         before: dict[str, int],
     ) -> None:
         """Trains from the end of `epoch` to that of the last."""
-        last, losses = local.config.training.epochs, list[np.ndarray]()
+        last, workers, losses = local.config["epochs"], local.config["workers"], list[np.ndarray]()
         clock = time.monotonic() - self._order.seconds
         self._masks = [bool(jnp.isinf(leaf).any()) for leaf in jax.tree.leaves(state.params)]
         if self._order.must_fetch:
             state = state._replace(params=peer.fetch(state.params))
         while True:
             reached = epoch
-            while reached < last and self._total() >= self._epoch_ends(reached + 1):
+            while reached < last and self._total() >= workers * local.setup.steps_after(reached + 1):
                 reached += 1
             if reached == last:
                 state = state._replace(params=peer.leave(state.params))
@@ -306,18 +228,18 @@ class Worker:
             losses.append(loss)
             state = state._replace(params=peer.exchange(state.params))
 
-    def _compile(self, local: LocalTraining, like: WorkerState) -> _Step:
+    def _compile(self, local: LocalTraining, like: WorkerState, frozen: Any) -> _Step:
         """Returns the function that makes and counts this worker's next step."""
         config, index, workers = local.config, self._index, local.config.training.workers
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
         batches = local.batches(index, self._steps)
         first = next(batches)
-        compiled = local.step.lower(like, local.frozen, first, index, 1, 1).compile()
+        compiled = local.step.lower(like, frozen, first, index, 1, 1).compile()
         batches = itertools.chain([first], batches)
 
         def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
             began, own, shared = time.monotonic(), self._steps + 1, self._total() // workers + 1
-            state, measured = compiled(state, local.frozen, next(batches), index, own, shared)
+            state, measured = compiled(state, frozen, next(batches), index, own, shared)
             measured = np.array(measured)
             if not math.isfinite(loss := float(measured[0])) and config.faults.on_nan == "stop":
                 raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")
@@ -357,25 +279,22 @@ class Worker:
         """Reports the epochs after `previous`, and returns the seconds that their validation took."""
         began, settings, validation = time.monotonic(), local.config.training, None
         is_last, every = report.epoch == settings.epochs, settings.validate_every
-        if local.validate and (is_last or report.epoch // every > previous // every):
-            validation = local.validate(report.state, local.frozen)
-        seconds, state = time.monotonic() - began, _on_host(report.state)
+        is_on_ray = local.config.asynchrony.ray is not None  # otherwise the driver validates
+        if is_on_ray and (is_last or report.epoch // every > previous // every):
+            validation = local.validate(report.state)
+        seconds = time.monotonic() - began
+        state = jax.tree.map(host_copy, report.state)  # a view would not survive the next donation
         is_finite = all(
             not np.isnan(leaf).any() if is_mask else np.isfinite(leaf).all()
             for leaf, is_mask in zip(jax.tree.leaves(state.params), self._masks, strict=True)
         )
         report = report._replace(state=state, is_finite=is_finite, validation=validation)
         with self._changed:
-            if local.validate and not is_last:
+            if is_on_ray and not is_last:
                 self._kept[report.epoch], report = report, report._replace(state=None)
             self._reports.append(report)
             self._changed.notify_all()
         return seconds
-
-
-def _on_host(state: WorkerState) -> WorkerState:
-    """Returns a copy: on CPU, a view would not survive the next step's donation."""
-    return jax.tree.map(host_copy, state)
 
 
 def _added(before: dict[str, int], peer: Peer) -> dict[str, int]:

@@ -85,11 +85,11 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path, monkeypatch):
     assert finished.record.result.exchanges > 20
 
     setup = set_up(config)
-    local = LocalTraining.of_setup(setup)
+    local = LocalTraining(setup)
     workers = {f"worker-{i}": i for i in range(3)}
     states = {name: first_state(setup) for name in workers}
     batches = {name: local.batches(i, 0) for name, i in workers.items()}
-    frozen = jax.device_get(local.frozen)
+    frozen = jax.device_get(setup.program.frozen)
 
     def step(name, index, params):
         state = jax.device_get(states[name]._replace(params=params))
@@ -122,7 +122,7 @@ def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
 def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps():
     config = Config(asynchronous=True, task=TASK, workers=2, batch_size=8, steps=100, warmup=10)
     setup = set_up(config.replace(backend="vmap"), resolve(config).load())
-    local = LocalTraining.of_setup(setup)
+    local = LocalTraining(setup)
     batches = local.batches(1, 0)
     first_70 = [next(batches) for _ in range(70)]
     np.testing.assert_array_equal(next(local.batches(1, 69))[0], first_70[-1][0])
@@ -132,6 +132,23 @@ def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps()
 
     np.testing.assert_array_equal(change(1, 50), change(7, 50))
     assert np.all(np.abs(change(50, 2)) < np.abs(change(50, 50)) / 2)
+
+
+@pytest.mark.slow
+def test_a_worker_on_ray_sets_up_only_itself_and_steps_and_scores_like_a_thread():
+    config = Config(ray="auto", workers=3, batch_size=6, cache=False)
+    config = resolve(config.replace(task="line", task_object=line.task(frozen=True)))
+    alone, among = pool._load(config, {}, {}, True, 2), LocalTraining(set_up(config))
+    assert alone.setup.workers == (2,)
+    frozen, params = jax.device_get(alone.setup.program.frozen), []
+    for local in (among, alone):
+        state, _ = local.step(first_state(among.setup), frozen, next(local.batches(2, 5)), 2, 6, 6)
+        params.append(state.params["w"])
+    np.testing.assert_array_equal(*params)
+    loss = line.task().loss(state.params, among.setup.validation)
+    assert alone.validate(state) == ({"loss": pytest.approx(loss)}, len(among.setup.validation[0]))
+    with pytest.raises(ValueError, match="the driver has read"):
+        pool._load(config, {"sha256": "other"}, {}, True, 2)
 
 
 @pytest.mark.slow
