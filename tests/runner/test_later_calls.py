@@ -13,7 +13,8 @@ from gossip_jax import runner
 pytestmark = pytest.mark.slow
 
 X = np.random.default_rng(0).normal(size=(46, 3)).astype(np.float32)
-READ = dict.fromkeys(("loss", "short", "rule", "init", "count", "decay", "schedule", "array"), 1.0)
+READ = dict.fromkeys(("loss", "short", "rule", "init", "count", "schedule", "array"), 1.0)
+READ |= dict.fromkeys(("decay", "what decays", "momentum"), 1.0)
 ARRAY, SHAPES = np.ones(3, np.float32), []
 
 
@@ -32,12 +33,22 @@ def loss(params, batch):
     return jnp.mean(errors**2) * (READ["short"] if len(batch) == 1 else 1)
 
 
+def optimizer(rate):
+    def update(grads, velocity, params):
+        velocity = 0.5 * READ["momentum"] * velocity + grads
+        decayed = params if READ["what decays"] == 1 else grads
+        return velocity + READ["decay"] * decayed, velocity
+
+    own = optax.GradientTransformation(lambda params: np.zeros(3, np.float32), update)
+    return optax.chain(own, optax.sgd(rate))
+
+
 TASK = runner.Task(
     data=runner.Dataset(X[:32], X[32:39], validation=X[39:]),
     init=lambda key: jnp.full(3, READ["init"], jnp.float32),
     loss=loss,
     count=lambda batch: READ["count"] + jnp.sum(batch[:, 0] > 0, dtype=float),
-    optimizer=lambda rate: optax.chain(optax.add_decayed_weights(READ["decay"]), optax.sgd(rate)),
+    optimizer=optimizer,
     eval_batch_size=6,
 )
 

@@ -28,7 +28,7 @@ from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.partition import read_stream
 from gossip_jax.runner.trainer.program import traces_of
-from gossip_jax.runner.trainer.traces import Trace, equations, kept, shape_of
+from gossip_jax.runner.trainer.traces import Trace, as_unknown, equations, kept, shape_of
 from gossip_jax.spec import Spec
 
 T = TypeVar("T")
@@ -225,7 +225,7 @@ class Identity:
             self._task, self.config["learning_rate"], self.config.own_optimizer_args
         )
         extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
-        return (state := made.init(params)), made.update(grads, _as_unknown(state), params, **extra)
+        return (state := made.init(params)), made.update(grads, as_unknown(state), params, **extra)
 
     def _protocol(self, names: list[str]) -> str | None:
         config = self.config
@@ -237,7 +237,7 @@ class Identity:
             joined, worker = protocol.join(optax.sgd(0.5)), jax.lax.axis_index("workers")
             params, grads = jax.tree.map(lambda one: one[worker], (params, grads))
             return (state := joined.init(params)), joined.update(
-                grads, _as_unknown(state), params, round=round
+                grads, as_unknown(state), params, round=round
             )
 
         count, round = config.training.workers, jax.eval_shape(config.draw, keys.run_key(0), 1)
@@ -247,11 +247,6 @@ class Identity:
         found = [own.find(name, config[name], config["task_dir"], object) for name in names]
         traffic = hashing.of_object(found[0].traffic) if isinstance(found[0], Spec) else ""
         return _joined(self._digest(step, params, params, round, of=found), traffic)
-
-
-def _as_unknown(state: PyTree) -> PyTree:
-    """Returns an initial state as the tracers that it is in any later step."""
-    return jax.lax.optimization_barrier(state)
 
 
 def _of_objects(*functions: object) -> str | None:

@@ -152,20 +152,17 @@ class Program:
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers."""
         model = self.init_model(key, traced)
-        return compiled_once(self.keep, ("state", self._code), self._init, *model, traced)(
-            *model, traced
-        )
+        init = compiled_once(self.keep, ("state", self._code), self._init, *model, traced)
+        return init(*model, traced)
 
     def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
         """Like `init`, without the optimizer's state."""
         trace, learner = self.initial_model, self.learner
 
         def init(constants: list[Array] | None, frozen: PyTree, key: Array) -> Model:
-            return (
-                learner(frozen).init(key)
-                if constants is None
-                else trace(frozen, key, constants=constants)
-            )
+            if constants is None:
+                return learner(frozen).init(key)
+            return trace(frozen, key, constants=constants)
 
         # It is apart from the optimizer, so that it serves all protocols. Pretrained weights are
         # arguments, since a program that holds them takes long to compile.

@@ -1,6 +1,7 @@
 """Scores replicas batch by batch, with one compiled function for workers and their mean alike."""
 
 import dataclasses
+import functools
 import itertools
 import operator
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -21,7 +22,7 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, layout
 from gossip_jax.runner.trainer.resident import Rows
-from gossip_jax.runner.trainer.traces import Keep, Traces, compiled_once, signature
+from gossip_jax.runner.trainer.traces import Keep, Traces, compiled_once
 from gossip_jax.runner.util import xla
 
 Model = tuple[PyTree, PyTree]
@@ -130,7 +131,7 @@ class Scorer:
             last = of_batch(full * size, is_chosen[full], rest)
             return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
 
-        self._is_vmapped, self._temporary = local.mesh is None, dict[Hashable, int]()
+        self._is_vmapped = local.mesh is None
         self._row_of_each_device = xla.Jits()(_row_of_each_device, static_argnums=2)
         self._score, self._score_chosen = self._mapped(score, 2), self._mapped(score_chosen, 3)
         self._copy = self._devices.map(lambda model: model, in_axes=None)
@@ -168,9 +169,9 @@ class Scorer:
     def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
         """Compiles, and returns a device's memory for the first batch, and its length."""
         batch = data.take(examples, slice(self._batch_size(data.number_of(examples))))
-        if (shapes := signature(batch)) not in self._temporary:
-            self._temporary[shapes] = self._temporary_bytes(batch)
-        return self._temporary[shapes] + capacity.num_bytes(batch), data.number_of(batch)
+        key = "memory", self._code(batch)
+        temporary = self._keep(key, functools.partial(self._temporary_bytes, batch))
+        return temporary + capacity.num_bytes(batch), data.number_of(batch)
 
     def _temporary_bytes(self, batch: PyTree) -> int:
         count = self._devices.num_workers
@@ -211,9 +212,11 @@ class Scorer:
         return np.array(np.broadcast_arrays(*(sums_of(metrics, of_device) for of_device in found)))
 
     def _program(self, models: Model, batches: PyTree, batch: PyTree) -> jax.stages.Compiled:
-        code = self._traces("score", self._frozen, *self._model, batch).code
-        code = code, self._traces("count", self._frozen, batch).code
-        return compiled_once(self._keep, code, self._score, models, batches, self._frozen)
+        return compiled_once(self._keep, self._code(batch), self._score, models, batches, self._frozen)
+
+    def _code(self, batch: PyTree) -> Hashable:
+        scores = self._traces("score", self._frozen, *self._model, batch)
+        return scores.code, self._traces("count", self._frozen, batch).code
 
     def _mapped(self, function: Callable[..., Scored], num_stacked: int) -> Mapped:
         """Runs a function on each device. Its last argument is the frozen parameters."""

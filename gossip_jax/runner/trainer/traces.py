@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import jax
 import numpy as np
-from jax.core import ShapedArray, eval_jaxpr
+from jax.core import ShapedArray, Tracer, eval_jaxpr
 from jax.extend.backend import register_backend_cache
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
 from jax.interpreters.partial_eval import dce_jaxpr, dce_jaxpr_consts
@@ -28,8 +28,8 @@ T = TypeVar("T")
 Keep = Callable[[Hashable, Callable[[], Any]], Any]
 """A function like `kept`."""
 
-MOST_KEPT = 24
-"""The results that a process keeps for its later runs. A run adds about ten."""
+MOST_KEPT = 32
+"""The results that a process keeps for its later runs. A run adds about fifteen."""
 
 
 class Trace:
@@ -117,6 +117,13 @@ class Traces:
         return plain._replace(
             init=traced("init"), backward=traced("gradient"), score=traced("score"), count=count
         )
+
+
+def as_unknown(state: PyTree) -> PyTree:
+    """Returns an initial state as the tracers that it is in any later step."""
+    return jax.tree.map(
+        lambda leaf: leaf if isinstance(leaf, Tracer) else jax.lax.optimization_barrier(leaf), state
+    )
 
 
 def shape_of(leaf: Any) -> jax.ShapeDtypeStruct:

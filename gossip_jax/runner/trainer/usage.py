@@ -18,7 +18,7 @@ from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
-from gossip_jax.runner.trainer.traces import Trace
+from gossip_jax.runner.trainer.traces import Trace, as_unknown
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round, silent_round
 
@@ -118,19 +118,18 @@ def _trace(
 ) -> _Trace:
     calls = list[str]()
 
-    def step(value: Array, count: Array, peak: Any, params: PyTree) -> tuple[PyTree, PyTree]:
+    def step(value: Array, count: Array, peak: Any, params: PyTree, grads: PyTree) -> PyTree:
         peak = usage.rate or optimizer.like_a_number(peak)
         rate = optimizer.learning_rate(config, peak, updates_per_epoch)
         local = functools.partial(optimizer.local_optimizer, config, rate, usage)
         made = optimizer.wrapped(config, rate, usage, local, stand_ins(value, calls))
-        updates, state = made.update(
-            params, first := made.init(params), params, round=silent_round(1, count)
-        )
+        first = as_unknown(made.init(params))
+        updates, state = made.update(grads, first, params, round=silent_round(1, count))
         _require_same_shapes(updates, params, state, first)
         return updates, state
 
     scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.float32))
-    traced = Trace(step, *scalars, params)
+    traced = Trace(step, *scalars, params, params)
     _, (reads_value, reads_count, *_) = traced.part(True)
     return _Trace(traced.result, reads_value, reads_count, (*calls,), traced.code)
 

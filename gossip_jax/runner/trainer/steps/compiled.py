@@ -49,7 +49,7 @@ class Compiled(abc.ABC):
         self._has_empty_leaves = any(0 in leaf.shape for leaf in jax.tree.leaves(state))
         self.programs: dict[str, jax.stages.Compiled] = {}
         self._compile_all(state, tally, inputs)
-        self.memory = self._memory(state, inputs)
+        self.memory: Memory | None = keep("memory", lambda: self._memory(state, inputs))
 
     @abc.abstractmethod
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
