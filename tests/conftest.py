@@ -33,11 +33,14 @@ os.environ["XLA_FLAGS"] = " ".join(
         os.environ.get("XLA_FLAGS", ""),  # comes last, and wins
     ]
 )
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin while all cores run tests
+# The threads of NumPy and PyTorch spin while all cores run tests.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Programs are lowered faster without the source line of each operation.
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
 
 import jax
+import jaxlib.utils
 import numpy as np
 import pytest
 
@@ -59,6 +62,8 @@ jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
 # Even the smallest program loads several times faster than it compiles.
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
+if jaxlib.__version__ == "0.10.1":  # it logs a false error for each loaded program, which `capfd` sees
+    jaxlib.utils.absl_set_min_log_level(3)
 # Mixing float32 and bfloat16 must raise, not widen a parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # Accidental rank promotion must raise, too.
@@ -187,7 +192,9 @@ def few_programs() -> Iterator[None]:
     if _MAPS.exists() and _MAPS.read_bytes().count(b"\n") > _MOST_MAPS:
         _PROGRAMS.clear()
         jax.clear_caches()
+        gc.unfreeze()  # a command that a test calls freezes the programs of earlier tests
         gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,10 @@ from tests.support.commands import PATIENCE
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
-    ["pytest", "gossip_jax.cli.train", "gossip_jax.cli.table", "flax.linen", "tests.support.contexts"]
+    [
+        *("pytest", "gossip_jax.cli.train", "gossip_jax.cli.table", "tests.support.contexts"),
+        *("flax.linen", "jaxlib.mlir.dialects.mhlo", "typeguard"),  # which a run imports when it starts
+    ]
 )
 
 
@@ -81,6 +84,7 @@ def forking(directory: Path) -> Iterator[Callable[..., Forked]]:
 
 def _run(log: Path, environment: dict[str, str], function: Callable[..., Any], arguments: Any) -> None:
     gc.freeze()  # scanning the server's objects would copy all their pages
+    gc.set_threshold(50_000)  # as in conftest.py
     file = os.open(log, os.O_WRONLY | os.O_APPEND)
     for stream in (sys.stdout, sys.stderr):
         os.dup2(file, stream.fileno())
