@@ -188,8 +188,8 @@ class Averager:
                 self._reply(request, Reason.DIVERGED)
             else:
                 about, snapshot = (self._endpoint.name, request.exchange), replica.snapshot
-                for index in range(snapshot.num_chunks):
-                    chunk = Chunk.of(*about, index, snapshot.num_chunks, snapshot.chunk(index))
+                for index, data in enumerate(snapshot.chunks()):
+                    chunk = Chunk.of(*about, index, snapshot.num_chunks, data)
                     self._endpoint.send(request.sender, chunk, self._timeout)
         except NonFiniteError:
             self._reply(request, Reason.NON_FINITE)
@@ -208,6 +208,6 @@ def _own_chunks(own: Replica) -> Chunks | Reason:
     if own.summary.is_untrained:
         return Reason.STALE
     try:
-        return own.snapshot.whole()
+        return dict(enumerate(own.snapshot.chunks()))
     except NonFiniteError:
         return Reason.NON_FINITE

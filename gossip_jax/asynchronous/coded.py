@@ -8,7 +8,7 @@ import collections
 import contextlib
 import functools
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -39,24 +39,21 @@ class CodedSnapshot:
         self._first_codes = len(self._probe_chunks) + self._small.num_chunks
         self.num_chunks = self._first_codes + len(self._code_chunks)
         self.magnitudes = exact.magnitudes
-        self._unrotated = self._groups()
-        self._rotated = collections.deque[tuple[Array, Array]]()  # the blocks and probes of each group
-        self._encoded = collections.deque[tuple[Array, Array]]()  # its codes and step sizes
+        self._encoded = collections.deque[tuple[Array, Array]]()  # each group's codes and step sizes
 
-    def needs(self, index: int) -> range:
-        """Returns the partner's chunks that must have arrived before this one is made."""
-        return range(len(self._probe_chunks) if index >= self._first_codes else 0)
-
-    def chunk(self, index: int, received: Chunks) -> tuple[np.ndarray, ...]:
-        """Returns the bytes of a chunk. Call it once for each, in order."""
-        if index < len(self._probe_chunks):
-            return tuple(self._probe() for _ in self._probe_chunks[index])
-        if index < self._first_codes:
-            return self._small.chunk(index - len(self._probe_chunks))
-        probes = [group for needed in self.needs(index) for group in received[needed]]
-        return tuple(
-            self._encode(probes[group]) for group in self._code_chunks[index - self._first_codes]
-        )
+    def chunks(self, wait: Callable[[int], Chunks]) -> Iterator[tuple[np.ndarray, ...]]:
+        """Yields the bytes of each chunk, once. `wait(n)` returns the partner's, after its first n."""
+        groups, rotated = self._groups(), collections.deque[tuple[Array, Array]]()
+        for chunk in self._probe_chunks:
+            rotated.extend(_rotate(_on_cpu(next(groups)), self._seed) for _ in chunk)
+            yield tuple(np.asarray(rotated[group][1]) for group in chunk)
+        yield from self._small.chunks()
+        received = wait(count := len(self._probe_chunks))
+        theirs = [probes for index in range(count) for probes in received[index]]
+        for chunk in self._code_chunks:
+            for group in chunk:
+                self._encoded.append(_encode(*rotated.popleft(), theirs[group], self._seed, self._bits))
+            yield tuple(np.asarray(self._encoded[group][0]) for group in chunk)
 
     def correction(self, chunks: Chunks, alpha: float) -> Correction:
         """See `Snapshot.correction`. The difference of the large leaves is an estimate."""
@@ -91,14 +88,6 @@ class CodedSnapshot:
             for row, block in zip(group, blocks, strict=False):
                 row[: block.size] = block
             yield layout.finite(group)
-
-    def _probe(self) -> np.ndarray:
-        self._rotated.append(_rotate(_on_cpu(next(self._unrotated)), self._seed))
-        return np.asarray(self._rotated[-1][1])
-
-    def _encode(self, their_probes: np.ndarray) -> np.ndarray:
-        self._encoded.append(_encode(*self._rotated.popleft(), their_probes, self._seed, self._bits))
-        return np.asarray(self._encoded[-1][0])
 
     def _decoded(self, their_codes: Iterator[np.ndarray], alpha: float) -> Iterator[np.ndarray]:
         """Yields the correction block by block."""

@@ -51,11 +51,6 @@ class Exchange:
     result: Any = None
     reason: Reason | None = None
 
-    def is_done_waiting(self, chunks: range) -> bool:
-        """Whether the transfer has started and these chunks have arrived, or the exchange is closed."""
-        is_started = self.phase not in BEFORE_TRANSFER
-        return self.phase is Phase.CLOSED or (is_started and all(i in self.chunks for i in chunks))
-
 
 def correction(own: Any, other: Any, alpha: float, dtype: np.dtype) -> Any:
     """Returns `α (other − own)` in `dtype`, for two NumPy or JAX arrays.

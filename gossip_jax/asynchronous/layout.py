@@ -191,17 +191,13 @@ class Snapshot:
         """Returns the largest absolute value of each leaf, before it was rounded for the wire."""
         return np.asarray(self._magnitudes).tolist()
 
-    def needs(self, index: int) -> range:
-        """Returns the partner's chunks that must have arrived before this one is made: none."""
-        return range(0)
+    def chunks(self, wait: object = None) -> Iterator[tuple[np.ndarray, ...]]:
+        """Yields the bytes of each chunk's pieces; raises NonFiniteError if one is not finite.
 
-    def chunk(self, index: int, received: object = None) -> tuple[np.ndarray, ...]:
-        """Returns the bytes of each piece of a chunk; raises NonFiniteError if one is not finite."""
-        return tuple(finite(self._on_host(piece)).view(np.uint8) for piece in self._chunks[index])
-
-    def whole(self) -> Chunks:
-        """Returns all chunks."""
-        return {index: self.chunk(index) for index in range(self.num_chunks)}
+        Unlike those of a `CodedSnapshot`, they never `wait` for the partner's.
+        """
+        for pieces in self._chunks:
+            yield tuple(finite(self._on_host(piece)).view(np.uint8) for piece in pieces)
 
     def correction(self, chunks: Chunks, alpha: float) -> Correction:
         """Returns `α (other − own)` on the device, given the chunks of the other snapshot.

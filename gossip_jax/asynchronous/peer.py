@@ -17,7 +17,7 @@ from jaxtyping import PyTree
 from gossip_jax.asynchronous.averaging import Averager, Replica
 from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
 from gossip_jax.asynchronous.events import Event
-from gossip_jax.asynchronous.exchange import Exchange, Phase, Role
+from gossip_jax.asynchronous.exchange import BEFORE_TRANSFER, Exchange, Phase, Role
 from gossip_jax.asynchronous.layout import (
     Chunks,
     Correction,
@@ -346,15 +346,19 @@ class Peer:
             return exchange.chunks
 
     def _send(self, exchange: Exchange, snapshot: Snapshot | CodedSnapshot) -> None:
-        for index in range(snapshot.num_chunks):
+        def wait(count: int) -> Chunks:
+            """Returns the partner's chunks, once the transfer has started and so many have arrived."""
             with self._changed:
-                self._changed.wait_for(
-                    functools.partial(exchange.is_done_waiting, snapshot.needs(index))
-                )
-                if exchange.phase is Phase.CLOSED:
-                    return
-                received = exchange.chunks
-            data = snapshot.chunk(index, received)
+                while exchange.phase is not Phase.CLOSED:
+                    has_arrived = all(index in exchange.chunks for index in range(count))
+                    if has_arrived and exchange.phase not in BEFORE_TRANSFER:
+                        return exchange.chunks
+                    self._changed.wait()
+            raise ConnectionError("the exchange was closed")  # which ends its thread
+
+        wait(0)  # a snapshot that is refused stays on the device
+        for index, data in enumerate(snapshot.chunks(wait)):
+            wait(0)
             chunk = Chunk.of(self.name, exchange.id, index, snapshot.num_chunks, data)
             self._endpoint.send(exchange.partner, chunk, self._timeout)
             self._notify(self._machine.sent, exchange, chunk)

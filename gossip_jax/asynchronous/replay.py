@@ -66,7 +66,8 @@ def replay(
                 params = step(name, index, params)
             steps, key = event.step, (event.exchange, name)
             if event.kind == "serve" and event.exchange in completed:
-                arrived[event.exchange, event.partner] = layout.snapshot(params, is_exact=True).whole()
+                exact = layout.snapshot(params, is_exact=True)
+                arrived[event.exchange, event.partner] = dict(enumerate(exact.chunks()))
             elif event.kind == "snapshot" and event.exchange in completed:
                 own = for_exchange(layout, params, str(event.exchange))
                 snapshots[event.exchange][name] = own
@@ -101,9 +102,9 @@ def replay(
 
 def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, Chunks]:
     """Returns the chunks that each of two peers receives from the other."""
-    first, second = snapshots
-    received: dict[str, Chunks] = {first: {}, second: {}}
-    for index in range(snapshots[first].num_chunks):
-        for sender, receiver in ((first, second), (second, first)):
-            received[receiver][index] = snapshots[sender].chunk(index, received[sender])
-    return received
+    (first, of_first), (second, of_second) = snapshots.items()
+    to_first, to_second = Chunks(), Chunks()
+    both = zip(of_first.chunks(lambda _: to_first), of_second.chunks(lambda _: to_second), strict=True)
+    for index, pair in enumerate(both):
+        to_second[index], to_first[index] = pair
+    return {first: to_first, second: to_second}
