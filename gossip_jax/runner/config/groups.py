@@ -193,7 +193,8 @@ class TrainingConfig:
     It may differ between machines. Batch norm then sees one micro-batch at a time."""
 
     validate_every: int = field(default=1, metadata=RESULT)
-    """Epochs between validations. The last epoch is always validated."""
+    """Epochs between validations. The last epoch is always validated. With --steps but without
+    --eval-every, the default leaves 20 steps or more between them."""
 
     evaluate_mean: Literal["auto", "always"] = field(default="auto", metadata=PLACE | MAY_CHANGE)
     """When a validation across hosts includes the mean replica, which sends parameters: if the replicas

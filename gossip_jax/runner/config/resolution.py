@@ -16,6 +16,7 @@ from gossip_jax.runner.util import children
 from gossip_jax.runner.util.spelling import flag
 
 _MAX_DEFAULT_EVAL_EVERY = 500
+_LEAST_VALIDATED = 20  # steps between validations, which else can take longer than the training
 _BUILT_IN_TEXT_BYTES = 200_000
 
 
@@ -97,6 +98,8 @@ def _implied(config: Resolved) -> dict[str, Any]:
     if (steps := config.training.steps) is not None:
         every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
         found |= {"eval_every": every, "epochs": -(-steps // every)}
+        if config.training.eval_every is None and "validate_every" not in config.given():
+            found["validate_every"] = -(-_LEAST_VALIDATED // every)
     return found
 
 

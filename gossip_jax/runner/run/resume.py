@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.config import (
-    DEFAULTS,
     Config,
     OutputConfig,
     Resolved,
@@ -22,8 +21,8 @@ from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.spelling import either, flag
 
-_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process")
-"""Their defaults depend on the release or on the devices with which a run began."""
+_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "validate_every")
+"""Their defaults depend on the release, the length or the devices with which a run began."""
 
 
 def stored_config(path: Path) -> Resolved:
@@ -61,7 +60,7 @@ def located(config: Resolved, given: Config) -> Resolved:
     if source is not None and not (out.exists() and out.samefile(source)):
         _copy(source, out, may_exist)
     stored = stored_config(out)
-    kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if given[name] == DEFAULTS[name])
+    kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if name not in given.given())
     kept |= kept_defaults(config, stored.settings(), given.given())
     if config.training.steps is not None:  # they were derived from the steps
         kept["epochs"] = stored.training.epochs

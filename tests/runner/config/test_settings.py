@@ -253,3 +253,18 @@ def test_changed_settings_must_be_resolved_again():
     changed = resolve(Config(steps=100, eval_every=10)).replace(steps=200)
     assert type(changed) is Config
     assert resolve(changed)["epochs"] == 20
+
+
+@pytest.mark.parametrize(
+    ("given", "every"),
+    [
+        ({"steps": 40}, 5),
+        ({"steps": 200}, 1),
+        ({"steps": 40, "validate_every": 1}, 1),
+        ({"steps": 40, "eval_every": 4}, 1),
+    ],
+)
+def test_a_short_run_is_not_validated_every_few_steps_unless_that_is_asked_for(given, every):
+    config = resolve(Config(**given))
+    assert config["validate_every"] == every
+    assert resolve(config) == config
