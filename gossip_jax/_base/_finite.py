@@ -16,9 +16,12 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Bool
 
+from gossip_jax._base.axis import per_leaf
+
 _MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
 
 
+@per_leaf
 def difference(a: Array, b: Array) -> Array:
     """Returns `a - b`, which is 0 for equal infinities and saturates instead of overflowing."""
     plain = a - b
@@ -27,6 +30,7 @@ def difference(a: Array, b: Array) -> Array:
     return lax.select(are_finite, lax.clamp(-largest, plain, largest), _zero_if(a == b, plain))
 
 
+@per_leaf
 def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
     """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
     # Not for all equal values: the derivative of their difference is not zero.

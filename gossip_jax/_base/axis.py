@@ -164,6 +164,16 @@ def shared(value: Any, axis_name: AxisName) -> Array:
     return jax.tree.map(lambda leaf: stack_replicas(jnp.asarray(leaf), workers).max(0), value)
 
 
+def per_leaf(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    """Decorates a function that runs for every leaf, so that it is traced once for each shape.
+
+    It stays a call, which `jax.vmap` also batches only once. Across devices it is inlined, since XLA is
+    slow to propagate shardings through many calls.
+    """
+    called, inlined = jax.jit(function), jax.jit(function, inline=True)
+    return lambda *arguments: (inlined if _device_axes() else called)(*arguments)
+
+
 def is_on_cpu() -> bool:
     """Whether code is being traced for CPUs: by the mesh's devices, else by the default backend."""
     return _platform() == "cpu"

@@ -19,7 +19,6 @@ from jaxtyping import Float, Num
 
 from gossip_jax._base import _finite, _groups, axis, wire
 from gossip_jax._base._mesh import inner_axes
-from gossip_jax._base._typing import jitted
 from gossip_jax._base.axis import Axis, AxisName, replica_rows, stack_replicas
 from gossip_jax.exchange._conditional import varying, when
 from gossip_jax.exchange._fold import fold_received
@@ -42,7 +41,7 @@ __all__ = [
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""
 
-_MAX_UNROLLED_ROWS = 16
+_FEW_ROWS = 16
 _FUSED_TERMS = 8  # of a sum on CPU; for more, XLA first writes out the array that they are cut from
 
 
@@ -126,7 +125,7 @@ def mix(
     def weight_on(route: ArrayLike) -> Array:
         return own(route)[worker] if callable(own) else own[route]
 
-    @jitted()  # traced once for each shape
+    @axis.per_leaf
     def move(total: Array, mine: Array, theirs: Array, weight: Array) -> Array:
         wide, mine, theirs = map(wire.at_least_float32, (total, mine, theirs))
         step = _finite.scaled_difference(weight, theirs, mine).astype(wide.dtype)
@@ -223,10 +222,11 @@ def mean(
       ValueError: the axis is not bound; or `jax.shard_map` knows a leaf to be equal on all workers.
     """
     workers = axis.bound(axis_name)
+    worker_axes = axis.varying_over(workers.worker())
     for leaf in jax.tree.leaves(tree):
         # With check_vma=True, JAX has already summed the gradient of parameters that all workers share,
         # and a mean over workers would leave it W times too large.
-        if axis.varying_over(workers.worker()) - axis.varying_over(leaf):
+        if worker_axes - axis.varying_over(leaf):
             raise ValueError(
                 f"the values to average over {axis_name!r} are the same on every worker already: pass "
                 f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
@@ -301,32 +301,26 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
 
 def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
-    """The mean over the first axis. On CPU, XLA adds rows many times faster than it reduces an axis."""
+    """The mean over the first axis."""
     dtype, count = rows.dtype, len(rows)
     # In float32 at least, because a bfloat16 sum of many equal values stops growing.
     rows = wire.at_least_float32(rows)
-    is_floating = jnp.issubdtype(rows.dtype, jnp.floating)
     if weights is not None:
         rows = _finite.weighted(rows, weights / weights.mean())
-    if is_floating:
-        rows = rows * _finite.summand_scale(count)
-        if count > _MAX_UNROLLED_ROWS and axis.is_on_cpu():
-            rows = _sum_by_product(rows)[None]
-    # Many rows are added pairwise first, which is more accurate and compiles faster.
-    while len(rows) > _MAX_UNROLLED_ROWS:
-        half, odd = len(rows) // 2, rows[len(rows) // 2 * 2 :]
-        rows = rows[:half] + rows[half : 2 * half]
-        rows = jnp.concatenate([rows, odd]) if len(odd) else rows
-    total = functools.reduce(jnp.add, [rows[i] for i in range(len(rows))])
-    return (_finite.mean_from_scaled_sum(total, count) if is_floating else total / count).astype(dtype)
+    if not jnp.issubdtype(rows.dtype, jnp.floating):
+        return (rows.sum(0, rows.dtype) / count).astype(dtype)
+    rows = rows * _finite.summand_scale(count)
+    # Either ends in a reduction. XLA would repeat a sum of slices for each worker that receives it.
+    total = rows.sum(0) if count <= _FEW_ROWS else _sum_of_many(rows)
+    return _finite.mean_from_scaled_sum(total, count).astype(dtype)
 
 
-def _sum_by_product(rows: Array) -> Array:
-    """Ends a sum of rows with products. XLA would repeat a plain one for each row that receives it."""
+def _sum_of_many(rows: Array) -> Array:
+    """Sums a few terms at a time, which is more accurate, and needs no copy of all rows."""
     whole = len(rows) - len(rows) % _FUSED_TERMS
     parts = functools.reduce(jnp.add, jnp.split(rows[:whole], _FUSED_TERMS))
     rows = jnp.concatenate([parts, rows[whole:]])
-    while len(rows) > 1:  # a few terms at a time, for accuracy
+    while len(rows) > 1:
         terms = min(len(rows), _FUSED_TERMS)
         zeros = jnp.zeros_like(rows[: -len(rows) % terms])
         rows = jnp.concatenate([rows, zeros])

@@ -176,6 +176,7 @@ def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:
     """
     is_needed, is_kept = _over_runs(predicate)
 
+    @jax.jit  # or else `jax.vmap` would batch it again for each enclosing loop and conditional
     def changed(tree: PyTree) -> PyTree:
         return jax.tree.map(functools.partial(jnp.where, is_kept), change(tree), tree)
 

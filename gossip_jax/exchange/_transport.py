@@ -54,7 +54,7 @@ class Transport:
         stacks = [replica_rows(message, self.workers) for message in messages]
         if not self.crosses_devices:
             source = jnp.asarray(self.graph.sources)[route, worker]
-            return [stack[source] for stack in stacks]
+            return [_row(stack, source) for stack in stacks]
         plan = routing.plan_hops(self.graph, self.workers.num_devices)
         hop, row = (jnp.asarray(table)[route, worker] for table in (plan.hop_of, plan.local))
         possible_hops = plan.hop_of[route if isinstance(route, int) else slice(None)]
@@ -113,6 +113,7 @@ class Transport:
             return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
 
 
+@axis.per_leaf
 def _row(stack: Array, index: Array) -> Array:
     """`stack[index]`, without the code of a look-up if there is only one row."""
     return lax.squeeze(stack, [0]) if len(stack) == 1 else stack[index]

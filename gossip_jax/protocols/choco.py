@@ -17,7 +17,7 @@ from gossip_jax import exchange
 from gossip_jax._base import _groups, axis, checks, keys
 from gossip_jax._base._finite import without_masks
 from gossip_jax._base._mesh import with_auto_axes
-from gossip_jax._base._typing import PyTree, jitted
+from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor
 from gossip_jax.compression._grouped import grouped
 from gossip_jax.mixing import graph_weights
@@ -108,12 +108,12 @@ def choco(
         changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
         def coder(compressor: Compressor) -> Callable[[Array], PyTree]:
-            @jitted()  # traced once for each shape
+            @axis.per_leaf
             def decode(message: Array, like: Array) -> Array:
                 whole = assembled(compressor, message, like)
                 return compressor.decode(whole, like.shape, like.dtype, step_key)
 
-            @jitted()
+            @axis.per_leaf
             def encode(change: Array) -> tuple[Array, Array, Partial]:
                 """The message, what it decodes to, and the decoder as a pytree without leaves."""
                 message = encoded(compressor, change, step_key)

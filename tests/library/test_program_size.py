@@ -109,6 +109,35 @@ def num_operations(num_workers: int) -> int:
     return len(re.findall(r"= (?:call|stablehlo\.(?!constant|broadcast_in_dim))", lowered))
 
 
+def traced_step(protocol: Any, *schedule: Any, num_leaves: int) -> Any:
+    """A step of four workers under vmap, traced. Its gradient is the sine of the parameters."""
+    optimizer = gj.decentralise(optax.sgd(0.1, momentum=0.9), protocol, *schedule)
+
+    def step(params, state):
+        return gj.apply_gradients(optimizer, jax.tree.map(jnp.sin, params), state, params)
+
+    params = [jax.ShapeDtypeStruct((4, *LARGE), jnp.float32)] * num_leaves
+    state = jax.eval_shape(jax.vmap(optimizer.init), params)
+    return jax.jit(jax.vmap(step, axis_name="workers")).trace(params, state)
+
+
+def test_a_mean_under_vmap_computes_each_gradient_once():
+    """Not again for each worker that receives the mean, and for each array that depends on it."""
+    program = traced_step(gj.all_reduce(), num_leaves=1).lower().compile().as_text()
+    assert program.count(" sine(") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", [gj.elastic_gossip(0.5), gj.noloco(1)], ids=["gossip", "noloco"])
+def test_the_arithmetic_of_an_exchange_under_vmap_is_traced_once_for_a_shape(protocol):
+    few, many = (
+        traced_step(protocol, gj.pairing(4, 0.5), num_leaves=number).lower().as_text()
+        for number in (2, 4)
+    )
+    for operation in ("stablehlo.abs", "stablehlo.gather", "stablehlo.is_finite"):
+        assert many.count(operation) == few.count(operation), operation
+
+
 def replicas_held(protocol: Any, round: gj.Round, num_leaves: int = 4, width: int = 256) -> float:
     """The memory of a training step on one device, in replicas, with its state donated."""
     optimizer = optax.chain(optax.sgd(0.1), protocol)
