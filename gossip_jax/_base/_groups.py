@@ -17,8 +17,9 @@ import numpy as np
 from jax import Array, lax
 from jax.core import Tracer
 
-from gossip_jax._base._mesh import inner_axes, spec_of, varying_axes
+from gossip_jax._base._mesh import inner_axes, spec_of
 from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import varying_over
 
 MIN_BYTES = 2**17
 """Up to this size, copying an array into a shared message is cheaper than sending it separately."""
@@ -91,7 +92,7 @@ def kind_of(leaf: Array, largest: float = MAX_BYTES) -> Hashable | None:
     # Joining an array that is sharded within a worker would gather it first.
     if _bytes(leaf) > largest or inner_axes() or any(spec_of(leaf)):
         return None
-    return leaf.dtype, varying_axes(leaf)
+    return leaf.dtype, varying_over(leaf)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -232,12 +233,21 @@ def join_rows(leaves: Sequence[Array]) -> Array:
     return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1)
 
 
-def split_rows(joined: _Array, leaves: Sequence[Array]) -> list[_Array]:
-    """Inverts `join_rows(leaves)`: for all rows [W, n], or for one row [n]."""
-    if len(leaves) == 1:
-        return [joined]
-    ends = np.cumsum([0, *(leaf.size // len(leaf) for leaf in leaves)])
-    return [
-        joined[..., start:end].reshape(*joined.shape[:-1], *leaf.shape[1:])
-        for leaf, start, end in zip(leaves, ends, ends[1:], strict=False)
-    ]
+def by_group(
+    function: Callable[[list[Array]], _Array], leaves: Sequence[Array], groups: Indices
+) -> list[_Array]:
+    """Returns a result for each stacked leaf, from one call of `function` for each group of leaves.
+
+    It returns what `join_rows` would make of the results: all rows [W, n], or one row [n].
+    """
+    results: dict[int, _Array] = {}
+    for group in groups:
+        joined, start = function([leaves[index] for index in group]), 0
+        if len(group) == 1:
+            results[group[0]] = joined
+            continue
+        for index in group:
+            shape = leaves[index].shape[1:]
+            end = start + math.prod(shape)
+            results[index], start = joined[..., start:end].reshape(*joined.shape[:-1], *shape), end
+    return [results[index] for index in range(len(leaves))]

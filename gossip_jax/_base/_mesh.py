@@ -64,13 +64,6 @@ def spec_of(array: Any) -> PartitionSpec:
     return jax.typeof(array).sharding.spec
 
 
-def varying_axes(array: jax.Array) -> frozenset[str]:
-    """The axes over which shard_map considers an array to vary. Empty without `check_vma`."""
-    kind = jax.typeof(array)
-    kind = getattr(kind, "manual_axis_type", kind)
-    return frozenset(getattr(kind, "varying", None) or getattr(kind, "vma", None) or ())
-
-
 def with_auto_axes(function: Callable[..., R], arguments: tuple[Any, ...], like: Any) -> R:
     """Calls `function(*arguments)` with the mesh's Explicit axes turned into Auto ones.
 

@@ -197,7 +197,8 @@ def compiled_for() -> str:
 
 def varying_over(tree: Any) -> frozenset[str]:
     """The axes over which shard_map considers a value to vary. Empty without `check_vma`."""
-    return frozenset(name for leaf in jax.tree.leaves(tree) for name in _mesh.varying_axes(leaf))
+    types = map(jax.typeof, jax.tree.leaves(tree))
+    return frozenset(name for one in types for name in one.manual_axis_type.varying)
 
 
 def would_vary_over(make: Callable[[], Array]) -> frozenset[str]:

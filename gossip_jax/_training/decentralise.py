@@ -151,8 +151,10 @@ def decentralise(
             f"decentralise: draw must be a communication schedule, such as "
             f"uniform_peers(num_workers, p) or a function of (key, step); got {draw!r}"
         )
-    if key is not None:
-        _check_key(key)
+    if key is not None and not isinstance(key, jax.Array):
+        raise TypeError(
+            f"decentralise: key must be a key, as gj.keys.schedule_key(seed) makes it; got {key!r}"
+        )
     name = protocol.axis_name if axis_name is None else axis_name
 
     def init(params: Any) -> DecentralisedState:
@@ -244,8 +246,13 @@ def _checked_local(
     def init(params: Any) -> Any:
         state = optimizer.init(params)
         _check_state(state, is_before=protocol.place == "before")
-        if protocol.place == "after" and _classes_in(state, _ACCUMULATES):
-            _check_accumulating(jax.eval_shape(protocol.init, params))
+        accumulates = protocol.place == "after" and _classes_in(state, _ACCUMULATES)
+        if accumulates and isinstance(jax.eval_shape(protocol.init, params), _ADDS_TO_UPDATES):
+            raise ValueError(
+                "decentralise: the protocol adds to each update, and would also do so while gradients "
+                "are only accumulated. Accumulate around it: "
+                "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
+            )
         if protocol.place != "before" and not is_wrapped:  # a wrapper may only average gradients
             _check_master_weights(optimizer, params)
         return state
@@ -324,20 +331,4 @@ def _check_master_weights(optimizer: optax.GradientTransformation, params: optax
         raise ValueError(
             "decentralise: the local optimizer keeps master weights, which would undo each exchange. "
             "Put it around decentralise, or keep float32 parameters and cast them in the loss"
-        )
-
-
-def _check_accumulating(protocol_state: Any) -> None:
-    if isinstance(protocol_state, _ADDS_TO_UPDATES):
-        raise ValueError(
-            "decentralise: the protocol adds to each update, and would also do so while gradients are "
-            "only accumulated. Accumulate around it: "
-            "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
-        )
-
-
-def _check_key(key: Any) -> None:
-    if not isinstance(key, jax.Array):
-        raise TypeError(
-            f"decentralise: key must be a key, as gj.keys.schedule_key(seed) makes it; got {key!r}"
         )

@@ -89,22 +89,11 @@ def mean_replica(params: Any, weights: Values | None = None) -> Any:
 @on_own_mesh
 @jitted("buckets")
 def _means(leaves: list[Array], buckets: _groups.Indices, weights: Values | None = None) -> list[Array]:
-    def reduce(leaf: Array) -> Array:
-        return _mean(leaf, weights).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
+    def mean(bucket: list[Array]) -> Array:
+        rows = _groups.join_rows(bucket)
+        return _mean(rows, weights).astype(rows.dtype) if _is_floating(rows) else _first(rows)
 
-    return _by_bucket(reduce, leaves, buckets)
-
-
-def _by_bucket(
-    reduce: Callable[[Array], Array], leaves: list[Array], buckets: _groups.Indices
-) -> list[Array]:
-    """Reduces every leaf over workers, with one call of `reduce` for each bucket."""
-    reduced: dict[int, Array] = {}
-    for bucket in buckets:
-        own = [leaves[index] for index in bucket]
-        row = reduce(_groups.join_rows(own))
-        reduced.update(zip(bucket, _groups.split_rows(row, own), strict=True))
-    return [reduced[index] for index in range(len(leaves))]
+    return _groups.by_group(mean, leaves, buckets)
 
 
 def consensus_distance(
@@ -135,9 +124,9 @@ def consensus_distance(
     leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
     spans_processes = any(map(_groups.spans_processes, leaves))
     if mean is None:
-        if spans_processes:
-            return _distance_in_buckets(leaves, _groups.of_stacked(leaves))
-        return _distance(leaves, _groups.of_small_rows(leaves))
+        return _distance(
+            leaves, (_groups.of_stacked if spans_processes else _groups.of_small_rows)(leaves)
+        )
     means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
         raise ValueError(
@@ -169,12 +158,6 @@ def _distance_in_step(params: Any, mean: Any, axis_name: axis.AxisName) -> Array
 
 
 @on_own_mesh
-@jitted("buckets")
-def _distance_in_buckets(leaves: list[Array], buckets: _groups.Indices) -> Array:
-    return _distance_from(leaves, _by_bucket(_mean, leaves, buckets))
-
-
-@on_own_mesh
 @jitted()
 def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
     """Sums each worker's squares over all leaves first, so that the workers add up one scalar."""
@@ -191,23 +174,13 @@ def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
 @jitted("buckets")
 def _distance(leaves: list[Array], buckets: _groups.Indices) -> Array:
     joined = [_groups.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
-    squares = [_mean_square_distance(_real(at_least_float32(rows))) for rows in joined]
-    return jnp.sqrt(_total(squares))
+    return _distance_from(joined, [*map(_mean, joined)])
 
 
 def _total(squares: list[Array]) -> Array:
     is_wide = any(square.dtype == jnp.float64 for square in squares)
     total = jnp.float64 if is_wide else jnp.float32
     return sum((square.astype(total) for square in squares), start=jnp.zeros((), total))
-
-
-def _mean_square_distance(leaf: Array) -> Array:
-    # On CPU, a product sums a few long rows ten times faster than XLA's reduction.
-    num_workers = len(leaf)
-    total = jnp.einsum("w,w...->...", jnp.ones(num_workers, leaf.dtype), leaf, precision="highest")
-    # If only some workers hold a mask in an entry, the others still make the distance infinite.
-    deviation = jnp.where(leaf <= _LOWEST, 0, leaf - total[None] / num_workers)
-    return jnp.sum(jnp.square(deviation)) / num_workers
 
 
 def _stacked(owner: str, leaves: list[Any]) -> list[Any]:

@@ -3,6 +3,7 @@
 Through bytes, JAX would silently take a derivative of zero, so that is refused or gets a warning.
 """
 
+import math
 import warnings
 
 import jax
@@ -20,43 +21,26 @@ def packed_size(count: int, width: int) -> int:
 
 def pack(codes: Array, width: int) -> Array:
     """Packs integers below 2^width into uint8 [packed_size], least significant bit first."""
-    codes = codes.ravel()
     if not width:
         return jnp.zeros(0, jnp.uint8)
-    if 8 % width:
-        return _regrouped(codes, width, 8)[: packed_size(codes.size, width)].astype(jnp.uint8)
-    groups = _runs(codes.astype(jnp.uint8), 8 // width)
-    return (groups << _shifts(width)).sum(axis=1, dtype=jnp.uint8)
+    return _regrouped(codes.ravel(), width, 8)[: packed_size(codes.size, width)].astype(jnp.uint8)
 
 
 def unpack(message: Array, count: int, width: int) -> Array:
     """The inverse of `pack`: int32 [count]."""
     if not width:
         return jnp.zeros(count, jnp.int32)
-    if 8 % width:
-        return _regrouped(message, 8, width)[:count].astype(jnp.int32)
-    codes = (message[:, None] >> _shifts(width)) & np.uint8(2**width - 1)
-    return codes.ravel()[:count].astype(jnp.int32)
+    return _regrouped(message, 8, width)[:count].astype(jnp.int32)
 
 
 def _regrouped(fields: Array, old: int, new: int) -> Array:
     """Cuts a stream of fields of `old` bits into fields of `new` bits, which may straddle them."""
-    offsets = old * np.arange(new)[None, None] - new * np.arange(old)[None, :, None]
+    period = math.lcm(old, new)  # in bits: both kinds of field end there
+    offsets = np.arange(0, period, old)[None, None] - np.arange(0, period, new)[None, :, None]
     left, right = (np.clip(sign * offsets, 0, 31).astype(np.uint32) for sign in (1, -1))
-    pieces = _runs(fields.astype(jnp.uint32), new)[:, None] << left >> right
-    return (pieces.sum(2, jnp.uint32) & np.uint32(2**new - 1)).ravel()
-
-
-def _runs(array: Array, length: int) -> Array:
-    """Cuts the last axis into runs, of which the last is padded with zeros."""
-    *leading, size = array.shape
-    if size % length:
-        array = jnp.pad(array, [(0, 0)] * len(leading) + [(0, -size % length)])
-    return array.reshape(*leading, -(-size // length), length)
-
-
-def _shifts(width: int) -> np.ndarray:
-    return np.arange(0, 8, width, dtype=np.uint8)[None]
+    length = period // old
+    runs = jnp.pad(fields.astype(jnp.uint32), (0, -fields.size % length)).reshape(-1, 1, length)
+    return ((runs << left >> right).sum(2, jnp.uint32) & np.uint32(2**new - 1)).ravel()
 
 
 def pack_indices(indices: Array, size: int) -> Array:

@@ -161,7 +161,13 @@ class Graph:
 
     def turn(self, number: int) -> "Graph":
         """The graph of one turn's routes, with that turn's weights."""
-        return _turn(self, number)
+        if not 0 <= number < self.num_turns:
+            raise ValueError(f"Graph: {self.name} has turns 0 to {self.num_turns - 1}; got {number}")
+        of_turn = self.turns == number
+        weights = self.turn_weights[of_turn]
+        together = np.zeros(len(weights), int)  # one turn
+        name, taken = f"{self.name}, turn {number}", self.receives[of_turn]
+        return Graph(name, self.sources[of_turn], weights, together, receives=taken)
 
     def subgraph(self, workers: Sequence[int]) -> "Graph":
         """The graph restricted to some of its workers, which are renumbered from 0.
@@ -194,17 +200,6 @@ class Graph:
 
 
 @functools.cache
-def _turn(graph: Graph, number: int) -> Graph:
-    if not 0 <= number < graph.num_turns:
-        raise ValueError(f"Graph: {graph.name} has turns 0 to {graph.num_turns - 1}; got {number}")
-    of_turn = graph.turns == number
-    weights = graph.turn_weights[of_turn]
-    together = np.zeros(len(weights), int)  # one turn
-    name, taken = f"{graph.name}, turn {number}", graph.receives[of_turn]
-    return Graph(name, graph.sources[of_turn], weights, together, receives=taken)
-
-
-@functools.cache
 def _subgraph(graph: Graph, workers: tuple[int, ...]) -> Graph:
     if not workers or list(workers) != sorted({*range(graph.num_workers)} & {*workers}):
         raise ValueError(
@@ -234,12 +229,6 @@ def check_size(name: str, num_routes: int, num_workers: int) -> None:
     limits.check(name, "the number of workers", num_workers, limits.MAX_WORKERS)
     size = f"routes times workers ({num_routes} x {num_workers})"
     limits.check(name, size, num_routes * num_workers, limits.MAX_GRAPH_ENTRIES)
-
-
-def with_equal_weights(name: str, shifts: Sequence[Int[np.ndarray, " W"]], num_workers: int) -> Graph:
-    """A graph with these rows of sources, and equal weights for a worker and all its sources."""
-    sources = np.array(shifts, np.int64).reshape(len(shifts), num_workers)
-    return Graph(name, sources, np.full(sources.shape, 1 / (1 + len(shifts))))
 
 
 def read_only(array: np.ndarray) -> np.ndarray:

@@ -43,6 +43,11 @@ def check_compressor(owner: str, compressor: Any) -> None:
         )
 
 
+def compression_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Selects the options of compressors from all options of a protocol."""
+    return {one.name: options[one.name] for one in COMPRESSION if one.name in options}
+
+
 def make_compressor(
     compressor: str | Compressor,
     fraction: float,

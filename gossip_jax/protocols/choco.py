@@ -25,6 +25,7 @@ from gossip_jax.protocols._compressed import (
     COMPRESSION,
     assembled,
     check_compressor,
+    compression_options,
     encoded,
     make_compressor,
 )
@@ -159,34 +160,12 @@ def choco(
     return Protocol(init, update, "after", axis_name)
 
 
-def _make(
-    compressor: str | Compressor,
-    fraction: float,
-    bits: int,
-    gamma: float,
-    key: Array | None = None,
-    *,
-    chunk: int | None = None,
-    tile: int | None = None,
-    value_bits: int | None = None,
-    pack_indices: bool = False,
-) -> Protocol:
-    made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
-    return choco(made, gamma, key=key)
+def _make(gamma: float, key: Array | None = None, **compression: Any) -> Protocol:
+    return choco(make_compressor(**compression), gamma, key=key)
 
 
-def _traffic(
-    rounds: Round,
-    params: Any,
-    compressor: str | Compressor,
-    fraction: float,
-    bits: int,
-    chunk: int | None = None,
-    tile: int | None = None,
-    value_bits: int | None = None,
-    pack_indices: bool = False,
-) -> traffic.Traffic:
-    made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
+def _traffic(rounds: Round, params: Any, compressor: Any, **options: Any) -> traffic.Traffic:
+    made = make_compressor(compressor, **compression_options(options))
     return traffic.point_to_point(rounds, made.message(float32_shapes(params)))
 
 

@@ -4,6 +4,8 @@ every τ steps:  φ ← outer(φ, (1/W) Σ_k (φ - θ_k - u_k)),    θ_i ← φ
 """
 
 import dataclasses
+import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -18,6 +20,7 @@ from gossip_jax.protocols._compressed import (
     COMPRESSION,
     check_compressor,
     compressed_mean,
+    compression_options,
     make_compressor,
 )
 from gossip_jax.protocols._outer import (
@@ -31,7 +34,7 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights, built_in
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 class OuterState(NamedTuple):
@@ -113,7 +116,8 @@ def diloco(
     """
     mean = OuterMean("diloco", axis_name, wire_dtype, compressor, key)
     protocol = outer_mean("diloco", nesterov() if outer is None else outer, period, axis_name, mean)
-    return allowing_sampling(allowing_weights(protocol))
+    protocol.allows_weights = protocol.allows_sampling = True
+    return protocol
 
 
 def outer_mean(
@@ -210,13 +214,14 @@ class OuterMean:
 
 
 def compressor_from_options(
-    owner: str, compressor: str | Compressor | None, **options: Any
+    owner: str, compressor: str | Compressor | None = None, **options: Any
 ) -> Compressor | None:
     """Creates the compressor that `MESSAGE_OPTIONS` describe, if any.
 
     Raises:
       ValueError: an option of compressors is set without a compressor.
     """
+    options = compression_options(options)
     given = {name: value for name, value in options.items() if value is not None and value is not False}
     if compressor is not None:
         arguments: dict[str, Any] = _COMPRESSION_DEFAULTS | given | {"compressor": compressor}
@@ -224,11 +229,6 @@ def compressor_from_options(
     if given:
         raise ValueError(f"{owner}: {', '.join(given)} has no effect without a compressor")
     return None
-
-
-def compression_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Selects the options of compressors from all options of a protocol."""
-    return {name: value for name, value in options.items() if name in _COMPRESSION_DEFAULTS}
 
 
 MESSAGE_OPTIONS = (
@@ -252,31 +252,27 @@ DEFAULTS = SGD_DEFAULTS | {"learning_rate": 0.005}
 """The outer SGD makes steps seven times as long. At 0.01, runs with small batches diverge."""
 
 
-def _make(
+def from_options(
+    factory: Callable[..., Protocol],
     outer_learning_rate: float,
     outer_momentum: float,
-    period: int,
-    wire_dtype: Any = None,
     compressor: str | Compressor | None = None,
     key: Array | None = None,
-    **compression: Any,
-) -> Protocol:
-    outer = nesterov(outer_learning_rate, outer_momentum)
-    made = compressor_from_options("diloco", compressor, **compression)
-    return diloco(outer, period, wire_dtype=wire_dtype, compressor=made, key=key)
-
-
-def _traffic(
-    rounds: Round,
-    params: Any,
-    period: int,
-    wire_dtype: Any = None,
-    compressor: str | Compressor | None = None,
     **options: Any,
-) -> Traffic:
-    made = compressor_from_options("diloco", compressor, **compression_options(options))
-    mean = OuterMean("diloco", wire_dtype=wire_dtype, compressor=made)
-    return mean.count_traffic(rounds, float32_shapes(params), period)
+) -> Protocol:
+    """Calls the factory of a DiLoCo with the `OUTER` options, the `MESSAGE_OPTIONS` and its own."""
+    made = compressor_from_options(factory.__name__, compressor, **options)
+    own = {name: value for name, value in options.items() if name not in _COMPRESSION_DEFAULTS}
+    return factory(nesterov(outer_learning_rate, outer_momentum), compressor=made, key=key, **own)
+
+
+def mean_from_options(owner: str, wire_dtype: Any = None, **options: Any) -> OuterMean:
+    """Creates the mean that `MESSAGE_OPTIONS` describe, to count its traffic."""
+    return OuterMean(owner, wire_dtype=wire_dtype, compressor=compressor_from_options(owner, **options))
+
+
+def _traffic(rounds: Round, params: Any, period: int, **options: Any) -> Traffic:
+    return mean_from_options("diloco", **options).count_traffic(rounds, float32_shapes(params), period)
 
 
 SPEC = Spec(
@@ -292,7 +288,7 @@ SPEC = Spec(
     rounds="none",
     traffic=_traffic,
     options=(*OUTER, communication_period(100), *MESSAGE_OPTIONS),
-    make=_make,
+    make=functools.partial(from_options, diloco),
     needs_all=True,
     can_resize=True,
     can_overlap=True,

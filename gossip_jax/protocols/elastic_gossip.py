@@ -22,7 +22,7 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round, contacts_on
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, moving_rate
-from gossip_jax.spec._protocol import Protocol, allowing_weights, built_in
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 @built_in
@@ -101,9 +101,9 @@ def elastic_gossip(
 
     # `mixing` sends the parameters, and adds `weight * (θ_k - θ_i)` for each route to the update. That
     # arithmetic is `move` in `exchange.mix`; the weights above, α or 0, make it Elastic Gossip.
-    return allowing_weights(
-        mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)
-    )
+    protocol = mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)
+    protocol.allows_weights = True
+    return protocol
 
 
 def _check_matchings(graph: Graph, wire_bits: int | None) -> None:

@@ -7,13 +7,13 @@ push:  θ_i ← u_i + mean of θ_i and of θ_k for every k that selected i
 from typing import Any, Literal
 
 from jax import Array
-from jax.typing import DTypeLike
 
 from gossip_jax._base._typing import PyTree
 from gossip_jax.mixing import gather_by_route, received
 from gossip_jax.protocols._pairwise import mixing
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round, initiated
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 from gossip_jax.spec._protocol import Protocol, built_in
 
@@ -89,14 +89,8 @@ def _push(round: Round) -> tuple[Round, Array]:
 _WEIGHTS = {"pull": _pull, "push": _push}
 
 
-def _traffic(
-    rounds: Round,
-    params: PyTree,
-    wire_dtype: DTypeLike | None = None,
-    num_devices: int | None = None,
-    variant: traffic.Direction = "pull",
-) -> traffic.Traffic:
-    return traffic.point_to_point(rounds, params, wire_dtype, num_devices, direction=variant)
+def _traffic(rounds: Round, params: PyTree, wire_dtype: Any, variant: traffic.Direction) -> Traffic:
+    return traffic.point_to_point(rounds, params, wire_dtype, direction=variant)
 
 
 SPEC = Spec(

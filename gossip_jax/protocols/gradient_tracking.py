@@ -12,7 +12,7 @@ import optax
 from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax._base._finite import is_finite
-from gossip_jax.mixing import graph_weights
+from gossip_jax.mixing import graph_weights, preserves_sum
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes, updated_params
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import point_to_point
@@ -89,7 +89,13 @@ def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") ->
 
     def checked(params: Any, round: Any) -> Round:
         round = _arguments.checked_round(name, params, round, axis_name)
-        _arguments.require_preserved_sum(name, round)
+        may_miss = round.inactive is not None
+        if not preserves_sum(round, may_miss):
+            raise ValueError(
+                f"{name}: mixing must not change the sum of all workers' parameters, and on "
+                f"{round.graph.name} it does{' while a worker is missing' if may_miss else ''}; "
+                f"use an undirected graph"
+            )
         return round
 
     def mixed(updates: Any, point: Any, directions: Any, round: Round) -> tuple[Any, Any]:

@@ -16,7 +16,7 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights, built_in
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 @built_in
@@ -60,7 +60,9 @@ def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -
       Stich, *Local SGD Converges Fast and Communicates Little*, 2019
       (https://arxiv.org/abs/1805.09767)
     """
-    return allowing_sampling(allowing_weights(averaging("local_sgd", period, axis_name, wire_dtype)))
+    protocol = averaging("local_sgd", period, axis_name, wire_dtype)
+    protocol.allows_weights = protocol.allows_sampling = True
+    return protocol
 
 
 def averaging(

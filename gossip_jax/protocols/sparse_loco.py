@@ -18,13 +18,15 @@ from gossip_jax.protocols._compressed import (
     COMPRESSION,
     check_compressor,
     compressed_mean,
+    compression_options,
     make_compressor,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol, allowing_weights, built_in
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 class SparseState(NamedTuple):
@@ -114,25 +116,20 @@ def sparse_loco(
         params = jax.tree.map(jnp.subtract, state.params, step)
         return params, SparseState(params, error)
 
-    return allowing_weights(periodic(owner, period, axis_name, init, synchronise, has_outer=True))
+    protocol = periodic(owner, period, axis_name, init, synchronise, has_outer=True)
+    protocol.allows_weights = True
+    return protocol
 
 
 def _make(
-    compressor: str | Compressor,
-    fraction: float,
-    bits: int,
     period: int,
     error_decay: float,
     sparse_learning_rate: float,
-    key: Array | None = None,
-    *,
-    chunk: int | None = None,
-    tile: int | None = None,
-    value_bits: int | None = None,
-    pack_indices: bool = False,
     mean_over_senders: bool = False,
+    key: Array | None = None,
+    **compression: Any,
 ) -> Protocol:
-    made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
+    made = make_compressor(**compression)
     return sparse_loco(
         made, period, error_decay, sparse_learning_rate, key=key, mean_over_senders=mean_over_senders
     )
@@ -142,21 +139,8 @@ def _or_default(compressor: Any) -> Any:
     return top_k(1 / 32, chunk=4096) if compressor is None else compressor
 
 
-def _traffic(
-    rounds: Round,
-    params: Any,
-    compressor: str | Compressor,
-    fraction: float,
-    bits: int,
-    period: int,
-    chunk: int | None = None,
-    tile: int | None = None,
-    value_bits: int | None = None,
-    pack_indices: bool = False,
-) -> traffic.Traffic:
-    made = make_compressor(
-        _or_default(compressor), fraction, bits, chunk, tile, value_bits, pack_indices
-    )
+def _traffic(rounds: Round, params: Any, compressor: Any, period: int, **options: Any) -> Traffic:
+    made = make_compressor(_or_default(compressor), **compression_options(options))
     return traffic.all_gather(rounds, made.message(float32_shapes(params)), period)
 
 

@@ -20,7 +20,7 @@ from gossip_jax import exchange
 from gossip_jax._base import _finite, checks, limits
 from gossip_jax._base._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
-from gossip_jax.protocols import _fragment_optimizer, _outer
+from gossip_jax.protocols import _outer
 from gossip_jax.protocols._fragments import (
     Pattern,
     Piece,
@@ -36,14 +36,14 @@ from gossip_jax.protocols.diloco import (
     OUTER,
     OuterMean,
     check_outer,
-    compression_options,
-    compressor_from_options,
+    from_options,
+    mean_from_options,
     nesterov,
 )
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
-from gossip_jax.spec import Option, Spec, _arguments, _optimizer, communication_period
+from gossip_jax.spec import Option, Spec, _arguments, communication_period
 from gossip_jax.spec._protocol import Protocol, Turns, built_in
 
 _NAME = "streaming_diloco"
@@ -161,15 +161,7 @@ def streaming_diloco(
     check_pattern(_NAME, pattern)
     mean = OuterMean(_NAME, axis_name, wire_dtype, compressor, key)
     stream = _Stream(outer, mean, count, period // count, delay, merge, pattern, axis_name)
-    return Protocol(
-        stream.init,
-        stream.update,
-        "after",
-        axis_name,
-        goes_by_step=True,
-        make_apply=lambda local: _optimizer.then(local, stream.synchronise),
-        turns=Turns(stream.is_due),
-    )
+    return _outer.synchronising(_NAME, axis_name, stream.init, stream.advance, Turns(stream.is_due))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -191,24 +183,15 @@ class _Stream:
 
     def init(self, params: Any) -> StreamingState:
         start = _outer.float32_copy(_outer.common_start(params, self.axis_name))
-        optimizers = _fragment_optimizer.init(self.outer, start, self.count)
+        optimizers = _init_outer(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
         named = self.pattern if isinstance(self.pattern, str) else "auto" * (self.pattern is None)
         kind = _STATES.get(named, ChosenState)
         return kind(start, optimizers, flight, self.mean.init_error(start))
 
-    def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round = _arguments.checked_round(_NAME, params, round, self.axis_name)
-        _arguments.refuse_masked(_NAME, round)
-        return self._advance(updates, jax.tree.leaves(params), state, round)
-
-    def synchronise(self, params: Any, state: Any, *, round: Any = None, **_: Any) -> tuple[Any, Any]:
-        round = _arguments.checked_round(_NAME, params, round, self.axis_name)
-        _arguments.refuse_masked(_NAME, round)
-        return self._advance(params, None, state, round)
-
-    def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:
+    def advance(self, tree: Any, base: Any, state: Any, round: Round, _: Any) -> tuple[Any, Any]:
         """Sends and applies the fragments that are due. `tree` is the values of a `Replica`."""
+        _arguments.refuse_masked(_NAME, round)
         values, structure = jax.tree.flatten(tree)
         if not values:
             return tree, state
@@ -233,6 +216,9 @@ class _Stream:
             gradients, state = self._average(fragments[fragment], replica, state, round)
             return self._apply(fragment, fragments[fragment], gradients, replica, state)
 
+        def on_auto_axes(run: Callable[..., Any], carry: Any) -> Any:
+            return with_auto_axes(run, (carry, base, round), like=carry)
+
         def in_turn(step: Array, action: Callable[..., Any], carry: Any) -> Any:
             """Runs `action` for the fragment whose turn is at `step`, if there is one."""
 
@@ -240,18 +226,12 @@ class _Stream:
                 replica, state = action(fragment, Replica(carry[0], base), carry[1], round)
                 return replica.values, state
 
-            def change(fragment: int, carry: Any) -> Any:
-                return with_auto_axes(
-                    functools.partial(run, fragment), (carry, base, round), like=carry
-                )
-
             def select(carry: Any) -> Any:
                 # Unlike `lax.switch`, this does not copy the other fragments.
                 for fragment in filter(fragments.__getitem__, range(self.count)):
                     is_turn = (step // self.interval) % self.count == fragment
-                    carry = exchange.when(
-                        is_turn, functools.partial(change, fragment), carry, self.axis_name
-                    )
+                    change = functools.partial(on_auto_axes, functools.partial(run, fragment))
+                    carry = exchange.when(is_turn, change, carry, self.axis_name)
                 return carry
 
             return exchange.when(
@@ -289,7 +269,7 @@ class _Stream:
         state: StreamingState,
     ) -> tuple[Replica, StreamingState]:
         """Runs the outer step of a fragment, and merges the result into the replica."""
-        new, optimizers = _fragment_optimizer.step(
+        new, optimizers = _step_outer(
             self.outer, fragment, pieces, gradients, state.optimizers, state.params
         )
         for piece, outer in zip(pieces, new, strict=True):
@@ -302,43 +282,96 @@ class _Stream:
         )
 
 
-def _make(
-    outer_learning_rate: float,
-    outer_momentum: float,
-    period: int,
-    fragments: int,
-    delay: int,
-    merge: float,
-    pattern: Any = None,
-    wire_dtype: Any = None,
-    compressor: str | Compressor | None = None,
-    key: Array | None = None,
-    **compression: Any,
-) -> Protocol:
-    outer = nesterov(outer_learning_rate, outer_momentum)
-    made = compressor_from_options(_NAME, compressor, **compression)
-    return streaming_diloco(
-        outer, period, fragments, delay, merge, "workers", pattern, wire_dtype, made, key
+def _init_outer(outer: optax.GradientTransformation, params: Any, num_fragments: int) -> Any:
+    """Returns the state of an outer optimizer that steps one fragment at a time, and sees all of φ.
+
+    It has the structure of the optimizer's own. Arrays that mirror a parameter, such as a momentum, are
+    stored once, and each fragment changes only its pieces of them. Every other array, such as a step
+    count, has a copy for each fragment, along a new last axis.
+    """
+    state = outer.init(params)
+    leaves, structure = jax.tree.flatten(state)
+    return structure.unflatten(
+        jnp.stack([leaf] * num_fragments, axis=-1) if mirrored is None else leaf
+        for leaf, mirrored in zip(leaves, _mirrored_parameters(state, params), strict=True)
     )
+
+
+def _step_outer(
+    outer: optax.GradientTransformation,
+    fragment: int,
+    pieces: Sequence[Piece],
+    gradients: Sequence[Array],
+    state: Any,
+    params: Any,
+) -> tuple[list[Array], Any]:
+    """Steps one fragment. The outer gradient is zero elsewhere, and XLA drops the work done there.
+
+    Args:
+      outer: the outer optimizer.
+      fragment: the fragment's number.
+      pieces: its pieces.
+      gradients: the outer gradient of each piece.
+      state: from `_init_outer` or an earlier step.
+      params: the outer parameters.
+
+    Returns:
+      The new outer parameters of each piece, and the new state.
+    """
+    mirrored = _mirrored_parameters(jax.eval_shape(outer.init, params), params)
+    stored, structure = jax.tree.flatten(state)
+    own = [leaf[..., fragment] if i is None else leaf for leaf, i in zip(stored, mirrored, strict=True)]
+    padded, params_structure = jax.tree.flatten(jax.tree.map(jnp.zeros_like, params))
+    for piece, gradient in zip(pieces, gradients, strict=True):
+        padded[piece.leaf] = piece.replace(padded[piece.leaf], gradient)
+    new_params, new_state = _outer.outer_update(
+        outer, params_structure.unflatten(padded), structure.unflatten(own), params
+    )
+    by_leaf = {piece.leaf: piece for piece in pieces}
+
+    def store(old: Array, new: Array, index: int | None) -> Array:
+        if index is None:
+            return old.at[..., fragment].set(new)
+        piece = by_leaf.get(index)
+        return old if piece is None else piece.replace(old, piece.select(new))
+
+    new_leaves = jax.tree.leaves(new_params)
+    state = structure.unflatten(map(store, stored, jax.tree.leaves(new_state), mirrored))
+    return [piece.select(new_leaves[piece.leaf]) for piece in pieces], state
+
+
+def _mirrored_parameters(state: Any, params: Any) -> list[int | None]:
+    """Returns, for each leaf of an optimizer state, the index of the parameter that it mirrors."""
+
+    def is_masked(node: Any) -> bool:
+        return isinstance(node, optax.MaskedNode)
+
+    slots, structure = jax.tree.flatten(params, is_leaf=is_masked)
+
+    def is_like_params(node: Any) -> bool:
+        return jax.tree.structure(node, is_leaf=is_masked) == structure
+
+    found: list[int | None] = []
+    for node in jax.tree.leaves(state, is_leaf=is_like_params):
+        if not is_like_params(node):
+            found.append(None)
+            continue
+        index = 0
+        for leaf, param in zip(jax.tree.leaves(node, is_leaf=is_masked), slots, strict=True):
+            if not is_masked(leaf):
+                is_mirror = not is_masked(param) and jnp.shape(leaf) == jnp.shape(param)
+                found.append(index if is_mirror else None)
+            index += not is_masked(param)
+    return found
 
 
 def _traffic(
-    rounds: Round,
-    params: Any,
-    period: int,
-    fragments: int,
-    pattern: Any = None,
-    wire_dtype: Any = None,
-    compressor: str | Compressor | None = None,
-    **options: Any,
+    rounds: Round, params: Any, period: int, fragments: int, pattern: Any = None, **options: Any
 ) -> Traffic:
-    made = compressor_from_options(_NAME, compressor, **compression_options(options))
-    mean = OuterMean(_NAME, wire_dtype=wire_dtype, compressor=made)
+    mean = mean_from_options(_NAME, **options)
     shapes, interval = _outer.float32_shapes(params), period // fragments
-    is_due, turns = (
-        traffic.is_sync_step(rounds, interval),
-        np.asarray(rounds.step) // interval % fragments,
-    )
+    is_due = traffic.is_sync_step(rounds, interval)
+    turns = np.asarray(rounds.step) // interval % fragments
     total = traffic.Traffic.zero(rounds.num_workers)
     for fragment, pieces in enumerate(partition(_NAME, shapes, fragments, pattern)):
         if pieces:
@@ -367,7 +400,7 @@ SPEC = Spec(
         Option("pattern", Pattern, "How the parameters are split into fragments.", shown="auto"),
         *MESSAGE_OPTIONS,
     ),
-    make=_make,
+    make=functools.partial(from_options, streaming_diloco),
     needs_all=True,
     can_resize=True,
     defaults=DEFAULTS,

@@ -132,8 +132,7 @@ class Round:
         return round
 
     def _set(self, **fields: Any) -> None:
-        for name, value in fields.items():
-            object.__setattr__(self, name, value)
+        vars(self).update(fields)
 
     @property
     def num_workers(self) -> int:
@@ -387,10 +386,7 @@ def _check_peers(peer: np.ndarray, graph: Graph) -> None:
             f"Round: peer[{worker}] is {peer[where]}; it must be -1 (nobody) or another worker: 0 to "
             f"{num_workers - 1}, but not {worker} itself"
         )
-    has_route = np.eye(num_workers, dtype=bool)
-    route, receiver = np.nonzero(graph.receives)
-    has_route[receiver, graph.sources[route, receiver]] = True
-    missing = (peer >= 0) & ~has_route[workers, np.maximum(peer, 0)]
+    missing = (peer >= 0) & (first_routes(graph)[workers, peer] == graph.num_routes)
     if missing.any():
         *_, worker = where = tuple(np.argwhere(missing)[0])
         raise ValueError(

@@ -86,7 +86,6 @@ def static(graph: Graph, period: int = 1) -> CommunicationSchedule:
     return _Static(graph, checks.at_least_one("static", "period", period))
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
 class _Static(_RouteSchedule):
     def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
         return self._round(jnp.ones(self.graph.num_routes, bool), as_int32("step", step))
@@ -129,7 +128,6 @@ def round_robin(graph: Graph, period: int = 1) -> CommunicationSchedule:
     return _RoundRobin(graph, checks.at_least_one("round_robin", "period", period))
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
 class _RoundRobin(_RouteSchedule):
     def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
         step = as_int32("step", step)

@@ -84,15 +84,13 @@ def point_to_point(
       num_devices: the number of devices, each with W / num_devices workers. Default: W.
       direction: what a contact needs in a peer round.
     """
-    graph, count = rounds.graph, rounds.num_workers
-    device = np.arange(count) * (num_devices or count) // count
+    device, size = _devices(rounds.num_workers, num_devices), float(num_bytes(params, wire_dtype))
     if rounds.peer is None:
         times, contacts, needed = _count_routes(rounds, device)
     else:
         times, contacts, needed = _count_peers(rounds, device, direction)
-    sent = _over_routes(graph, times, float(contacts), params, wire_dtype, num_devices)
-    unneeded = sent.bytes_sent - needed * float(num_bytes(params, wire_dtype))
-    return dataclasses.replace(sent, bytes_unneeded=unneeded)
+    sent = _count_sent(rounds.graph, times, device)
+    return Traffic(float(contacts), sent * size, (sent - needed) * size)
 
 
 def unknown(rounds: Round, params: PyTree) -> Traffic:
@@ -135,11 +133,8 @@ def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, n
 
 def _active(rounds: Round) -> Bool[np.ndarray, "T W"]:
     shape = np.size(rounds.step), rounds.num_workers
-    return (
-        np.ones(shape, bool)
-        if rounds.inactive is None
-        else ~np.reshape(np.asarray(rounds.inactive), shape)
-    )
+    inactive = rounds.inactive
+    return np.ones(shape, bool) if inactive is None else ~np.asarray(inactive).reshape(shape)
 
 
 def _needed_by_active(sent: Traffic, rounds: Round, period: int) -> Traffic:
@@ -164,7 +159,8 @@ def expected_point_to_point(
     """
     times = draw.route_probability() * (num_updates // draw.period)
     exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)
-    return _over_routes(draw.graph, times, exchanges, params, wire_dtype, num_devices)
+    sent = _count_sent(draw.graph, times, _devices(draw.graph.num_workers, num_devices))
+    return Traffic(exchanges, sent * float(num_bytes(params, wire_dtype)), np.nan)
 
 
 def all_reduce(rounds: Round, params: Any, period: int = 1) -> Traffic:
@@ -175,13 +171,15 @@ def all_reduce(rounds: Round, params: Any, period: int = 1) -> Traffic:
       params: one worker's parameters, or their shapes and dtypes.
       period: τ.
     """
-    sent = _ring_all_reduce(rounds.num_workers, is_sync_step(rounds, period).sum().item(), params)
+    sent = expected_all_reduce(rounds.num_workers, params, is_sync_step(rounds, period).sum().item())
     return _needed_by_active(sent, rounds, period)
 
 
 def expected_all_reduce(num_workers: int, params: Any, num_updates: int, period: int = 1) -> Traffic:
     """The traffic of `all_reduce` over steps 1 to `num_updates`. It is deterministic."""
-    return _ring_all_reduce(num_workers, num_updates // period, params)
+    exchanges = num_updates // period if num_workers > 1 else 0
+    each = exchanges * 2 * (num_workers - 1) / num_workers * num_bytes(params)
+    return Traffic(exchanges, np.full(num_workers, each))
 
 
 def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
@@ -220,24 +218,13 @@ def num_bytes(params: Any, wire_dtype: Any = None) -> int:
     return sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(as_sent(params, wire_dtype)))
 
 
-def _over_routes(
-    graph: Graph,
-    times: np.ndarray,
-    exchanges: float,
-    params: Any,
-    wire_dtype: Any,
-    num_devices: int | None,
-) -> Traffic:
-    """The traffic if route e is used `times[e]` times."""
-    device = np.arange(graph.num_workers) * (num_devices or graph.num_workers) // graph.num_workers
+def _devices(num_workers: int, num_devices: int | None) -> np.ndarray:
+    """The device of each worker."""
+    return np.arange(num_workers) * (num_devices or num_workers) // num_workers
+
+
+def _count_sent(graph: Graph, times: np.ndarray, device: np.ndarray) -> np.ndarray:
+    """The replicas that each worker sends to other devices if route e is used `times[e]` times."""
     sources, times = graph.sources[times > 0], times[times > 0]
     messages = times[:, None] * (device[sources] != device)  # by route and receiver
-    replicas = np.bincount(sources.ravel(), messages.ravel(), graph.num_workers)
-    return Traffic(exchanges, replicas * float(num_bytes(params, wire_dtype)), np.nan)
-
-
-def _ring_all_reduce(num_workers: int, exchanges: int, params: Any) -> Traffic:
-    if num_workers == 1:
-        return Traffic.zero(1)
-    each = exchanges * 2 * (num_workers - 1) / num_workers * num_bytes(params)
-    return Traffic(exchanges, np.full(num_workers, each))
+    return np.bincount(sources.ravel(), messages.ravel(), graph.num_workers)

@@ -7,7 +7,6 @@ import jax.numpy as jnp
 
 from gossip_jax._base import axis
 from gossip_jax._base._typing import PyTree
-from gossip_jax.mixing import preserves_sum
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import _order
 
@@ -121,15 +120,4 @@ def require_fixed(owner: str, round: Round, may_be_silent: bool) -> None:
             f"{owner}: every round must use all routes{' or none' if may_be_silent else ''} of one "
             f"and the same graph, with no worker missing: use the schedule "
             f"gossip_jax.schedules.static(graph){period}"
-        )
-
-
-def require_preserved_sum(owner: str, round: Round) -> None:
-    """Raises ValueError unless mixing on the round's graph preserves the sum over workers."""
-    may_miss = round.inactive is not None
-    if not preserves_sum(round, may_miss):
-        raise ValueError(
-            f"{owner}: mixing must not change the sum of all workers' parameters, and on "
-            f"{round.graph.name} it does{' while a worker is missing' if may_miss else ''}; "
-            f"use an undirected graph"
         )

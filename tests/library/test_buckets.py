@@ -137,7 +137,7 @@ def test_metrics_send_one_bucket_and_one_scalar(monkeypatch):
         return sorted(arrays_sent(jax.jit(function).lower(tree)))
 
     assert sent(lambda tree: metrics._means(tree, buckets)) == ["f32[200]"]
-    assert sent(lambda tree: metrics._distance_in_buckets(tree, buckets)) == ["f32[200]", "f32[]"]
+    assert sent(lambda tree: metrics._distance(tree, buckets)) == ["f32[200]", "f32[]"]
     assert sent(lambda tree: metrics.consensus_distance(tree, mean)) == ["f32[]"]
 
 

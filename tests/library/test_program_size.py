@@ -12,7 +12,7 @@ from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 
 import gossip_jax as gj
-from gossip_jax.graphs.routing import plan_hops
+from gossip_jax.exchange._transport import plan_hops
 from tests.support.cases import AXES
 from tests.support.hlo import AS_IN_USE, collectives, computations
 

@@ -10,7 +10,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import exchange
 from gossip_jax.exchange import _transport
-from gossip_jax.graphs.routing import plan_hops
+from gossip_jax.exchange._transport import plan_hops
 from gossip_jax.schedules.rounds import all_routes
 from tests.support.cases import PLACEMENTS, placement
 

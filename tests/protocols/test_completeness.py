@@ -61,6 +61,9 @@ def test_a_protocol_is_registered_with_a_spec(protocol):
     given = {"axis_name", *(["learning_rate"] if spec.follows_learning_rate else [])}
     given |= {"key"} if spec.needs_key else set()
     arguments = set(inspect.signature(spec.make or spec.factory).parameters) - given
+    if "options" in arguments:  # a DiLoCo passes them on to its factory and to its compressor
+        passed = set(inspect.signature(spec.factory).parameters) - given - {"outer"}
+        arguments = arguments - {"options"} | passed | {"compression"}
     if "compression" in arguments:  # the options of compressors, as **compression
         arguments = arguments - {"compression"} | {option.name for option in COMPRESSION}
     assert {option.name for option in spec.options} - {"delayed"} == arguments

@@ -15,7 +15,6 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from gossip_jax._base import _groups, axis, limits
 from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._training.workers import _mapping, _shard_map
-from gossip_jax._training.workers._pmap import Pmapped
 
 Backend = Literal["auto", "pmap", "vmap", "shard_map"]
 
@@ -241,10 +240,10 @@ class Placement:
                 _mapping.check_arguments(arguments, keywords, in_axes, self.num_workers)
                 return mapped(*arguments)
 
-            compiled = jax.jit(checked, donate_argnums=_as_tuple(donate_argnums))
+            compiled = jax.jit(checked, donate_argnums=donate_argnums)
             has_inner_axes = self.mesh is not None and len(self.mesh.axis_names) > 1
             is_renamed = has_inner_axes and self.mesh_axis != self.axis_name
-            return _shard_map.WithoutSetMesh(compiled) if is_renamed else compiled
+            return _shard_map.without_set_mesh(compiled) if is_renamed else compiled
 
         if self.mesh is None:
             size = self.num_workers
@@ -255,7 +254,7 @@ class Placement:
         auto, explicit = (
             jitted(self._sharded(function, in_axes, mesh, renamed)) for mesh in (self.mesh, renamed)
         )
-        return _shard_map.ExplicitMapped(given, self.axis_name, self.mesh, auto, explicit)
+        return _shard_map.in_either_style(given, self.axis_name, self.mesh, auto, explicit)
 
     def pmap(
         self,
@@ -277,7 +276,27 @@ class Placement:
                 f"{self.backend} and {jax.process_count()} process(es). Use map"
             )
         in_axes, function = _mapping.checked_axes(in_axes), _mapping.with_result_checks(function)
-        return Pmapped(function, in_axes, _as_tuple(donate_argnums), self.axis_name, self.devices)
+
+        @functools.cache
+        def pmapped(structure: Any) -> Any:
+            # An axis for each leaf: jax.pmap (0.10 to 0.12) takes an axis for each argument for just
+            # that if the arguments happen to have as many leaves as there are arguments.
+            trees = structure.children()
+            both = zip(trees, _mapping.axes_per_argument(in_axes, len(trees)), strict=True)
+            axes = tuple(tree.unflatten([in_axis] * tree.num_leaves) for tree, in_axis in both)
+            return jax.pmap(
+                function,
+                self.axis_name,
+                in_axes=axes,
+                donate_argnums=donate_argnums,
+                devices=self.devices,
+            )
+
+        def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+            _mapping.check_arguments(arguments, keywords, in_axes, self.num_workers)
+            return getattr(pmapped(jax.tree.structure(arguments)), method)(*arguments)
+
+        return _mapping.Wrapped(run)
 
     def _sharded(
         self, function: Callable[..., Any], in_axes: _mapping.Axes, mesh: Mesh, typed_on: Mesh
@@ -362,14 +381,13 @@ class Placement:
         """Copies stacked values to the host of every process, as NumPy arrays [W, ...]."""
         if not self.has_several_processes:
             return jax.device_get(jax.tree.map(_alias, tree))
+
+        def rows(bucket: list[jax.Array]) -> np.ndarray:
+            return jax.device_get(self.share(_join_rows(bucket) if len(bucket) > 1 else bucket[0]))
+
         leaves, structure = jax.tree.flatten(tree)
-        gathered: dict[int, np.ndarray] = {}
         # Bucket by bucket, because every device holds all W rows of what is being gathered.
-        for bucket in _groups.of_stacked(leaves):
-            own = [leaves[index] for index in bucket]
-            rows = jax.device_get(self.share(_join_rows(own) if len(own) > 1 else own[0]))
-            gathered.update(zip(bucket, _groups.split_rows(rows, own), strict=True))
-        return structure.unflatten([gathered[index] for index in range(len(leaves))])
+        return structure.unflatten(_groups.by_group(rows, leaves, _groups.of_stacked(leaves)))
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
         """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
@@ -394,10 +412,6 @@ class Placement:
 
 
 _join_rows = on_own_mesh(jax.jit(_groups.join_rows))
-
-
-def _as_tuple(numbers: int | Sequence[int]) -> tuple[int, ...]:
-    return (numbers,) if isinstance(numbers, int) else tuple(numbers)
 
 
 def _copies(leaves: list[Any], number: int) -> list[Any]:

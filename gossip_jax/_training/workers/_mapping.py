@@ -21,6 +21,26 @@ Axes = int | tuple[int | None, ...] | None
 """0 or None for each argument, or a single 0 or None for all arguments."""
 
 
+class Wrapped:
+    """A mapped function that is called and lowered through `run(method, arguments, keywords)`.
+
+    The method is "__call__" or "lower". All other attributes are those of the function `jitted`.
+    """
+
+    def __init__(self, run: Callable[[str, tuple[Any, ...], dict[str, Any]], Any], jitted: Any = None):
+        self._run, self._jitted = run, jitted
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return self._run("__call__", arguments, keywords)
+
+    def lower(self, *arguments: Any) -> jax.stages.Lowered:
+        """As the method of a jitted function."""
+        return self._run("lower", arguments, {})
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_jitted"), name)
+
+
 def checked_axes(in_axes: int | Sequence[int | None] | None) -> Axes:
     """Returns `in_axes` with a sequence as a tuple; ValueError unless it holds only 0 and None."""
     in_axes = tuple(in_axes) if isinstance(in_axes, Sequence) else in_axes

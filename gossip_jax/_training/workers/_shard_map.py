@@ -17,6 +17,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax._base import axis
 from gossip_jax._base._mesh import setting, spec_of
+from gossip_jax._training.workers._mapping import Wrapped
 
 # JAX has no public exception class for these errors.
 _ABOUT_SHARDING = re.compile(r"\b(Auto|Explicit)\b|[Ss]harding|\w@\w")
@@ -72,27 +73,18 @@ def shard_map_workers(
     return resharded
 
 
-class WithoutSetMesh:
+def without_set_mesh(jitted: Any) -> Wrapped:
     """A jitted function that is called and lowered with the mesh of `jax.set_mesh` unset.
 
     JAX lowers a nested shard_map, which `axis_index` needs beside Auto axes, on the mesh that is set.
     That fails if the function's own mesh has other axis names.
     """
 
-    def __init__(self, jitted: Any):
-        self._jitted = jitted
-
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+    def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
         with setting(None):
-            return self._jitted(*arguments, **keywords)
+            return getattr(jitted, method)(*arguments, **keywords)
 
-    def lower(self, *arguments: Any) -> jax.stages.Lowered:
-        """As the method of a jitted function."""
-        with setting(None):
-            return self._jitted.lower(*arguments)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_jitted"), name)
+    return Wrapped(run, jitted)
 
 
 def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
@@ -131,58 +123,49 @@ def on_mesh(tree: Any, mesh: Mesh, axis_name: str, is_stacked: bool) -> Any:
 
     Under `jax.set_mesh`, JAX computes only with arrays whose mesh has the same axis types.
     """
-    first = [axis_name] if is_stacked else []
 
     def of_leaf(leaf: Any) -> Any:
         if isinstance(leaf, Tracer):
             return reshard(leaf, mesh, axis_name if is_stacked else None)
-        return _relabelled(leaf, mesh, axis_name, first)
+        return _relabelled(leaf, mesh, axis_name, is_stacked)
 
     return jax.tree.map(of_leaf, tree)
 
 
-def _relabelled(leaf: jax.Array, mesh: Mesh, axis_name: str, first: list[Any]) -> jax.Array:
+def _relabelled(leaf: jax.Array, mesh: Mesh, axis_name: str, is_stacked: bool) -> jax.Array:
+    first = [axis_name] if is_stacked else []
     spec = restricted(getattr(leaf.sharding, "spec", ()), {*mesh.axis_names} - {axis_name})
     return jax.device_put(leaf, NamedSharding(mesh, PartitionSpec(*first, *spec[len(first) :])))
 
 
-class ExplicitMapped:
+def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, explicit: Any) -> Wrapped:
     """A mapped function that is traced with Explicit or Auto axes, whichever it is written for.
 
-    Explicit axes are tried first under `jax.set_mesh(mesh)`, and Auto axes otherwise.
+    `auto` is the jitted function on `auto_mesh`, and `explicit` the one on `mesh`. Explicit axes are
+    tried first under `jax.set_mesh(mesh)`, and Auto axes otherwise.
     """
+    worker_axis = auto_mesh.axis_names[mesh.axis_names.index(axis_name)]
+    uses_explicit = {True: True, False: False}  # by whether the mesh is set
 
-    def __init__(self, mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, explicit: Any):
-        """`auto` is the jitted function on `auto_mesh`, and `explicit` the one on `mesh`."""
-        self._mesh, self._axis_name, self._auto_mesh = mesh, axis_name, auto_mesh
-        self._auto, self._explicit = auto, explicit
-        self._uses_explicit = {True: True, False: False}  # by whether the mesh is set
+    def typed(leaf: Any) -> Any:
+        """Moves an array's sharding into its type, so that an FSDP array stays sharded."""
+        if isinstance(leaf, Tracer) or not isinstance(leaf, jax.Array):
+            return leaf
+        sharding = leaf.sharding
+        if not isinstance(sharding, NamedSharding) or sharding.mesh != auto_mesh:
+            return leaf
+        return _relabelled(leaf, mesh, axis_name, tuple(sharding.spec)[:1] == (worker_axis,))
 
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        def call(jitted: Any, arguments: Any) -> Any:
-            results = jitted(*arguments, **keywords)
-            if jitted is self._auto and is_set(self._mesh):
-                return on_mesh(results, self._mesh, self._axis_name, is_stacked=True)
-            return results
+    def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        context = is_set(mesh)
 
-        return self._in_either_style(call, arguments)
-
-    def lower(self, *arguments: Any) -> jax.stages.Lowered:
-        """As the method of a jitted function."""
-        return self._in_either_style(lambda jitted, given: jitted.lower(*given), arguments)
-
-    def __getattr__(self, name: str) -> Any:
-        """The other methods of a jitted function."""
-        return getattr(object.__getattribute__(self, "_auto"), name)
-
-    def _in_either_style(self, use: Callable[[Any, Any], Any], arguments: Any) -> Any:
         def attempt(is_explicit: bool) -> Any:
             if is_explicit:
-                return use(self._explicit, jax.tree.map(self._typed, arguments))
-            return use(self._auto, arguments)
+                return getattr(explicit, method)(*jax.tree.map(typed, arguments), **keywords)
+            results = getattr(auto, method)(*arguments, **keywords)
+            return on_mesh(results, mesh, axis_name, True) if context and method != "lower" else results
 
-        context = is_set(self._mesh)
-        preferred = self._uses_explicit[context]
+        preferred = uses_explicit[context]
         try:
             return attempt(preferred)
         except jax.errors.JaxRuntimeError:
@@ -191,16 +174,7 @@ class ExplicitMapped:
             if not _ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
                 raise
             results = attempt(not preferred)  # if this fails too, both errors are shown
-        self._uses_explicit[context] = not preferred
+        uses_explicit[context] = not preferred
         return results
 
-    def _typed(self, leaf: Any) -> Any:
-        """Moves an array's sharding into its type, so that an FSDP array stays sharded."""
-        if isinstance(leaf, Tracer) or not isinstance(leaf, jax.Array):
-            return leaf
-        sharding = leaf.sharding
-        if not isinstance(sharding, NamedSharding) or sharding.mesh != self._auto_mesh:
-            return leaf
-        worker_axis = self._auto_mesh.axis_names[self._mesh.axis_names.index(self._axis_name)]
-        first = [self._axis_name] if tuple(sharding.spec)[:1] == (worker_axis,) else []
-        return _relabelled(leaf, self._mesh, self._axis_name, first)
+    return Wrapped(run, auto)
