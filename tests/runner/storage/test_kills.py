@@ -55,7 +55,7 @@ def pausing(moment: str, arguments: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_a_run_killed_while_it_writes_resumes_bit_exactly(moment, unbroken, fork, tmp_path):
+def test_a_run_killed_while_it_writes_resumes_bit_exactly(moment, unbroken, fork, train_cli, tmp_path):
     path = tmp_path / "run"
     start = ["train", *RUN, "--out", str(path)]
     started = fork(pausing, moment, start)
@@ -64,10 +64,10 @@ def test_a_run_killed_while_it_writes_resumes_bit_exactly(moment, unbroken, fork
     assert started.wait() == -signal.SIGKILL, started.output
     assert [*path.rglob("*.unfinished"), *path.glob("*.partial")]
     assert not (path / "result.json").exists()
-    again = fork(
-        shallow.main, ["train", "--resume", str(path)] if (path / "config.json").exists() else start
+    code, shown, message = train_cli(
+        *(["--resume", path] if (path / "config.json").exists() else start[1:])
     )
-    assert again.wait() == 0, again.output
-    assert "Traceback" not in again.output
+    assert code == 0, message
+    assert "Traceback" not in shown + message
     assert not list(path.rglob("*.unfinished*"))
     assert outcome(path) == outcome(unbroken)
