@@ -23,7 +23,7 @@ _ADAMW = optax.adamw(model.LEARNING_RATE)
 _splits = functools.cache(model.splits)
 
 
-@functools.partial(jax.pmap, static_broadcasted_argnums=0)
+@functools.partial(jax.pmap, axis_name="workers", static_broadcasted_argnums=0)
 def _init(size: str, seed: Array) -> PyTree:
     params = model.init(size, jax.random.key(seed))
     return params, _ADAMW.init(params)
@@ -52,8 +52,8 @@ def _run(size: str, out: Path, state: PyTree, epochs: range, p: float = P) -> No
         batches = order.reshape(-1, WORKERS, model.BATCH // WORKERS)
         for count, rows in enumerate(batches, epoch * len(batches)):
             state = jax.block_until_ready(_step(state, (inputs[rows], targets[rows]), count, p))
-        curve.append(float(np.mean(_score(state[0], validation)[0])))
-    scores = {"p": p, "curve": curve, "test": float(np.mean(_score(state[0], test)[0]))}
+        curve.append(float(np.asarray(_score(state[0], validation)[0]).mean()))
+    scores = {"p": p, "curve": curve, "test": float(np.asarray(_score(state[0], test)[0]).mean())}
     out.mkdir(parents=True, exist_ok=True)
     for name, tree in zip(("params", "optimizer"), jax.device_get(state), strict=True):
         np.savez(out / name, *jax.tree.leaves(tree))
@@ -70,8 +70,9 @@ def resume(size: str, out: Path) -> None:
     leaves = [
         leaf for name in ("params", "optimizer") for leaf in np.load(out / f"{name}.npz").values()
     ]
-    state = jax.tree.unflatten(jax.tree.structure(_init(size, np.full(WORKERS, 0))), leaves)
-    _run(size, out, jax.pmap(lambda state: state)(state), range(EPOCHS, EPOCHS + 1))
+    fresh, structure = jax.tree.flatten(_init(size, np.full(WORKERS, 0)))
+    state = structure.unflatten(jax.device_put(leaves, [leaf.sharding for leaf in fresh]))
+    _run(size, out, state, range(EPOCHS, EPOCHS + 1))
 
 
 def load(size: str, out: Path) -> PyTree:
