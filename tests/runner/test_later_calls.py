@@ -96,6 +96,38 @@ def test_each_edit_takes_effect_in_the_next_call(train, monkeypatch):
     assert train(task, cache=False) == scores[-1]
 
 
+def test_an_edit_takes_effect_with_a_named_optimizer(train):
+    def init(key):
+        return jnp.arange(1.0, 7).reshape(2, 3)
+
+    task = runner.Task(data=TASK.data, init=init, loss=lambda params, x: jnp.mean((x @ params.T) ** 2))
+    edits = [{"schedule": lambda step, rate=rate: rate} for rate in (0.1, 0.2)]
+    edits += [edits[-1] | {"stacked": lambda params: True}]
+    with jax.numpy_dtype_promotion("standard"):  # for optax
+        scores = {train(dataclasses.replace(task, **edit), optimizer="lamb") for edit in edits}
+    assert len(scores) == len(edits)
+
+
+@pytest.mark.parametrize("wrap", [lambda function: function, jax.jit], ids=["plain", "jit"])
+def test_a_later_call_does_not_read_the_arrays_of_an_earlier_one(train, wrap):
+    def train_and_delete():
+        table = jnp.full((512, 3), 2.0)
+        scale = wrap(lambda params: (params[None] * table).mean(axis=0))
+        score = train(dataclasses.replace(TASK, loss=lambda params, x: loss(scale(params), x)))
+        table.delete()
+        return score
+
+    assert train_and_delete() == train_and_delete()
+
+
+def test_any_other_setting_of_jax_compiles_anew(train, compiled):
+    train()
+    compiled.clear()
+    with jax.debug_infs(True):
+        train()
+    assert compiled
+
+
 def test_a_callback_of_an_earlier_call_does_not_run(train):
     def logging_to(seen):
         def logged(params, batch):

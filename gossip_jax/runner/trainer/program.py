@@ -26,7 +26,7 @@ from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.runner.trainer.traces import Trace, Traces, compiled_once, keeper, signature
+from gossip_jax.runner.trainer.traces import Trace, Traces, Unique, compiled_once, keeper, signature
 from gossip_jax.runner.util import xla
 
 
@@ -47,7 +47,9 @@ class Programs:
         values: tuple[str, ...] = (),
     ) -> "Program":
         """Returns the program of such a `Step`. Raises ValueError if the devices do not fit."""
-        key = config.compiled(), updates_per_epoch, usage._replace(code=()), values
+        # Runs on one dataset have the same code. A program that was built without it serves none that
+        # has it, since it would be kept for later calls as if there were none.
+        key = config.compiled(), updates_per_epoch, usage._replace(code=bool(usage.code)), values
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -119,7 +121,7 @@ class Program:
         # No trace shows all that a user's protocol does in a run. Settings hold no task, with its data.
         is_own = own.is_own(compiled["protocol"]) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
-        self._code = object() if is_own else (repr(settings), updates_per_epoch, usage, values)
+        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values)
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None

@@ -21,7 +21,6 @@ from gossip_jax._base import axis
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.util import numerics
 
 T = TypeVar("T")
 
@@ -30,6 +29,12 @@ Keep = Callable[[Hashable, Callable[[], Any]], Any]
 
 MOST_KEPT = 32
 """The results that a process keeps for its later runs. A run adds about fifteen."""
+
+_EMBEDDED_BYTES = 1024  # from jax 0.12 on, a program refers to a larger constant instead of copying it
+
+
+class Unique:
+    """Stands for code that cannot be compared, or whose programs must end with their run."""
 
 
 class Trace:
@@ -75,10 +80,15 @@ class Trace:
 
     @functools.cached_property
     def code(self) -> Hashable:
-        """Equal for two traces only if they have the same operations and constants, and no effects."""
-        if self.jaxpr.effects:
-            return object()
-        return _token((_described(self.jaxpr, {}), hashing.of_arrays(self.constants), self._structure))
+        """Equal for two traces only if they have the same operations and constants.
+
+        It is `Unique` with effects, and with a large constant, which its owner may change or free.
+        """
+        constants = [*self.constants]
+        described = _described(self.jaxpr, {}, constants)
+        if self.jaxpr.effects or any(getattr(one, "nbytes", 0) > _EMBEDDED_BYTES for one in constants):
+            return Unique()
+        return _token((described, hashing.of_arrays(constants), self._structure))
 
 
 class Traces:
@@ -156,7 +166,9 @@ def kept(key: Hashable, make: Callable[[], T]) -> T:
     The key must hold the `Trace.code` of all of a user's code on which the result depends. The result
     must not refer to a run, whose memory would then stay. `jax.clear_caches` forgets all results.
     """
-    slot = _results((key, *numerics.here().values(), axis.is_on_cpu(), axis.is_on_gpu()))
+    if any(isinstance(part, Unique) for part in jax.tree.leaves(key)):
+        return make()
+    slot = _results((key, repr(jax.config.values), axis.is_on_cpu(), axis.is_on_gpu()))
     if not slot:
         slot.append(make())
     return slot[0]
@@ -197,10 +209,13 @@ for _cache in (_results, _token):
     register_backend_cache(_cache, "gossip_jax")
 
 
-def _described(value: Any, known: dict[int, Hashable]) -> Hashable:
-    """Returns a jaxpr or one of its parameters as a value. `known` holds the jaxprs so far, by ID."""
+def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> Hashable:
+    """Returns a jaxpr or one of its parameters as a value, and appends its `constants`.
+
+    `known` holds the jaxprs so far, by ID.
+    """
     if isinstance(value, tuple):
-        return (*(_described(one, known) for one in value),)
+        return (*(_described(one, known, constants) for one in value),)
     if not isinstance(value, Jaxpr | ClosedJaxpr):
         return value
     if id(value) not in known:
@@ -214,13 +229,14 @@ def _described(value: Any, known: dict[int, Hashable]) -> Hashable:
                 for one in variables
             )
 
-        found = [hashing.of_arrays(getattr(value, "consts", ()))]
-        found += [of_variables([*jaxpr.constvars, *jaxpr.invars])]
+        first = len(constants) if jaxpr.constvars else None
+        found = [first, of_variables([*jaxpr.constvars, *jaxpr.invars])]
+        constants += getattr(value, "consts", ())
         for one in jaxpr.eqns:
             # The rules of a custom derivative are new in each trace, and have been applied by now.
             has_rules = one.primitive.name in ("custom_jvp_call", "custom_vjp_call")
             params = one.params["call_jaxpr"] if has_rules else (*one.params.items(),)
             variables = of_variables([*one.invars, *one.outvars])
-            found.append((one.primitive, one.ctx, variables, _described(params, known)))
+            found.append((one.primitive, one.ctx, variables, _described(params, known, constants)))
         known[id(value)] = *found, of_variables(jaxpr.outvars)
     return known[id(value)]

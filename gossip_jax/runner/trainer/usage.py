@@ -18,7 +18,7 @@ from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
-from gossip_jax.runner.trainer.traces import Trace, as_unknown
+from gossip_jax.runner.trainer.traces import Trace, Unique, as_unknown
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round, silent_round
 
@@ -58,7 +58,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     usage = Usage(rate=config["learning_rate"], code=(schedule, *marks[0], marks[1]))
     if task.wrapper is None and task.eval_params is None:
         if not config["plain_task"]:
-            return Usage(code=object())
+            return Usage(code=Unique())
         if task.optimizer is None:
             return usage if optimizer.has_float64() else usage._replace(rate=None)
     inner, trace_for = params, functools.partial(_trace, config, updates_per_epoch, loss)
@@ -90,7 +90,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     if (of_any_rate := _with_traced_rate(usage, trace, traced)) is not None:
         usage, traced = usage._replace(rate=None), of_any_rate
     is_whole = task.eval_params is None and not usage.calls  # else a step runs more than was traced
-    return usage._replace(code=(usage.code, traced.code) if is_whole else object())
+    return usage._replace(code=(usage.code, traced.code) if is_whole else Unique())
 
 
 def stand_ins(value: Array, calls: list[str] | None = None) -> Inputs:
