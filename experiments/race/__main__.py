@@ -139,7 +139,7 @@ def _race(options: Options, race: Race, file: Path, console: Console) -> None:
                 done.pop(name, None)
         for seed, name in itertools.product(range(options.seeds), options.entrants):
             trial, heat = race.chosen(name, rate), done.get(name, {}).get(seed)
-            if trial is None or trial.sending_seconds(rate) > options.longest:
+            if trial is None or trial.least_seconds(name, rate) > options.longest:
                 continue
             if heat is not None and heat.accuracy is None and heat.seconds < options.longest:
                 heat = None  # it was cut off at a lower limit

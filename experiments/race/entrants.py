@@ -69,6 +69,7 @@ class Entrant(NamedTuple):
     algorithm: str  # a key of `GRIDS`
     needs: tuple[str, ...] = ()  # the modules of a program that is not ours
     flags: tuple[str, ...] = ()  # that are not tuned
+    share_of_bytes: float = 1.0  # that it sends with those flags
 
     def command(self, settings: Settings, steps: int, host: int) -> list[str]:
         """Returns the command of a host, to be run in the folder with the data."""
@@ -95,7 +96,7 @@ ENTRANTS = {
     "elastic_gossip_4bit": Entrant(
         "Elastic Gossip, 4 bits", "elastic_gossip_4bit", flags=("--no-collect-models", "--overlap", "8")
     ),
-    "diloco": Entrant("DiLoCo", "diloco", flags=("--wire-dtype", "bfloat16")),
+    "diloco": Entrant("DiLoCo", "diloco", flags=("--wire-dtype", "bfloat16"), share_of_bytes=0.5),
     "sparse_loco": Entrant("SparseLoCo", "sparse_loco"),
     "sparse_loco_2bit": Entrant("SparseLoCo, 2 bits", "sparse_loco_2bit"),
     "ddp": Entrant("PyTorch DDP", "all_reduce", ("torch",)),

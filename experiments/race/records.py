@@ -41,6 +41,10 @@ class Trial:
         """The least time that a link needs for these bytes."""
         return 8 * self.bytes_sent / bits_per_second(LINKS[rate].rate)
 
+    def least_seconds(self, entrant: str, rate: str) -> float:
+        """Likewise for an entrant with these settings, whose own flags may save bytes."""
+        return ENTRANTS[entrant].share_of_bytes * self.sending_seconds(rate)
+
     def estimate(self, rate: str) -> float:
         """The seconds of training by which settings are chosen for a link."""
         return self.steps * _STEP_SECONDS + self.sending_seconds(rate)

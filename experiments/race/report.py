@@ -47,7 +47,7 @@ def time_of(race: Race, entrant: str, rate: str) -> Time | None:
     if not (trial and rate in race.heats and any(entrant in of for of in race.heats.values())):
         return None
     slowest = max((one.seconds for of in race.heats[rate].values() for one in of.values()), default=0)
-    return Time(least, True) if (least := trial.sending_seconds(rate)) > slowest else None
+    return Time(least, True) if (least := trial.least_seconds(entrant, rate)) > slowest else None
 
 
 def add(document: Document, results: Results) -> None:

@@ -53,7 +53,7 @@ def test_only_a_run_that_reached_the_target_has_a_time(accuracy, is_bound):
     ran = {"1gbit": {"diloco": {0: Heat(100, 7.0, [1], accuracy, {})}}, "10mbit": {}}
     race = Race(COURSE, {"diloco": [arrived(100, 1e9)]}, ran)
     assert report.time_of(race, "diloco", "1gbit") == (7, is_bound, (7,))
-    assert report.time_of(race, "diloco", "10mbit") == (800, True, ())  # what its bytes alone take
+    assert report.time_of(race, "diloco", "10mbit") == (400, True, ())  # its bytes, in bfloat16
     assert report.time_of(race, "diloco", "100mbit") is None
     assert report.time_of(race, "torchft", "10mbit") is None
 
@@ -87,7 +87,7 @@ def test_a_bad_option_is_refused(called, tmp_path, flag, value):
 
 
 def test_a_race_resumes_with_what_is_missing_and_starts_no_hopeless_run(called, monkeypatch, tmp_path):
-    trials = {name: [arrived(100, 1e9)] * 4 for name in GRIDS}
+    trials = {name: [arrived(100, 2e9)] * 4 for name in GRIDS}
     Race(COURSE, trials, {"1gbit": {"diloco": {0: Heat(100, 7.0, [1], 0.9, {})}}}).write(tmp_path)
     monkeypatch.setattr(command, "require_tools", lambda: None)
     monkeypatch.setattr(heats, "run", lambda *_: Heat(100, 90.0, [1], 0.9, {}))
