@@ -2,6 +2,7 @@
 
 import contextlib
 import faulthandler
+import itertools
 import json
 import shutil
 import sys
@@ -20,8 +21,8 @@ from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks.images import datasets, prepared
+from gossip_jax.runner.tasks import tfds
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.spelling import flag
 from tests.support.mutations import TIMES, mutated, mutated_bytes
@@ -217,12 +218,10 @@ def test_300_damaged_records_are_refused(tmp_path):
             assert json.loads(content) == json.loads(whole), seed
 
 
-def black_images(builder: Any, split: str, *_: Any) -> data.Examples:
+def black_images(dataset: tfds.Prepared, split: str) -> Iterator[dict[str, Any]]:
     """As many examples as the description says, none of them read: test_data.py damages those."""
-    features, number = builder.info.features, builder.info.splits[split].num_examples
-    assert features["label"].num_classes
-    image = np.broadcast_to(np.uint8(0), (number, *features["image"].shape))
-    return data.Examples(image, np.broadcast_to(np.int32(0), (number,)))
+    features, number = dataset.info.features, dataset.info.splits[split].num_examples
+    return itertools.repeat({"image": np.zeros(features["image"].shape, np.uint8), "label": 0}, number)
 
 
 @pytest.mark.slow
@@ -232,7 +231,7 @@ def test_60_damaged_dataset_descriptions_are_refused_or_valid(shared, monkeypatc
     target.mkdir(parents=True)
     for file in source.iterdir():
         (target / file.name).symlink_to(file)
-    monkeypatch.setattr(prepared, "_read_split", black_images)
+    monkeypatch.setattr(tfds.Prepared, "examples", black_images)
     monkeypatch.setattr(cache, "_place", None)  # it would take a second to write each
     refused = 0
     for seed in range(60 * TIMES):

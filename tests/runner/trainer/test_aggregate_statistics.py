@@ -13,7 +13,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.tasks.images import classification, datasets
+from gossip_jax.runner.tasks.images import datasets, models
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
@@ -38,7 +38,7 @@ def programs() -> Programs:
 
 
 def set_up(programs: Programs, monkeypatch, **settings: Any) -> Setup:
-    monkeypatch.setattr(classification, "make_model", lambda *_: Normed())
+    monkeypatch.setattr(models, "make_model", lambda *_, **__: Normed())
     config = Config(epochs=1, backend="vmap", **settings)
     return set_up_run(config, datasets.load("digits"), programs)
 

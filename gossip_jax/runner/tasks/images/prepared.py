@@ -51,7 +51,7 @@ def read(
 def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict[str, np.ndarray]:
     sizes = {name: split.num_examples for name, split in dataset.info.splits.items()}
     if "train" not in sizes:
-        raise ValueError(f"it has no split train, only {list(sizes)}")
+        raise ValueError(f"it has no split train, only {list(sizes)}; give another {flag('data_dir')}")
     inputs, labels = _feature_names(dataset.info)
     named = {} if is_partial else {arrays.split_named(one): one for one in sizes}
     named |= {split: split for split in _SPLITS if split in sizes}
@@ -105,7 +105,10 @@ def _feature_names(info: Any) -> tuple[str, str]:
     if inputs and labels and (kinds[inputs] == "Image" or None not in features[inputs].shape):
         return inputs, labels
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
-    raise ValueError(f"classification needs one image and one class label, and it has {listed}")
+    raise ValueError(
+        f"classification needs one image and one class label, and it has {listed}; give another "
+        f"{flag('data_dir')}, or write a {flag('task')}"
+    )
 
 
 def _input_type(dataset: Prepared, inputs: str, side: int | None) -> tuple[tuple[int, ...], np.dtype]:
