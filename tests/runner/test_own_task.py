@@ -155,7 +155,7 @@ def test_a_task_is_trained_and_resumed_from_python(tmp_path):
 def test_scores_are_means_over_all_examples_whatever_the_evaluation_batch():
     setup, progress = trained_params(LINE, SMALL)
     errors = X[200:] @ np.asarray(progress.state.params).T - Y[200:, None]
-    found = evaluation.scores(setup, progress.state, setup.test)["loss"]
+    found = evaluation._score(setup, progress.state, None, setup.test).by_metric["loss"]
     np.testing.assert_allclose(found, np.mean(errors**2, axis=0), rtol=1e-3)
 
 

@@ -108,7 +108,7 @@ def test_a_run_is_extended_to_the_default_length_but_only_from_python(train_cli)
 
 def test_a_score_is_a_mean_whatever_its_metric_declares():
     setup = set_up(dataclasses.replace(LINE, metrics=[Metric(name="loss", is_mean=True)]))
-    found = evaluation.scores(setup, initial_progress(setup).state, setup.test)["loss"]
+    found = evaluation._score(setup, initial_progress(setup).state, None, setup.test).by_metric["loss"]
     np.testing.assert_allclose(found, np.mean(Y[200:] ** 2), rtol=1e-5)
 
 

@@ -7,7 +7,6 @@ from collections.abc import Hashable, Sequence
 from typing import Literal, NamedTuple
 
 import jax
-from jaxtyping import PyTree
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.sweep.planned_run import PlannedRun
@@ -153,24 +152,11 @@ def _load(config: Resolved) -> Dataset:
 
 def _activations(setup: Setup) -> int:
     """Returns the temporary bytes of one worker's gradient and of its evaluation."""
-    program, state = setup.program, setup.worker_state
-    frozen = program.local_frozen
-
-    def gradient(frozen: PyTree, params: PyTree, model_state: PyTree, batch: PyTree) -> PyTree:
-        return jax.grad(program.learner(frozen).loss, has_aux=True)(
-            params, model_state, batch, setup.key
-        )
-
-    def score(frozen: PyTree, params: PyTree, model_state: PyTree, batch: PyTree) -> PyTree:
-        return program.learner(frozen).score(params, model_state, batch)
-
-    sets = [examples for examples in (setup.validation, setup.test) if examples is not None]
-    size = program.learner(frozen).eval_batch_size or max(map(data.number_of, sets))
-    scored = data.batch_shapes(sets[0], size)
-    total = 0
-    for function, batch in ((gradient, setup.micro_batch), (score, scored)):
-        lowered = jax.jit(function).lower(frozen, state.params, state.model_state, batch)
-        sizes = lowered.compile(xla.quick_to_compile()).memory_analysis()
+    program, model = setup.program, setup.program.initial_model.result
+    size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
+    score, total = program.trace("score", *model, data.batch_shapes(setup.test, size)), 0
+    for trace in (program.gradient(setup.batch), score):
+        sizes = trace.staged().lower().compile(xla.quick_to_compile()).memory_analysis()
         total += sizes.temp_size_in_bytes if sizes else 0
     return total
 

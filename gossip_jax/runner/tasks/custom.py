@@ -303,15 +303,11 @@ def _learner(task: Task, frozen: Any) -> Learner:
         checks.require_loss(value)
         return value, state, values
 
-    def with_values(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+    def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
         value, new_state, values = forward(params, state, batch, key)
         checks.require_same_state(state, new_state)
         checks.require_values(values)
         return value, (new_state, {name: jnp.asarray(one, jnp.float32) for name, one in values.items()})
-
-    def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        value, (new_state, _) = with_values(params, state, batch, key)
-        return value, new_state
 
     def score(params: Any, state: Any, batch: Any) -> PyTree:
         if task.score in (None, task.loss):
@@ -348,7 +344,6 @@ def _learner(task: Task, frozen: Any) -> Learner:
         write=task.sample and write,
         count=task.count and functools.partial(_count, task),
         eval_batch_size=task.eval_batch_size,
-        with_values=with_values,
         finish=task.finish and finish,
     )
 

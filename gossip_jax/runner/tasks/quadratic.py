@@ -47,7 +47,7 @@ def least_squares(dataset: Dataset, train_examples: int | None) -> Learner:
         return jnp.zeros(_DIMENSION), {}
 
     def loss(params: Any, model_state: Any, batch: Equations, key: Array) -> tuple[Array, Any]:
-        return ((batch.inputs @ params - batch.target) ** 2).mean() / 2, model_state
+        return ((batch.inputs @ params - batch.target) ** 2).mean() / 2, (model_state, {})
 
     def score(params: Any, model_state: Any, examples: Equations) -> dict[str, Array]:
         return {DISTANCE.name: jnp.linalg.norm(params - best)}

@@ -10,7 +10,6 @@ import numpy as np
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax._training.training import Loss
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.task import Task
@@ -31,8 +30,8 @@ class Learner(NamedTuple):
 
     init: Callable[[Array], tuple[Any, Any]]
     """key -> (params, model_state)"""
-    loss: Loss
-    """(params, model_state, batch, key) -> (mean loss, model_state)"""
+    loss: Callable[[PyTree, PyTree, PyTree, Array], tuple[Array, tuple[PyTree, dict[str, Array]]]]
+    """(params, model_state, batch, key) -> (mean loss, (model_state, float32 scalars by name))"""
     score: Callable[[Any, Any, Any], dict[str, Array]]
     """(params, model_state, examples) -> a scalar for each metric, by name"""
     write: Callable[[Any, Any, Array], Array | str] | None = None
@@ -41,8 +40,6 @@ class Learner(NamedTuple):
     """examples -> float32, the number of units that `loss` and `score` average over; None: examples"""
     eval_batch_size: int | None = None
     """The examples that `score` gets at once; None: all"""
-    with_values: Callable[[PyTree, PyTree, PyTree, Array], tuple[Array, PyTree]] | None = None
-    """Like `loss`, but -> (mean loss, (model_state, further float32 scalars by name))"""
     backward: Callable[[PyTree, PyTree, PyTree, Array], tuple[PyTree, PyTree]] | None = None
     """Replaces `gradient`"""
     finish: Callable[[PyTree], Mapping[str, float]] | None = None
@@ -51,14 +48,9 @@ class Learner(NamedTuple):
     def gradient(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
     ) -> tuple[tuple[Array, tuple[PyTree, dict[str, Array]]], PyTree]:
-        """Returns the results of `with_values`, for any task, and the gradient of the loss."""
-
-        def without_values(*arguments: PyTree) -> tuple[Array, PyTree]:
-            value, model_state = self.loss(*arguments)
-            return value, (model_state, {})
-
-        backward = jax.value_and_grad(self.with_values or without_values, has_aux=True)
-        return (self.backward or backward)(params, model_state, batch, key)
+        """Returns the results of `loss`, and its gradient."""
+        backward = self.backward or jax.value_and_grad(self.loss, has_aux=True)
+        return backward(params, model_state, batch, key)
 
 
 def _built_in() -> Task:

@@ -22,10 +22,8 @@ from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.spelling import flag
 
 _FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
-_DEFAULT_FRACTION, _LARGEST_FRACTION = (
-    0.75,
-    0.95,
-)  # of a GPU's memory; the driver and NCCL need the rest
+_DEFAULT_FRACTION = 0.75  # of a GPU's memory
+_LARGEST_FRACTION = 0.95  # the driver and NCCL need the rest
 _POOL_GROWS_FROM = (0, 12, 1)  # the first jaxlib whose default limit is a GPU's whole memory
 
 

@@ -232,11 +232,6 @@ def sample(setup: Setup, progress: Progress) -> bytes | None:
     return text.encode(errors="replace") if isinstance(text, str) else np.asarray(text).tobytes()
 
 
-def scores(setup: Setup, state: WorkerState, examples: Any) -> dict[str, np.ndarray]:
-    """Returns each metric of each present worker, on the examples that its own process passes."""
-    return _score(setup, state, None, examples).by_metric
-
-
 def batching_warnings(setup: Setup, progress: Progress) -> list[str]:
     """Scores two batches in two groupings, and names the metrics that are no means over examples."""
     config, program = setup.config, setup.program
@@ -322,7 +317,7 @@ def require_fit(setup: Setup, held: int, host: capacity.Host) -> int:
     remedy = (
         "a smaller model" if setup.config.data.task is None else "a smaller Task(eval_batch_size=...)"
     )
-    for examples in (one for one in (setup.validation, setup.test) if one is not None):
+    for examples in (setup.validation, setup.test):
         with capacity.refusal_of_compiler("an evaluation", remedy):
             activations, size = program.scorer.activation_bytes(examples)
         needed = capacity.Evaluation(models, activations, size)

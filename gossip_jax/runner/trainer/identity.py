@@ -28,7 +28,7 @@ from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.partition import read_stream
 from gossip_jax.runner.trainer.program import traces_of
-from gossip_jax.runner.trainer.traces import Trace, as_unknown, equations, kept, shape_of
+from gossip_jax.runner.trainer.traces import Trace, as_unknown, equations, kept
 from gossip_jax.spec import Spec
 
 T = TypeVar("T")
@@ -284,11 +284,7 @@ def digest_program(trace: Callable[[], Trace]) -> str:
 
 
 def _lowered(traced: Trace) -> str:
-    def flat(constants: list[Array], *leaves: Array) -> list[Array]:  # names would be in the program
-        return jax.tree.leaves(traced(*leaves, constants=constants))
-
-    shapes = [*map(shape_of, traced.constants)], *(shape_of(one.aval) for one in traced.jaxpr.invars)
-    lowered: Any = jax.jit(flat, keep_unused=True).trace(*shapes).lower(lowering_platforms=("cpu",))
+    lowered: Any = traced.staged().lower(lowering_platforms=("cpu",))
     text = _without_logging(lowered.compiler_ir())
     # From jax 0.12 on, those of inner functions are arguments too. No public name gives their values.
     constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()

@@ -72,21 +72,6 @@ def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.n
     return total
 
 
-def finished(
-    learner: Learner, metrics: Sequence[Metric], sums: np.ndarray, like: PyTree
-) -> dict[str, float]:
-    """Returns the metrics, given `sums_of` a whole set, and with `finish` the shapes of a score."""
-    if learner.finish is None:
-        return {
-            one.name: float(total / sums[-1]) for one, total in zip(metrics, sums[:-1], strict=True)
-        }
-    leaves, structure = jax.tree.flatten(like)
-    parts = np.split(sums[:-1], np.cumsum([leaf.size for leaf in leaves])[:-1])
-    totals = [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)]
-    scores = learner.finish(structure.unflatten(totals))
-    return {one.name: float(scores[one.name]) for one in metrics}
-
-
 class Scorer:
     """Scores on this process's devices, each of which takes one replica and one batch at a time.
 
@@ -150,8 +135,15 @@ class Scorer:
         return np.stack(found, axis=1).reshape(count * self._rows, -1)
 
     def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
-        """See the function of that name."""
-        return finished(self._learner, self._metrics, sums, like)
+        """Returns the metrics, given `sums_of` a whole set, and with `finish` the shapes of a score."""
+        names = [one.name for one in self._metrics]
+        if self._learner.finish is None:
+            return dict(zip(names, (sums[:-1] / sums[-1]).tolist(), strict=True))
+        leaves, structure = jax.tree.flatten(like)
+        parts = np.split(sums[:-1], np.cumsum([leaf.size for leaf in leaves])[:-1])
+        totals = [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)]
+        scores = self._learner.finish(structure.unflatten(totals))
+        return {name: float(scores[name]) for name in names}
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
         """Returns `sums_of` one model on a share of the batches, which the devices divide."""

@@ -80,11 +80,6 @@ class Setup(NamedTuple):
         return settings if self.program.frozen is None else settings | {FROZEN: self.program.frozen}
 
     @property
-    def micro_batch(self) -> PyTree:
-        """The shapes of what the loss gets in training."""
-        return batch_shapes(self.batch, self.config.training.micro_batch)
-
-    @property
     def are_all_there(self) -> bool:
         """Whether no worker was lost."""
         return len(self.workers) == self.config.training.workers

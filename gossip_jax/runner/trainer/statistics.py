@@ -15,6 +15,7 @@ from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.traces import compiled_once
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
@@ -51,13 +52,9 @@ class Averager:
 
     def __init__(self, program: Program, stacked: PyTree):
         """Compiles for model states like these, if that is new."""
-        self._place, leaves = program.placement, _shared(stacked)
-        signature = "statistics", *(leaf.shape for leaf in leaves.values())  # with any axis of seeds
-        if signature not in program.exchanges:
-            weights = self._place.share(np.ones(self._place.num_workers, np.float32))
-            lowered = self._place.map(_mean, (0, None)).lower(self._place.scatter(leaves), weights)
-            program.exchanges[signature] = lowered.compile()
-        self._mean = program.exchanges[signature]
+        self._place = place = program.placement
+        arguments = place.scatter(_shared(stacked)), place.share(np.ones(place.num_workers, np.float32))
+        self._mean = compiled_once(program.keep, "statistics", place.map(_mean, (0, None)), *arguments)
 
     def __call__(self, stacked: PyTree, weights: Float32[np.ndarray, " W"]) -> PyTree:
         """Returns the new model states. Workers with a weight of 0 only receive."""

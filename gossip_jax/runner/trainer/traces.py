@@ -69,6 +69,15 @@ class Trace:
         constants = self.constants if constants is None else constants
         return self._structure.unflatten(eval_jaxpr(self.jaxpr, constants, *jax.tree.leaves(arguments)))
 
+    def staged(self) -> jax.stages.Traced:
+        """Returns the function, ready for lowering. Its first arguments are the `constants`."""
+
+        def flat(constants: list[Any], *leaves: Any) -> list[Any]:  # names would be in the program
+            return jax.tree.leaves(self(*leaves, constants=constants))
+
+        shapes = [*map(shape_of, self.constants)], *(shape_of(one.aval) for one in self.jaxpr.invars)
+        return jax.jit(flat, keep_unused=True).trace(*shapes)
+
     def part(self, is_wanted: PyTree) -> tuple[Jaxpr, list[bool]]:
         """Returns the code for a prefix of booleans of the result, and which arguments it reads."""
         return dce_jaxpr(self.jaxpr, jax.tree.leaves(jax.tree.broadcast(is_wanted, self.result)))

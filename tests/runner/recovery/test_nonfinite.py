@@ -68,7 +68,8 @@ def programs(digits) -> Programs:
         def loss(params: Any, model_state: Any, batch: Any, key: Any) -> Any:
             is_here = (jax.random.key_data(key)[None] == model_state["keys"]).all(axis=1).any()
             value = jax.lax.bitcast_convert_type(model_state["bits"], jnp.float32)
-            return task.loss(params, {}, batch, key)[0] * jnp.where(is_here, value, 1.0), model_state
+            healthy, _ = task.loss(params, {}, batch, key)
+            return healthy * jnp.where(is_here, value, 1.0), (model_state, {})
 
         def score(params: Any, model_state: Any, examples: Any) -> Any:
             return task.score(params, {}, examples)

@@ -40,8 +40,12 @@ def programs_of(setup):
 
 
 def by_the_library(setup):
+    def loss(*arguments):
+        value, (model_state, _) = setup.program.learner(None).loss(*arguments)
+        return value, model_state
+
     optimizer = make_optimizer(setup.config, setup.traced, setup.updates_per_epoch, setup.key)
-    epoch = training.train_epoch(setup.program.learner(None).loss, optimizer, 2)
+    epoch = training.train_epoch(loss, optimizer, 2)
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
     mapped = setup.program.placement.map(epoch, (0, 0, None, None))
     return mapped(initial_progress(setup).state, setup.shards, rounds, setup.key)

@@ -78,7 +78,7 @@ def classification(model: Any, dataset: Images, augment: bool = False) -> Learne
             mutable=list(model_state),
         )
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch.label)
-        return losses.mean(), model_state
+        return losses.mean(), (model_state, {})
 
     def score(params: Any, model_state: Any, examples: Examples) -> dict[str, Array]:
         def logits(image: Array) -> Any:  # an Array, since no collection is mutable

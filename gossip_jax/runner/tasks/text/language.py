@@ -66,7 +66,7 @@ def language(dataset: Dataset, context: int, layers: int, features: int) -> Lear
         return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean(axis=1)
 
     def loss(params: Any, model_state: Any, batch: Windows, key: Array) -> tuple[Array, Any]:
-        return losses(params, batch).mean(), model_state
+        return losses(params, batch).mean(), (model_state, {})
 
     def score(params: Any, model_state: Any, examples: Windows) -> dict[str, Array]:
         total = losses(params, examples).sum()
