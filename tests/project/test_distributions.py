@@ -41,15 +41,16 @@ def built(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("release")
     unwanted = (".git", ".venv*", ".pythons", ".hypothesis", ".*_cache")
     unwanted += ("*.egg-info", "build", "dist", "runs")
-    shutil.copytree(ROOT, folder / "copy", ignore=_at_the_top(*unwanted))
+    shutil.copytree(ROOT, folder / "copy", ignore=_ignoring(*unwanted))
     # Without isolation nothing is downloaded: the extra dev has setuptools.
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, cwd=folder / "copy")
     return folder
 
 
-def _at_the_top(*names: str):
-    ignored = shutil.ignore_patterns(*names)
-    return lambda path, found: ignored(path, found) if Path(path) == ROOT else set()
+def _ignoring(*at_the_top: str):
+    """Also ignores bytecode that another process is writing, and is about to rename."""
+    top, below = shutil.ignore_patterns(*at_the_top), shutil.ignore_patterns("*.pyc.*")
+    return lambda path, found: (top if Path(path) == ROOT else below)(path, found)
 
 
 @pytest.fixture(scope="module")
