@@ -68,9 +68,11 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
     width, length = _elias_fano(count, size)
     end = packed_size(rows * count, width)
     low = unpack(message[:end], rows * count, width).reshape(rows, count)
-    seen = lax.cumsum(unpack(message[end:], rows * length, 1).reshape(rows, length), 1)
-    # Unrolled, since on a GPU a loop waits for the host.
-    ones = jax.vmap(lambda row: jnp.searchsorted(row, ranks[0], "right", method="scan_unrolled"))(seen)
+    bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
+    # Each one writes its position to its rank in the row. The zeros write past the end.
+    rank = jnp.where(bits == 1, lax.cumsum(bits, 1) - 1, count)
+    row, position = (lax.broadcasted_iota(jnp.int32, bits.shape, side) for side in (0, 1))
+    ones = jnp.zeros_like(low).at[row, rank].set(position, mode="drop")
     return ((ones - ranks) << width) | low
 
 

@@ -102,6 +102,7 @@ def _loop_once(
     def merged(carried: dict[int, Array]) -> list[Array]:
         return [carried.get(i, leaf) for i, leaf in enumerate(leaves)]
 
+    @jax.jit  # batched once, as in `cond`
     def body(carry: tuple[Array, dict[int, Array]]) -> tuple[Array, dict[int, Array]]:
         results = eval_jaxpr(stage, constants, *merged(carry[1]))
         return jnp.zeros_like(carry[0]), {i: results[i] for i in changed}
