@@ -77,8 +77,6 @@ def test_without_a_coordinator_supervise_is_a_plain_call():
 
 def in_group(process: int, port: int, train: Any, devices: tuple[int, int]) -> None:
     jax.config.update("jax_num_cpu_devices", devices[process])
-    if max(devices) > 1:  # allowed on accelerators only
-        runtime._connect_cpus = lambda group: None
     supervise(train, ProcessOptions(f"localhost:{port}", 2, process, peer_timeout=PATIENCE), {})
 
 

@@ -140,3 +140,17 @@ def test_a_callback_of_an_earlier_call_does_not_run(train):
     for seen in (both := ([], [])):
         train(logging_to(seen))
     assert len(both[0]) == len(both[1]) > 0
+
+
+@pytest.mark.parametrize("kind", [np.array, jnp.array])
+def test_a_table_that_the_loss_reads_is_copied_into_the_kept_programs(kind, train, compiled):
+    def reading(table):
+        return dataclasses.replace(TASK, loss=lambda p, x: loss(p, x) * jnp.mean(table * x[0, 0]) ** 2)
+
+    values = np.linspace(0, 1, 1000, dtype=np.float32)
+    first = train(reading(table := kind(values)))
+    table.fill(0) if kind is np.array else table.delete()
+    compiled.clear()
+    assert train(reading(kind(values))) == first
+    assert not compiled
+    assert train(reading(kind(values / 2))) != first

@@ -15,7 +15,8 @@ from jaxtyping import PyTree
 from gossip_jax._base import keys
 from gossip_jax.exchange._fold import exchanges_once
 from gossip_jax.protocols import SPECS
-from gossip_jax.protocols.diloco import compression_options, compressor_from_options
+from gossip_jax.protocols._compressed import compression_options
+from gossip_jax.protocols.diloco import compressor_from_options
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords

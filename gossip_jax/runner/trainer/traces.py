@@ -31,6 +31,7 @@ MOST_KEPT = 32
 """The results that a process keeps for its later runs. A run adds about fifteen."""
 
 _EMBEDDED_BYTES = 1024  # from jax 0.12 on, a program refers to a larger constant instead of copying it
+_COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that kept programs may hold
 
 
 class Unique:
@@ -62,7 +63,8 @@ class Trace:
         self.result = self._structure.unflatten(map(shape_of, traced.out_info))
         stays = [False] * len(closed.consts) + [True] * len(closed.in_avals)
         self.jaxpr, is_used, _ = dce_jaxpr_consts(closed.jaxpr, [True] * len(closed.out_avals), stays)
-        self.constants = [*itertools.compress(closed.consts, is_used)]
+        used = itertools.compress(closed.consts, is_used)
+        self.constants = [np.array(one) if _is_copied(one) else one for one in used]
 
     def __call__(self, *arguments: PyTree, constants: list[Any] | None = None) -> PyTree:
         """Computes what the function would, in any context."""
@@ -93,11 +95,13 @@ class Trace:
 
         It is `Unique` with effects, and with a large constant, which its owner may change or free.
         """
-        constants = [*self.constants]
-        described = _described(self.jaxpr, {}, constants)
-        if self.jaxpr.effects or any(getattr(one, "nbytes", 0) > _EMBEDDED_BYTES for one in constants):
+        inner = list[Any]()
+        described = _described(self.jaxpr, {}, inner)
+        del inner[: len(getattr(self.jaxpr, "consts", ()))]  # from jax 0.12 on, it names its own too
+        foreign = [*itertools.filterfalse(_is_copied, self.constants), *inner]
+        if self.jaxpr.effects or any(getattr(one, "nbytes", 0) > _EMBEDDED_BYTES for one in foreign):
             return Unique()
-        return _token((described, hashing.of_arrays(constants), self._structure))
+        return _token((described, hashing.of_arrays([self.constants, inner]), self._structure))
 
 
 class Traces:
@@ -136,6 +140,13 @@ class Traces:
         return plain._replace(
             init=traced("init"), backward=traced("gradient"), score=traced("score"), count=count
         )
+
+
+def _is_copied(constant: Any) -> bool:
+    """NumPy holds neither keys nor weak types."""
+    found = shape_of(constant)
+    is_plain = not (found.weak_type or jax.dtypes.issubdtype(found.dtype, jax.dtypes.extended))
+    return is_plain and _EMBEDDED_BYTES < found.size * found.dtype.itemsize <= _COPIED_BYTES
 
 
 def as_unknown(state: PyTree) -> PyTree:
