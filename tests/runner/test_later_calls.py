@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 X = np.random.default_rng(0).normal(size=(46, 3)).astype(np.float32)
 READ = dict.fromkeys(("loss", "short", "rule", "init", "count", "schedule", "array"), 1.0)
+READ |= dict.fromkeys(("scan", "remat", "jit", "jit in the optimizer"), 1.0)
 READ |= dict.fromkeys(("decay", "what decays", "momentum"), 1.0)
 ARRAY, SHAPES = np.ones(3, np.float32), []
 
@@ -26,7 +27,16 @@ def passed(x):
 passed.defvjp(lambda x: (x, None), lambda _, grad: (READ["rule"] * grad,))
 
 
+def layer(h, _):
+    return h * READ["scan"], None
+
+
+rematerialised = jax.checkpoint(lambda h: h * READ["remat"])
+jitted = jax.jit(lambda h, name: h * READ[name], static_argnums=1)
+
+
 def loss(params, batch):
+    params = jitted(rematerialised(jax.lax.scan(layer, params, length=1)[0]), "jit")
     SHAPES.append(len(batch))
     ARRAY[0] = READ["array"]
     errors = jax.nn.relu(batch @ (passed(params) * ARRAY)) - READ["loss"]
@@ -35,7 +45,7 @@ def loss(params, batch):
 
 def optimizer(rate):
     def update(grads, velocity, params):
-        velocity = 0.5 * READ["momentum"] * velocity + grads
+        velocity = 0.5 * READ["momentum"] * velocity + jitted(grads, "jit in the optimizer")
         decayed = params if READ["what decays"] == 1 else grads
         return velocity + READ["decay"] * decayed, velocity
 

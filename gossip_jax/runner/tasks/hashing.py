@@ -59,10 +59,10 @@ def of_arrays(tree: PyTree) -> str:
     return digest.hexdigest()
 
 
-def of_object(value: object) -> str | None:
+def of_object(value: object, reads_files: bool = True) -> str | None:
     """Digests an object with the user's code and the files that it refers to; None if that fails."""
     try:
-        return _Hasher().hash(value)
+        return _Hasher(reads_files).hash(value)
     except Exception:  # pickling runs the object's own code
         return None
 
@@ -92,9 +92,9 @@ def _on_host(leaf: Any) -> np.ndarray:
 class _Hasher(NumpyHasher):
     """`joblib.hash` takes functions, classes and files by their names. This takes their contents."""
 
-    def __init__(self) -> None:
+    def __init__(self, reads_files: bool):
         super().__init__(coerce_mmap=True)
-        self._hash, self._file_bytes = xxhash.xxh3_64(), 0
+        self._hash, self._file_bytes, self._reads_files = xxhash.xxh3_64(), 0, reads_files
 
     def save(self, obj: object) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         if isinstance(obj, np.memmap):
@@ -113,8 +113,8 @@ class _Hasher(NumpyHasher):
 
     def _read(self, name: Path | str) -> list[bytes]:
         """Digests each file that a path, a pattern or a string with a slash or a dot stands for."""
-        found = list[bytes]()
-        for relative, file in sorted(one for one in _files(name) if self._count(one[1].stat().st_size)):
+        found, files = list[bytes](), _files(name) if self._reads_files else ()
+        for relative, file in sorted(one for one in files if self._count(one[1].stat().st_size)):
             digest = xxhash.xxh3_64(os.fsencode(relative))
             with file.open("rb") as opened:
                 while chunk := opened.read(_CHUNK):

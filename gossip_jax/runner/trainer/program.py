@@ -26,8 +26,18 @@ from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.runner.trainer.traces import Trace, Traces, Unique, compiled_once, keeper, signature
+from gossip_jax.runner.trainer.traces import (
+    Trace,
+    Traces,
+    Unique,
+    compiled_once,
+    keeper,
+    note_edits,
+    signature,
+)
 from gossip_jax.runner.util import xla
+
+_ON_THE_HOST = ("data", "frozen", "labels", "groups", "export", "finish")  # parts of a `Task`
 
 
 class Programs:
@@ -255,7 +265,9 @@ def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) ->
             learner = make_learner(config, dataset)
             known[key] = Traces(lambda frozen: learner)
         else:
-            is_own = not registry.is_built_in(config.data.task)
+            if is_own := not registry.is_built_in(config.data.task):
+                task = config.task.own()
+                note_edits([one for name, one in vars(task).items() if name not in _ON_THE_HOST])
             known[key] = Traces(functools.partial(make_learner, config, None), is_portable=is_own)
     return known[key]
 

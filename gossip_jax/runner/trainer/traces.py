@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any, TypeVar
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray, Tracer, eval_jaxpr
 from jax.extend.backend import register_backend_cache
@@ -32,6 +33,20 @@ MOST_KEPT = 32
 
 _EMBEDDED_BYTES = 1024  # from jax 0.12 on, a program refers to a larger constant instead of copying it
 _COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that kept programs may hold
+
+# JAX keeps the trace of a user's `jit`, `scan` or `checkpoint` function for each value of this context.
+_EDITION = jax.make_user_context()
+_edition: dict[str, Any] = {"number": 0, "digest": None}
+
+
+def note_edits(code: object) -> None:
+    """Has JAX trace inner functions anew, unless a user's code and all that it reads are as before.
+
+    It does not always do so, because JAX never frees such traces of its own functions.
+    """
+    digest = hashing.of_object(code, reads_files=False)
+    _edition["number"] += digest is None or digest != _edition["digest"]
+    _edition["digest"] = digest
 
 
 class Unique:
@@ -57,7 +72,7 @@ class Trace:
             results, self._structure = jax.tree.flatten(function(*structure.unflatten(leaves)))
             return results
 
-        with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):
+        with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), _EDITION(_edition["number"]):
             traced = jax.jit(flat).trace(*shapes)
             closed = traced.lojax.jaxpr
         self.result = self._structure.unflatten(map(shape_of, traced.out_info))
@@ -145,7 +160,7 @@ class Traces:
 def _is_copied(constant: Any) -> bool:
     """NumPy holds neither keys nor weak types."""
     found = shape_of(constant)
-    is_plain = not (found.weak_type or jax.dtypes.issubdtype(found.dtype, jax.dtypes.extended))
+    is_plain = not (found.weak_type or jnp.issubdtype(found.dtype, jax.dtypes.extended))
     return is_plain and _EMBEDDED_BYTES < found.size * found.dtype.itemsize <= _COPIED_BYTES
 
 
@@ -200,7 +215,8 @@ def keeper(scope: Hashable, for_process: bool) -> Keep:
 
     def keep(key: Hashable, make: Callable[[], T]) -> T:
         if key not in made:
-            made[key] = kept((key, scope), make) if for_process else make()
+            with _EDITION(_edition["number"]):
+                made[key] = kept((key, scope), make) if for_process else make()
         return made[key]
 
     return keep
