@@ -151,13 +151,13 @@ def kept_defaults(
         for name, value in earlier.items()
         if stored[name] == value and config[name] != value and name not in {*config.named, *given}
     }
-    *given, last = config["optimizer_args"] or [None]
+    *others, last = config["optimizer_args"] or [None]
     if (
         stored["shuffle_intervals"]
         and last == "b1=0.0"
-        and stored["optimizer_args"] == [*given, "b1=0.9"]
+        and stored["optimizer_args"] == [*others, "b1=0.9"]
     ):
-        found["optimizer_args"] = (*given, "b1=0.9")
+        found["optimizer_args"] = (*others, "b1=0.9")
     return found
 
 
