@@ -19,8 +19,7 @@ from gossip_jax.exchange._transport import uses_gloo
 from gossip_jax.protocols._fragments import Piece, write_pieces
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
-from gossip_jax.spec import _arguments
-from gossip_jax.spec._optimizer import Apply, apply_gradients
+from gossip_jax.spec import _arguments, _optimizer
 from gossip_jax.spec._protocol import Protocol, Turns
 
 OuterStep = Callable[..., tuple[Any, Any]]
@@ -75,8 +74,10 @@ def periodic(
             is_multiple &= ~round.inactive.all(axis=-1)
         return is_multiple if start is None else is_multiple & (round.step > start)
 
-    def advance(tree: Any, base: Any, state: Any, round: Round, extra_args: Any) -> tuple[Any, Any]:
+    def advance(tree: Any, base: Any, state: Any, round: Any, extra_args: Any) -> tuple[Any, Any]:
+        """Synchronises if due. The parameters are `base + tree`, or `tree` if `base` is None."""
         leaves, structure = jax.tree.flatten(tree)
+        base = None if base is None else jax.tree.leaves(base)
         inactive = round.inactive if is_collective else None
         weights = extra_args.get("worker_weights")
         if inactive is not None:
@@ -141,41 +142,25 @@ def periodic(
         leaves, state = when_in_stages(is_due(round), stages, (leaves, state), axis_name)
         return structure.unflatten(leaves), state
 
-    begin = (
-        (lambda params: init(common_start(params, axis_name))) if has_outer and is_collective else init
-    )
-    return synchronising(owner, axis_name, begin, advance, Turns(is_due, period=period), is_collective)
-
-
-def synchronising(
-    owner: str,
-    axis_name: str,
-    init: Callable[[Any], Any],
-    advance: Callable[..., tuple[Any, Any]],
-    turns: Turns,
-    goes_by_step: bool = True,
-) -> Protocol:
-    """Creates a protocol that needs only the parameters after the local step, and so works in place.
-
-    `advance(tree, base, state, round, extra_args)` synchronises if that is due, and returns the new
-    tree and state. The tree's leaves and `base` are the fields of a `Replica`.
-    """
-
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
         round = _arguments.checked_round(owner, params, round, axis_name)
-        return advance(updates, jax.tree.leaves(params), state, round, extra_args)
+        return advance(updates, params, state, round, extra_args)
 
-    def apply(local: Any, grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
-        _arguments.check_all_trained(grads, params)
-        params, local_state = apply_gradients(local, grads, state[0], params, **extra_args)
-        round = _arguments.checked_round(owner, params, extra_args.pop("round", None), axis_name)
-        params, own = advance(params, None, state[1], round, extra_args)
-        return params, (local_state, own)
+    def synchronise(
+        params: Any, state: Any, *, round: Any = None, **extra_args: Any
+    ) -> tuple[Any, Any]:
+        round = _arguments.checked_round(owner, params, round, axis_name)
+        return advance(params, None, state, round, extra_args)
 
-    def make_apply(local: optax.GradientTransformation) -> Apply:
-        return functools.partial(apply, local)
-
-    return Protocol(init, update, "after", axis_name, None, goes_by_step, make_apply, turns)
+    return Protocol(
+        (lambda params: init(common_start(params, axis_name))) if has_outer and is_collective else init,
+        update,
+        "after",
+        axis_name,
+        goes_by_step=is_collective,
+        make_apply=lambda local: _optimizer.then(local, synchronise),
+        turns=Turns(is_due, period=period),
+    )
 
 
 class Replica(NamedTuple):

@@ -43,7 +43,7 @@ from gossip_jax.protocols.diloco import (
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
-from gossip_jax.spec import Option, Spec, _arguments, communication_period
+from gossip_jax.spec import Option, Spec, _arguments, _optimizer, communication_period
 from gossip_jax.spec._protocol import Protocol, Turns, built_in
 
 _NAME = "streaming_diloco"
@@ -161,7 +161,15 @@ def streaming_diloco(
     check_pattern(_NAME, pattern)
     mean = OuterMean(_NAME, axis_name, wire_dtype, compressor, key)
     stream = _Stream(outer, mean, count, period // count, delay, merge, pattern, axis_name)
-    return _outer.synchronising(_NAME, axis_name, stream.init, stream.advance, Turns(stream.is_due))
+    return Protocol(
+        stream.init,
+        stream.update,
+        "after",
+        axis_name,
+        goes_by_step=True,
+        make_apply=lambda local: _optimizer.then(local, stream.synchronise),
+        turns=Turns(stream.is_due),
+    )
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -189,9 +197,18 @@ class _Stream:
         kind = _STATES.get(named, ChosenState)
         return kind(start, optimizers, flight, self.mean.init_error(start))
 
-    def advance(self, tree: Any, base: Any, state: Any, round: Round, _: Any) -> tuple[Any, Any]:
-        """Sends and applies the fragments that are due. `tree` is the values of a `Replica`."""
+    def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+        round = _arguments.checked_round(_NAME, params, round, self.axis_name)
         _arguments.refuse_masked(_NAME, round)
+        return self._advance(updates, jax.tree.leaves(params), state, round)
+
+    def synchronise(self, params: Any, state: Any, *, round: Any = None, **_: Any) -> tuple[Any, Any]:
+        round = _arguments.checked_round(_NAME, params, round, self.axis_name)
+        _arguments.refuse_masked(_NAME, round)
+        return self._advance(params, None, state, round)
+
+    def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:
+        """Sends and applies the fragments that are due. `tree` is the values of a `Replica`."""
         values, structure = jax.tree.flatten(tree)
         if not values:
             return tree, state

@@ -1,6 +1,7 @@
 """Support for gradient accumulation with `optax.MultiSteps` inside a protocol."""
 
 import copy
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -19,12 +20,24 @@ def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
     """
 
     def wrapped(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
-        nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, optax.MultiStepsState))
-        if found := next((node for node in nodes if isinstance(node, optax.MultiStepsState)), None):
+        nodes = jax.tree.leaves(state, is_leaf=_is_accumulator)
+        if found := next(filter(_is_accumulator, nodes), None):
             extra_args["optimizer_step"] = found.gradient_step
         return step(updates, state, params, **extra_args)
 
     return wrapped
+
+
+def tolerating_optimizer_step(update: Callable[..., Any]) -> Callable[..., Any]:
+    """Keeps `optimizer_step=` from a user's `update` that takes no such argument."""
+    parameters = inspect.signature(update).parameters
+    if any(name == "optimizer_step" or one.kind is one.VAR_KEYWORD for name, one in parameters.items()):
+        return update
+    return lambda *args, optimizer_step=None, **extra_args: update(*args, **extra_args)
+
+
+def _is_accumulator(node: Any) -> bool:
+    return isinstance(node, optax.MultiStepsState)
 
 
 def as_multi_steps(optimizer: Any) -> Any:

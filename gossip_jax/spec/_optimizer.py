@@ -16,6 +16,8 @@ from gossip_jax.spec import _arguments
 
 Apply = Callable[..., tuple[Any, Any]]
 """(grads, state, params, **extra_args) -> (new params, new state)"""
+Synchronise = Callable[..., tuple[Any, Any]]
+"""(params after the local step, protocol state, round=, **extra_args) -> (params, protocol state)"""
 Update = Callable[[Any, Any, Any], tuple[Any, Any]]
 """(grads, state, params) -> (updates, state)"""
 
@@ -80,7 +82,21 @@ def apply_gradients(
     """
     if isinstance(optimizer, Optimizer) and optimizer.apply is not None:
         return optimizer.apply(grads, state, params, **extra_args)
-    return step(functools.partial(optimizer.update, **extra_args), grads, state, params)
+    updates, state = optimizer.update(grads, state, params, **extra_args)
+    return optax.apply_updates(params, updates), state
+
+
+def then(first: Any, synchronise: Synchronise) -> Apply:
+    """Returns the `apply` of `optax.chain(first, protocol)`, if the protocol needs only `θ + u`."""
+
+    def apply(grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+        _arguments.check_all_trained(grads, params)
+        first_state, protocol_state = state
+        params, first_state = apply_gradients(first, grads, first_state, params, **extra_args)
+        params, protocol_state = synchronise(params, protocol_state, **extra_args)
+        return params, (first_state, protocol_state)
+
+    return apply
 
 
 def apply_by_round(

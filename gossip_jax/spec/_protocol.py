@@ -82,8 +82,9 @@ class Protocol(optax.GradientTransformationExtraArgs):
         make_apply: Callable[[Any], Apply] | None = None,
         turns: Turns | None = None,
     ):
-        update = _sharing_round(_checked(update, place == "after"), axis_name)
-        protocol = super().__new__(cls, init, update)
+        update = _checking_result(_accumulation.tolerating_optimizer_step(update))
+        update = _sharing_round(update, axis_name)
+        protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
         protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
         protocol.goes_by_step, protocol.make_apply, protocol.turns = goes_by_step, make_apply, turns
         return protocol
@@ -125,19 +126,20 @@ def _sharing_round(step: Callable[..., PyTree], axis_name: AxisName) -> Callable
     return with_one_round
 
 
-def _checked(update: Callable[..., PyTree], is_after: bool) -> Callable[..., PyTree]:
-    """Wraps an `update`, which may be a user's, with the checks of its arguments and its result."""
-    declared = signature(update).parameters.values()
-    takes_step = any(one.name == "optimizer_step" or one.kind is one.VAR_KEYWORD for one in declared)
+def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
+    def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        _arguments.check_all_trained(updates, params)
+        _order.note_exchange(params)
+        _order.check_not_scaled()
+        return update(updates, state, params, **extra_args)
 
-    def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> PyTree:
-        if is_after:
-            _arguments.check_all_trained(updates, params)
-            _order.note_exchange(params)
-            _order.check_not_scaled()
-        if not takes_step:
-            extra_args.pop("optimizer_step", None)
-        result = update(updates, state, params, **extra_args)
+    return checked
+
+
+def _checking_result(update: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    @functools.wraps(update)
+    def checked(*arguments: PyTree, **extra_args: PyTree) -> PyTree:
+        result = update(*arguments, **extra_args)
         if not isinstance(result, tuple | list) or len(result) != 2:
             raise TypeError("Protocol: update must return a pair, (updates, state)")
         return result

@@ -9,6 +9,7 @@ import sys
 from types import SimpleNamespace
 
 import jax
+import jaxlib.version
 import numpy as np
 import pytest
 
@@ -193,6 +194,9 @@ def test_the_memory_check_names_the_flag_that_helps(
     platform, settings, held, temporary, says, monkeypatch, capsys
 ):
     monkeypatch.setattr(memory, "physical", lambda: 10_000)
+    monkeypatch.setattr(
+        jaxlib.version, "__version_info__", (0, 12, 0)
+    )  # whose limit is that of the pool
     for name in ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"):
         monkeypatch.delenv(name, raising=False)
     device = SimpleNamespace(
@@ -220,7 +224,9 @@ def test_a_run_that_does_not_fit_starts_with_the_flag_that_its_message_names(tra
     assert "devices: 8 x cpu; 2 workers on one device" in shown
 
 
-def test_frozen_parameters_must_fit_unless_the_allocator_has_no_limit():
+def test_frozen_parameters_must_fit_unless_the_allocator_has_no_limit(monkeypatch):
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.75")  # so that all of the limit is available
+
     def check(limit):
         gpu = SimpleNamespace(
             platform="gpu", process_index=0, memory_stats=lambda: {"bytes_limit": limit}
