@@ -317,7 +317,7 @@ def require_fit(setup: Setup, held: int, host: capacity.Host) -> int:
     remedy = (
         "a smaller model" if setup.config.data.task is None else "a smaller Task(eval_batch_size=...)"
     )
-    for examples in (setup.validation, setup.test):
+    for examples in (one for one in (setup.validation, setup.test) if one is not None):
         with capacity.refusal_of_compiler("an evaluation", remedy):
             activations, size = program.scorer.activation_bytes(examples)
         needed = capacity.Evaluation(models, activations, size)

@@ -423,9 +423,13 @@ def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
 
     task = program.make_learner(resolve(CONFIG), digits)
 
+    def loss(*arguments: Any) -> Any:
+        value, (model_state, _) = task.loss(*arguments)
+        return value, model_state
+
     def epoch(state: Any, shard: Any, rounds: Any, key: Any, traced: Any) -> Any:
         optimizer = make_optimizer(resolve(CONFIG), traced, setup.updates_per_epoch)
-        return training.train_epoch(task.loss, optimizer, 32)(state, shard, rounds, key)
+        return training.train_epoch(loss, optimizer, 32)(state, shard, rounds, key)
 
     placed: Any = setup.program.placement.map(epoch, (0, 0, None, None, None), donate_argnums=(0,))
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)

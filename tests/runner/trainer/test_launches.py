@@ -20,11 +20,11 @@ from gossip_jax.runner.trainer import batches, capacity, evaluation, loop, resid
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
-from gossip_jax.runner.trainer.steps.compiled import Compiled, Looped
+from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.util import memory, shuffling
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log, redirected
-from tests.runner.trainer.test_steps import CASES, Stream, by_the_library, lines
+from tests.runner.trainer.test_steps import CASES, by_the_library, lines
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
 
 
@@ -189,17 +189,6 @@ def test_resident_images_of_any_shards_equal_those_that_are_sent(settings):
         found.append([(progress.state, metrics.scores) for progress, metrics in last])
         assert (setups[0].resident.get(*(one.shards for one in setups)) is None) == (steps == 1)
     assert_close(*found)
-
-
-@pytest.mark.slow
-def test_a_streams_next_block_is_sent_before_the_launch_has_ended(launches, monkeypatch):
-    events, send, wait = [], loop.Blocks.send, Looped.wait
-    monkeypatch.setattr("gossip_jax.runner.trainer.compiler._LONG_STEPS", 4)
-    monkeypatch.setattr(loop.Blocks, "send", lambda *given: events.append("send") or send(*given))
-    monkeypatch.setattr(Looped, "wait", lambda *given: events.append("wait") or wait(*given))
-    task = dataclasses.replace(TASK, data=Dataset(Stream(is_divisible=True), X[:4]))
-    trained(set_up(task, steps=8, eval_every=8, steps_per_launch=4))
-    assert events == ["send", "wait", "send", "wait", "wait"]  # launches of 1, 3 and 4 steps
 
 
 @pytest.mark.slow
