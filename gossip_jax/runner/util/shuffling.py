@@ -42,5 +42,6 @@ def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.n
             found.append(jax.random.bits(used, (size,), np.uint32))
         return found
 
-    options = xla.for_small_program(level=int(size * count > _FEW))  # 0 runs fifteen times as long
+    # Unoptimised, it runs fifteen times as long.
+    options = xla.quick_to_compile(1) if size * count > _FEW else xla.for_small_program()
     return jax.jit(jax.vmap(of_one, (None, 0), axis_size=count), compiler_options=options)

@@ -82,10 +82,10 @@ def quick_to_compile(level: int = 0) -> Options:
     return _option(_OPTIMIZATION_LEVEL, level)
 
 
-def for_small_program(level: int = 0) -> Options:
+def for_small_program() -> Options:
     """Like `quick_to_compile`. CPUs then take a third of the time, but much memory for a large one."""
     in_one_part = _option("xla_cpu_parallel_codegen_split_count", 1)
-    return quick_to_compile(level) | in_one_part | _option("xla_cpu_use_fusion_emitters", False)
+    return quick_to_compile() | in_one_part | _option("xla_cpu_use_fusion_emitters", False)
 
 
 class Jits:
