@@ -7,7 +7,6 @@ itself. Data and frozen parameters are all of their bytes. docs/changes.md is th
 import contextlib
 import dataclasses
 import functools
-import re
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
 
@@ -15,9 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import xxhash
 from jax import Array
-from jax.extend.mlir import ir
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
@@ -26,9 +23,10 @@ from gossip_jax.runner.tasks import custom, data, hashing, registry
 from gossip_jax.runner.tasks.data import Dataset, without_strings
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.trainer import optimizer
+from gossip_jax.runner.trainer.lowering import digest_program
 from gossip_jax.runner.trainer.partition import read_stream
 from gossip_jax.runner.trainer.program import traces_of
-from gossip_jax.runner.trainer.traces import Trace, as_unknown, equations, kept
+from gossip_jax.runner.trainer.traces import Trace, as_unknown
 from gossip_jax.spec import Spec
 
 T = TypeVar("T")
@@ -258,70 +256,7 @@ def _joined(*values: object) -> str | None:
     return None if any(one is None for one in values) else hashing.of_text(values)
 
 
-_FUNCTION = re.compile(r"\n  func\.func \w+ ")
-_SYMBOL = re.compile(r'@(?:"[^"]*"|[\w.$-]+)')
-_CALLBACKS = ("pure_callback", "io_callback")
-
-
 def _lowered_or_hashed(trace: Callable[[], Trace], objects: object) -> str | None:
     with contextlib.suppress(Exception):  # whatever is wrong with the user's code, training says
         return digest_program(trace)
     return hashing.of_object(objects)
-
-
-def digest_program(trace: Callable[[], Trace]) -> str:
-    """Traces a function, lowers it for CPUs on every host, and digests that.
-
-    Raises whatever the function or its lowering raise.
-    """
-    traced = trace()
-    text = kept(("digest", traced.code), functools.partial(_lowered, traced))
-    every = (one for one, _ in equations(traced.jaxpr))
-    callbacks = [one.params["callback"] for one in every if one.primitive.name in _CALLBACKS]
-    if (hashed := hashing.of_object(callbacks) if callbacks else "") is None:
-        raise ValueError("the function of a callback cannot be hashed")
-    return hashing.of_text([text, hashed])
-
-
-def _lowered(traced: Trace) -> str:
-    lowered: Any = traced.staged().lower(lowering_platforms=("cpu",))
-    text = _without_logging(lowered.compiler_ir())
-    # From jax 0.12 on, those of inner functions are arguments too. No public name gives their values.
-    constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
-    return hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
-
-
-def _without_logging(module: Any) -> str:
-    """Returns a program's text without `jax.debug.print` and other callbacks that return nothing."""
-
-    def collect(operation: Any) -> Any:
-        if operation.name == "stablehlo.custom_call" and not operation.results:
-            unused.append(operation)
-        return ir.WalkResult.ADVANCE
-
-    text, unused = module.operation.get_asm(), list[Any]()
-    if "callback" not in text:
-        return text
-    module.operation.walk(collect)
-    while unused:
-        operation = unused.pop()
-        owners = {one.owner for one in operation.operands if not isinstance(one.owner, ir.Block)}
-        operation.erase()
-        unused += [one for one in owners if not any([*result.uses] for result in one.results)]
-    return re.sub(r"index = \d+ : ui64", "", module.operation.get_asm())  # which counted those too
-
-
-def _of_main(text: str) -> str:
-    """Digests the main function, with the digest of each that it calls in place of its name."""
-    named = (one.removesuffix("\n}\n").partition("(") for one in _FUNCTION.split(text)[1:])
-    bodies = {name: body for name, _, body in named}
-
-    @functools.cache
-    def of(name: str) -> str:
-        if name not in bodies:
-            return name
-        return xxhash.xxh3_64_hexdigest(
-            _SYMBOL.sub(lambda symbol: of(symbol[0]), bodies[name]).encode()
-        )
-
-    return of("@main")
