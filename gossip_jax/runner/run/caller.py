@@ -15,7 +15,7 @@ from gossip_jax.runner.config import own
 from gossip_jax.runner.run.display import Cell
 from gossip_jax.runner.tasks import hashing, loading
 from gossip_jax.runner.tasks.loading import is_library
-from gossip_jax.runner.util import memory
+from gossip_jax.runner.util import memory, retracing
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 from gossip_jax.runner.util.spelling import in_python
 
@@ -44,6 +44,7 @@ def call(quiet: bool) -> Iterator[Console]:
     """Yields the console of a call. Do the work in a function, whose variables can then be freed."""
     loading.forget_edited()
     own.forget_graphs()
+    retracing.begin_call()
     if freezes := gc.get_freeze_count() < _FROZEN_BY_PYTHON:  # else the caller has done so
         gc.freeze()  # the collector then scans only what the call makes
     try:

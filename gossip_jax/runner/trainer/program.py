@@ -26,18 +26,8 @@ from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.runner.trainer.traces import (
-    Trace,
-    Traces,
-    Unique,
-    compiled_once,
-    keeper,
-    note_edits,
-    signature,
-)
-from gossip_jax.runner.util import xla
-
-_ON_THE_HOST = ("data", "frozen", "labels", "groups", "export", "finish")  # parts of a `Task`
+from gossip_jax.runner.trainer.traces import Trace, Traces, Unique, compiled_once, keeper, signature
+from gossip_jax.runner.util import retracing, xla
 
 
 class Programs:
@@ -214,6 +204,7 @@ class Program:
     def infinite(self, key: Array, traced: dict[str, Any]) -> measurements.Infinite:
         """Finds the infinities that `init` returns, once. All processes must call it."""
 
+        @retracing.anew()
         def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
             model = self.learner(traced.get(FROZEN)).init(key)
             return measurements.infinities(self.step.init(*model, traced))
@@ -265,9 +256,7 @@ def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) ->
             learner = make_learner(config, dataset)
             known[key] = Traces(lambda frozen: learner)
         else:
-            if is_own := not registry.is_built_in(config.data.task):
-                task = config.task.own()
-                note_edits([one for name, one in vars(task).items() if name not in _ON_THE_HOST])
+            is_own = not registry.is_built_in(config.data.task)
             known[key] = Traces(functools.partial(make_learner, config, None), is_portable=is_own)
     return known[key]
 

@@ -22,6 +22,7 @@ from gossip_jax._base import axis
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.util import retracing
 
 T = TypeVar("T")
 
@@ -33,20 +34,6 @@ MOST_KEPT = 32
 
 _EMBEDDED_BYTES = 1024  # from jax 0.12 on, a program refers to a larger constant instead of copying it
 _COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that kept programs may hold
-
-# JAX keeps the trace of a user's `jit`, `scan` or `checkpoint` function for each value of this context.
-_EDITION = jax.make_user_context()
-_edition: dict[str, Any] = {"number": 0, "digest": None}
-
-
-def note_edits(code: object) -> None:
-    """Has JAX trace inner functions anew, unless a user's code and all that it reads are as before.
-
-    It does not always do so, because JAX never frees such traces of its own functions.
-    """
-    digest = hashing.of_object(code, reads_files=False)
-    _edition["number"] += digest is None or digest != _edition["digest"]
-    _edition["digest"] = digest
 
 
 class Unique:
@@ -72,7 +59,7 @@ class Trace:
             results, self._structure = jax.tree.flatten(function(*structure.unflatten(leaves)))
             return results
 
-        with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), _EDITION(_edition["number"]):
+        with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), retracing.anew():
             traced = jax.jit(flat).trace(*shapes)
             closed = traced.lojax.jaxpr
         self.result = self._structure.unflatten(map(shape_of, traced.out_info))
@@ -215,7 +202,7 @@ def keeper(scope: Hashable, for_process: bool) -> Keep:
 
     def keep(key: Hashable, make: Callable[[], T]) -> T:
         if key not in made:
-            with _EDITION(_edition["number"]):
+            with retracing.anew():
                 made[key] = kept((key, scope), make) if for_process else make()
         return made[key]
 
