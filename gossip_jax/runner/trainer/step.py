@@ -99,6 +99,7 @@ class Step:
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
       usage: that of the task's optimizer.
       values: the names of the further values that the loss returns, sorted.
+      shared: the indices of the leaves of the model state that are averaged with the gradients.
     """
 
     config: Resolved
@@ -106,6 +107,7 @@ class Step:
     updates_per_epoch: int
     usage: Usage = GRADIENTS_ONLY
     values: tuple[str, ...] = ()
+    shared: tuple[int, ...] = ()
 
     @functools.cached_property
     def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
