@@ -16,6 +16,7 @@ from jax.typing import ArrayLike
 import gossip_jax as gj
 from gossip_jax.graphs.complete import Routes
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import drawn_by
 
@@ -78,7 +79,7 @@ class OwnSchedule:
 
     def __call__(self, key: Array, step: ArrayLike) -> gj.Round:
         """Draws a round, or raises ValueError."""
-        with user_code(self.name):
+        with user_code(self.name), retracing.anew():
             return drawn_by("train", self.function, key, jnp.asarray(step, jnp.int32), self.num_workers)
 
     @property

@@ -22,7 +22,7 @@ from gossip_jax.runner.tasks.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
-from gossip_jax.runner.util import keywords, memory
+from gossip_jax.runner.util import keywords, retracing, memory
 from gossip_jax.runner.util.spelling import flag
 
 OWN = "task"
@@ -213,7 +213,7 @@ def eval_params(task: Task, params: PyTree, state: optax.OptState) -> PyTree:
 def check_schedule(task: Task) -> None:
     """Raises ValueError if the task has a schedule that fails."""
     if (schedule := task.schedule) is not None:
-        with user_code("the task's schedule"):
+        with user_code("the task's schedule"), retracing.anew():
             step = jax.ShapeDtypeStruct((), jnp.int32)
             rate = jax.eval_shape(lambda step: jnp.asarray(schedule(step)), step)
         if rate.ndim:

@@ -14,6 +14,7 @@ from jaxtyping import Float32, PyTree
 from gossip_jax._base import checks, keys
 from gossip_jax.runner.config import Resolved, own, schedules
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
@@ -231,7 +232,8 @@ class Control:
 
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
         if own.is_own(text := self._config[name]):
-            return jax.jit(jax.vmap(own.function(name, text, self._config["task_dir"])))
+            function = own.function(name, text, self._config["task_dir"])
+            return jax.jit(jax.vmap(retracing.anew()(function)))
         return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))
 
 
