@@ -36,7 +36,9 @@ class Programs:
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
         self.digests: dict[Hashable, Any] = {}  # and traces, of `Identity`
-        self._programs: dict[tuple[Resolved, int, Usage, tuple[str, ...]], Program] = {}
+        self._programs: dict[
+            tuple[Resolved, int, Usage, tuple[str, ...], tuple[int, ...]], Program
+        ] = {}
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
     def __call__(
@@ -45,11 +47,13 @@ class Programs:
         updates_per_epoch: int,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
+        shared: tuple[int, ...] = (),
     ) -> "Program":
         """Returns the program of such a `Step`. Raises ValueError if the devices do not fit."""
         # Runs on one dataset have the same code. A program that was built without it serves none that
         # has it, since it would be kept for later calls as if there were none.
-        key = config.compiled(), updates_per_epoch, usage._replace(code=bool(usage.code)), values
+        without_code = usage._replace(code=bool(usage.code))
+        key = config.compiled(), updates_per_epoch, without_code, values, shared
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -62,7 +66,15 @@ class Programs:
             is_uniform = _is_uniform(config, placement, self._group)
             traces, frozen = traces_of(config, self._dataset, self.digests), self._frozen[where]
             self._programs[key] = Program(
-                *key[:2], traces, placement, frozen, is_uniform, usage, values, config.output.cache
+                *key[:2],
+                traces,
+                placement,
+                frozen,
+                is_uniform,
+                usage,
+                values,
+                shared,
+                config.output.cache,
             )
         return self._programs[key]
 
@@ -87,6 +99,7 @@ class Program:
         is_uniform: bool = True,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
+        shared: tuple[int, ...] = (),
         keeps: bool = False,
     ):
         """Builds the functions.
@@ -100,7 +113,8 @@ class Program:
             as constants, they would be copied into each compiled program.
           is_uniform: whether all processes compile the same gradient.
           usage: see `Step`.
-          values: likewise.
+          values: see `Step`.
+          shared: see `Step`.
           keeps: whether later runs of this process may use what is compiled here.
         """
         self._config, self.is_uniform = compiled, is_uniform
@@ -117,11 +131,11 @@ class Program:
         def learner(frozen: PyTree) -> Learner:  # no method: in a cycle, arrays would outlive the run
             return layout.data_parallel(placement, traces.learner(frozen))
 
-        self.step = Step(compiled, learner, updates_per_epoch, usage, values)
+        self.step = Step(compiled, learner, updates_per_epoch, usage, values, shared)
         # No trace shows all that a user's protocol does in a run. Settings hold no task, with its data.
         is_own = own.is_own(compiled["protocol"]) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
-        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values)
+        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values, shared)
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
