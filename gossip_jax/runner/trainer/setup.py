@@ -19,7 +19,15 @@ from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import capacity, inspection, measurements, randomness, statistics, usage
+from gossip_jax.runner.trainer import (
+    capacity,
+    inspection,
+    measurements,
+    outer_defaults,
+    randomness,
+    statistics,
+    usage,
+)
 from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
@@ -185,6 +193,8 @@ def set_up(
     settings, key = config.training, keys.run_key(config.training.seed)
     inspection.check_options(config, key)
     parts = partition(config, dataset, key)
+    num_steps = settings.steps or settings.epochs * parts.updates_per_epoch
+    config = outer_defaults.with_derived(config, num_steps, group)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     present = config.of_workers(len(workers))
     programs, first = programs or Programs(dataset, group), group.local_workers(settings.workers)[0]
@@ -213,7 +223,7 @@ def set_up(
         preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
         bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
-        control=Control(config, settings.steps or settings.epochs * parts.updates_per_epoch),
+        control=Control(config, num_steps),
         resident=Resident(),
         stream=parts.stream,
         group=group,
