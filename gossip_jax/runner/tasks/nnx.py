@@ -4,7 +4,6 @@ All three are NNX's pure dicts. Random streams are in none of them: each call re
 its key, so they differ between workers, steps and micro-batches, and a checkpoint needs none.
 """
 
-import functools
 import importlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,7 +15,7 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util import keywords, retracing
 
 _MODES = ("deterministic", "use_running_average")  # the attributes that `Module.eval` sets
 
@@ -61,7 +60,7 @@ def parts(
             raise ValueError(f"make_model must return an nnx.Module; got {type(model).__name__}")
         return model
 
-    @functools.cache  # not before it is needed, since using JAX fixes the number of CPU devices
+    @retracing.once_per_call  # not before it is needed, since using JAX fixes the number of CPU devices
     def shapes() -> _Split:
         # Not traced: NNX would take a plain array for a static attribute, and keep its tracer.
         with jax.core.eval_context():  # ensure_compile_time_eval would also fold within JAX's lowering
@@ -132,7 +131,7 @@ def _import_nnx() -> Any:
     except (ImportError, AttributeError) as error:
         raise ValueError(
             f"flax.nnx cannot be imported with jax {jax.__version__} ({error}); the extra `nnx` of "
-            f"gossip_jax installs a jax that works"
+            f"gossip_jax installs versions of jax and flax that work together"
         ) from error
 
 

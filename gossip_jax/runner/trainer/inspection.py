@@ -16,6 +16,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import randomness, scoring
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.traces import Trace, equations, signature
+from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 
@@ -83,6 +84,7 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     return Findings(model[0], loss, (*sorted(values),), sums, effects.streams, (*warnings,))
 
 
+@retracing.anew()
 def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     """Returns the paths of the keys in a worker's state that must differ between workers."""
     state, step = program.worker_state, program.step
@@ -190,6 +192,7 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
             )
 
 
+@retracing.anew()
 def _trace_protocol(config: Resolved, params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
     """Returns the shapes of the parameters and the state, before and after a step."""
     protocol = config.spec.join(optax.identity(), **config.protocol_options)

@@ -30,6 +30,7 @@ from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.measurements import Infinite, is_healthy
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
 from gossip_jax.runner.trainer.resident import batch_at
+from gossip_jax.runner.util import retracing
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Protocol, _accumulation
 from gossip_jax.spec._protocol import Turns
@@ -158,7 +159,8 @@ class Step:
         local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
         if (summing := _accumulation.as_multi_steps(local)) is None:
             return None
-        lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
+        with retracing.anew():
+            lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
         return np.cumsum(np.asarray(lengths, np.int64))
 
     def kinds_of_update(self, rounds: gj.Round, has_seeds: bool) -> dict[str, range | None]:
@@ -203,6 +205,7 @@ class Step:
             self.config, _settings(traced), self.updates_per_epoch, key, self.usage
         )
 
+    @retracing.anew()
     def on_batch(
         self,
         traced: Traced,
@@ -312,6 +315,7 @@ class Step:
 
         return _tallied(apply, state, tally, gradient, round, shared)
 
+    @retracing.anew()
     def exchange(
         self,
         snapshot: PyTree,

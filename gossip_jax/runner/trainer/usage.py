@@ -19,6 +19,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
 from gossip_jax.runner.trainer.traces import Trace, Unique, as_unknown
+from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round, silent_round
 
@@ -222,6 +223,7 @@ def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, p
         optimizer.make_optimizer, config, config.traced, updates_per_epoch, None, usage
     )
 
+    @retracing.anew()
     def step(params: PyTree, value: Array, round: Round) -> PyTree:
         made = whole(stand_ins(value))
         with _reworded(f"the task's optimizer does not work inside {protocol}", _MOVE_IT_OUT):
@@ -250,6 +252,7 @@ def _reworded(what: str, remedy: str) -> Iterator[None]:
         raise ValueError(f"{what}: {reason}. {remedy}") from error
 
 
+@retracing.anew()
 def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
     """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
     seen = list[PyTree]()
