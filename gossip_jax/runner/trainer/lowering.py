@@ -1,61 +1,121 @@
-"""Digests JAX code by the program that it is lowered to, whatever its names and its source text."""
+"""Digests JAX code by the program that it is lowered to, whatever its names and its source text.
+
+Every host lowers for a CPU, so that all get the same digest. Logging is removed before that, and code
+for accelerators is replaced by equivalent code that can be lowered for a CPU.
+"""
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence, Set
 from typing import Any
 
+import jax
 import xxhash
-from jax.extend.mlir import ir
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
 from gossip_jax.runner.tasks import hashing
-from gossip_jax.runner.trainer.traces import Trace, equations, kept
+from gossip_jax.runner.trainer.traces import Trace, equations, kept, shape_of, without_dead_code
 
 _FUNCTION = re.compile(r"\n  func\.func \w+ ")
 _SYMBOL = re.compile(r'@(?:"[^"]*"|[\w.$-]+)')
-_CALLBACKS = ("pure_callback", "io_callback")
+_CALLBACK = re.compile(r"custom_call @\w*python\w*callback")
+_PLATFORMS = frozenset({"cpu", "cuda", "rocm", "tpu"})
+_CUDNN = ("dot_product_attention", "scaled_matmul")  # the beginnings of the names of its primitives
 
 
-def digest_program(trace: Callable[[], Trace]) -> str:
-    """Traces a function, lowers it for CPUs on every host, and digests that.
+def digest_program(trace: Callable[[], Trace]) -> str | None:
+    """Returns the digest of a traced function, or None if its result depends on a callback.
 
     Raises whatever the function or its lowering raise.
     """
     traced = trace()
-    text = kept(("digest", traced.code), functools.partial(_lowered, traced))
-    every = (one for one, _ in equations(traced.jaxpr))
-    callbacks = [one.params["callback"] for one in every if one.primitive.name in _CALLBACKS]
-    if (hashed := hashing.of_object(callbacks) if callbacks else "") is None:
-        raise ValueError("the function of a callback cannot be hashed")
-    return hashing.of_text([text, hashed])
+    return kept(("digest", traced.code), functools.partial(_digest, traced))
 
 
-def _lowered(traced: Trace) -> str:
-    lowered: Any = traced.staged().lower(lowering_platforms=("cpu",))
-    text = _without_logging(lowered.compiler_ir())
+def _digest(traced: Trace) -> str | None:
+    logging = {effect for one in _callbacks(traced.jaxpr) for effect in one.effects}
+    # Without their effects, the callbacks whose results are not used are dead code.
+    traced = traced.with_jaxpr(_rewritten(traced.jaxpr, lambda one: one, logging))
+    if _callbacks(traced.jaxpr):
+        return None
+    choices = [one.params["platforms"] for one, _ in equations(traced.jaxpr) if _chooses_platform(one)]
+    lowered: Any = traced.with_jaxpr(_rewritten(traced.jaxpr, _for_cpu)).staged()
+    lowered = lowered.lower(lowering_platforms=("cpu",))
+    if _CALLBACK.search(text := lowered.compiler_ir().operation.get_asm()):  # of another primitive
+        return None
     # From jax 0.12 on, those of inner functions are arguments too. No public name gives their values.
     constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
-    return hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
+    program = hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
+    return hashing.of_text([program, choices or ""])  # stored runs hold digests of this form
 
 
-def _without_logging(module: Any) -> str:
-    """Returns a program's text without `jax.debug.print` and other callbacks that return nothing."""
+def _callbacks(jaxpr: Jaxpr) -> list[JaxprEqn]:
+    """Returns the equations that call Python."""
+    every = (one for one, _ in equations(jaxpr))
+    return [one for one in every if "callback" in one.params or one.primitive.name == "debug_print"]
 
-    def collect(operation: Any) -> Any:
-        if operation.name == "stablehlo.custom_call" and not operation.results:
-            unused.append(operation)
-        return ir.WalkResult.ADVANCE
 
-    text, unused = module.operation.get_asm(), list[Any]()
-    if "callback" not in text:
-        return text
-    module.operation.walk(collect)
-    while unused:
-        operation = unused.pop()
-        owners = {one.owner for one in operation.operands if not isinstance(one.owner, ir.Block)}
-        operation.erase()
-        unused += [one for one in owners if not any([*result.uses] for result in one.results)]
-    return re.sub(r"index = \d+ : ui64", "", module.operation.get_asm())  # which counted those too
+def _chooses_platform(equation: JaxprEqn) -> bool:
+    """Returns whether an equation computes the index of the branch in `lax.platform_dependent`."""
+    return equation.primitive.name == "platform_index" and _names_devices(equation.params["platforms"])
+
+
+def _names_devices(branches: Sequence[Sequence[str] | None]) -> bool:
+    """Returns whether branches are for kinds of devices. One of `jnp.diagonal` is only for kernels."""
+    return any(_PLATFORMS.intersection(platforms or ()) for platforms in branches)
+
+
+def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
+    """Returns an equation whose lowering for a CPU shows all that any device would compute."""
+    name, params = equation.primitive.name, dict(equation.params)
+    if _chooses_platform(equation):
+        return equation.replace(params={"platforms": (None,)})
+    if name == "cond" and _names_devices(params.pop("branches_platforms", None) or ()):
+        return equation.replace(params=params)  # an ordinary conditional keeps all its branches
+    if name == "pallas_call" and params["interpret"] is not True:
+        return equation.replace(params=params | {"interpret": True})
+    if name.startswith(_CUDNN):  # an opaque call, which is named after the primitive and its options
+        results = [shape_of(one.aval) for one in equation.outvars]
+        call = jax.ffi.ffi_call(f"{name}_{hashing.of_text(sorted(params.items()))}", results)
+        (opaque,) = jax.make_jaxpr(call)(*(shape_of(one.aval) for one in equation.invars)).eqns
+        return equation.replace(primitive=opaque.primitive, params=opaque.params)
+    return equation
+
+
+def _rewritten(
+    jaxpr: Jaxpr, rewrite: Callable[[JaxprEqn], JaxprEqn], dropped: Set[Any] = frozenset()
+) -> Jaxpr:
+    """Rewrites all equations, nested ones too, and removes the `dropped` effects.
+
+    A nested jaxpr that changes loses its dead code. An unchanged jaxpr is returned itself.
+    """
+
+    def of_parameter(value: Any) -> Any:
+        if type(value) is tuple:
+            new = (*map(of_parameter, value),)
+            return value if _are_same(new, value) else new
+        if isinstance(value, ClosedJaxpr):
+            new = _rewritten(value.jaxpr, rewrite, dropped)
+            return value if new is value.jaxpr else ClosedJaxpr(*without_dead_code(new, value.consts))
+        if isinstance(value, Jaxpr):
+            new = _rewritten(value, rewrite, dropped)
+            return value if new is value else without_dead_code(new, [])[0]
+        return value
+
+    def of_equation(equation: JaxprEqn) -> JaxprEqn:
+        old = (*equation.params.values(),)
+        if (new := of_parameter(old)) is not old or equation.effects & dropped:
+            params = dict(zip(equation.params, new, strict=True))
+            equation = equation.replace(params=params, effects=equation.effects - dropped)
+        return rewrite(equation)
+
+    if _are_same(rewritten := [*map(of_equation, jaxpr.eqns)], jaxpr.eqns):
+        return jaxpr
+    return jaxpr.replace(eqns=rewritten, effects=jaxpr.effects - dropped)
+
+
+def _are_same(first: Sequence[object], second: Sequence[object]) -> bool:
+    return all(one is other for one, other in zip(first, second, strict=True))
 
 
 def _of_main(text: str) -> str:

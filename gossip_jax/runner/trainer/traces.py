@@ -3,10 +3,11 @@
 Equal traces compute the same, so what was compiled for one run can serve the next in a process.
 """
 
+import copy
 import functools
 import itertools
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -63,10 +64,17 @@ class Trace:
             traced = jax.jit(flat).trace(*shapes)
             closed = traced.lojax.jaxpr
         self.result = self._structure.unflatten(map(shape_of, traced.out_info))
-        stays = [False] * len(closed.consts) + [True] * len(closed.in_avals)
-        self.jaxpr, is_used, _ = dce_jaxpr_consts(closed.jaxpr, [True] * len(closed.out_avals), stays)
-        used = itertools.compress(closed.consts, is_used)
+        self.jaxpr, used = without_dead_code(closed.jaxpr, closed.consts)
         self.constants = [np.array(one) if _is_copied(one) else one for one in used]
+
+    def with_jaxpr(self, jaxpr: Jaxpr) -> Self:
+        """Returns the trace of other code that takes the same constants and arguments."""
+        if jaxpr is self.jaxpr:
+            return self
+        other = copy.copy(self)
+        vars(other).pop("code", None)
+        other.jaxpr, other.constants = without_dead_code(jaxpr, self.constants)
+        return other
 
     def __call__(self, *arguments: PyTree, constants: list[Any] | None = None) -> PyTree:
         """Computes what the function would, in any context."""
@@ -142,6 +150,13 @@ class Traces:
         return plain._replace(
             init=traced("init"), backward=traced("gradient"), score=traced("score"), count=count
         )
+
+
+def without_dead_code(jaxpr: Jaxpr, constants: list[Any]) -> tuple[Jaxpr, list[Any]]:
+    """Returns the code that the results and effects need, and its constants. All arguments stay."""
+    stays = [False] * len(constants) + [True] * len(jaxpr.invars)
+    live, is_used, _ = dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars), stays)
+    return live, [*itertools.compress(constants, is_used)]
 
 
 def _is_copied(constant: Any) -> bool:
