@@ -55,6 +55,7 @@ def call(quiet: bool) -> Iterator[Console]:
             stderr = functools.partial(announce, stream="stderr")
             held.enter_context(redirected(progress, console if quiet or cell else stderr))
             held.enter_context(jax.set_mesh(None))  # a run has a mesh of its own
+            held.enter_context(loading.noting_imports())  # a task's functions may import modules too
             yield console
     except BaseException as error:
         _clear_frames(error)

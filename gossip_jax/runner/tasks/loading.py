@@ -62,6 +62,7 @@ class Sources(NamedTuple):
 
 
 _imported: dict[tuple[str, Path], tuple[ModuleType, Sources | None]] = {}  # by location and directory
+_own_modules: dict[str, ModuleType] = {}  # those that `noting_imports` has seen, by name
 
 
 @dataclasses.dataclass(frozen=True)
@@ -154,7 +155,8 @@ def digest_of(reference: str, directory: Path | None) -> str | None:
 def forget_edited() -> None:
     """Has the user's code run again, since it may read other files now. Call it between runs.
 
-    A FILE.py is always imported anew. A MODULE stays, as in Python, unless it was edited.
+    A FILE.py is always imported anew. A MODULE stays, as in Python, unless it was edited. Modules that
+    the caller has imported always stay, since the caller may have set their variables.
     """
     _load.cache_clear()
     for (location, directory), (_, sources) in [*_imported.items()]:
@@ -168,11 +170,23 @@ def forget_tasks() -> None:
     _load.cache_clear()
 
 
+@contextlib.contextmanager
+def noting_imports() -> Iterator[None]:
+    """Lets `forget_edited` forget the user's modules that are first imported within this context."""
+    before = {*sys.modules}
+    try:
+        yield
+    finally:
+        _own_modules.update(one for one in sys.modules.copy().items() if one[0] not in before)
+
+
 def _forget(sources: Sources) -> None:
     files = {*map(str, sources.files)}
-    for name, module in [*sys.modules.items()]:
-        if name != "__main__" and inspect.getattr_static(module, "__file__", None) in files:
-            del sys.modules[name]
+    for name, module in [*_own_modules.items()]:
+        if inspect.getattr_static(module, "__file__", None) in files:
+            del _own_modules[name]
+            if sys.modules.get(name) is module:
+                del sys.modules[name]
     for file in files:  # bytecode misses an edit that keeps the size, within the same second
         with contextlib.suppress(OSError):
             Path(importlib.util.cache_from_source(file)).unlink()
@@ -185,7 +199,8 @@ def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
         settings = parse_arguments(
             flag("task_args"), inspect.signature(found).parameters, arguments, reference
         )
-        with _beside(reference.rpartition(":")[0], directory), user_code(flag("task", reference)):
+        location = reference.rpartition(":")[0]
+        with _beside(location, directory), noting_imports(), user_code(flag("task", reference)):
             found = found(**settings)
     elif arguments:
         raise ValueError(
@@ -225,9 +240,9 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
-        sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look their module up
         try:
             with _importing(setting, location):  # from its source, since bytecode can be stale
+                sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look it up
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
         except ValueError:
             _forget(sources)
@@ -238,7 +253,7 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
 @contextlib.contextmanager
 def _importing(setting: str, location: str) -> Iterator[None]:
     try:
-        with user_code(f"{setting}: importing {location}"):
+        with noting_imports(), user_code(f"{setting}: importing {location}"):
             yield
     except SystemExit as error:
         raise UserCodeError(
@@ -325,7 +340,8 @@ def is_library(filename: str) -> bool:
         return False
     package = f"{Path(__file__).parents[2]}/"
     python = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
-    return filename.startswith(("<", package, *python)) or "-packages" in filename
+    is_installed = "/site-packages/" in filename or "/dist-packages/" in filename
+    return is_installed or filename.startswith(("<", package, *python))
 
 
 def users_classes(kind: type) -> list[type]:
