@@ -212,6 +212,7 @@ def _signal_handlers_restored() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _programs_kept(request, monkeypatch) -> None:
     """Keeps the programs that a Python call would free, since later tests would compile them again."""
+    monkeypatch.setattr("gossip_jax.runner.util.retracing.CALLS_BETWEEN_CLEARING", 2**62)
     if not request.node.get_closest_marker("frees_memory"):
         monkeypatch.setattr("gossip_jax.runner.run.caller.free_memory", lambda: None)
 

@@ -24,6 +24,7 @@ from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.data import Dataset, Examples
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log
@@ -198,6 +199,7 @@ def load_model(
       OSError: a file cannot be read.
     """
     directory = None if task_dir is None else Path(os.path.expanduser(task_dir))
+    retracing.begin_call()
     with in_python():
         model = TrainedModel(
             Path(os.path.expanduser(run)), worker, best, task, directory, accept_changes

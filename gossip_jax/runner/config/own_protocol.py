@@ -19,7 +19,7 @@ from gossip_jax.protocols._compressed import compression_options
 from gossip_jax.protocols.diloco import compressor_from_options
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks.loading import parse_arguments, user_code
-from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util import keywords, retracing
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic, point_to_point, unknown
@@ -227,6 +227,7 @@ class OwnSpec(Spec):
             )
         return delayed(protocol) if options.get(DELAYED.name) else protocol
 
+    @retracing.anew()
     def count(self, rounds: Round, params: PyTree, **options: Any) -> Traffic:
         """See `Spec`."""
         spec, _ = self.source.load()
