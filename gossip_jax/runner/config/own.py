@@ -11,6 +11,7 @@ from typing import Any, Self
 import gossip_jax as gj
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
 
 RATES = ("p", "alpha")
@@ -101,7 +102,10 @@ def compressor(
             f"{flag('compressor', reference)} must be a gossip_jax.compression.Compressor, or a "
             f"function that returns one; got {type(found).__name__}"
         )
-    return found
+    anew = retracing.anew()
+    return Compressor(
+        found.name, anew(found.encode), anew(found.decode), found.mask and anew(found.mask)
+    )
 
 
 def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
