@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Resolved, resolve
+from gossip_jax.runner.config import Resolved, outer, resolve
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.migrations.settings import kept_defaults
@@ -89,7 +89,8 @@ def expected_settings(config: Resolved, record: Record) -> dict[str, Any]:
     """
     free = ("on_nan", *config.left_to_factories)
     expected = config.settings() | {name: record.settings[name] for name in free}
-    expected |= (kept := kept_defaults(config, record.settings))
+    kept = kept_defaults(config, record.settings) | outer.derived_earlier(config, record.settings)
+    expected |= kept
     different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
     unread = different and different & resolve(config.replace(**kept)).unused
     return expected | {name: record.settings[name] for name in unread}
