@@ -187,7 +187,8 @@ class _Text:
     compressed), a folder, or a Hugging Face dataset as OWNER/NAME. Each machine may have its own."""
 
     text_encoding: str | None = None
-    """The encoding of the text, such as cp1250 or shift_jis. Default: detected."""
+    """The encoding of the text, such as cp1250 or shift_jis. Default: UTF-8, or what a byte order mark
+    says."""
 
     text_field: str | None = None
     """The field of each record that holds the text or the chat; several fields of text, as in

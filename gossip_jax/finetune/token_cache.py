@@ -23,7 +23,7 @@ from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import locked
 from gossip_jax.runner.util.messages import Reporter
 
-_FORMAT = 5  # part of the cache key: raise it when the same data would give other tokens
+_FORMAT = 6  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
 _QUIET_TOKENS = 10**5  # fewer need no report of progress
 _LENGTH = 8  # bytes that say where the tokens end

@@ -70,8 +70,7 @@ VARIANTS = {
     "crlf.txt": PLAIN.replace(b"\n", b"\r\n"),
     "cr.txt": PLAIN.replace(b"\n", b"\r"),
     "notepad.txt.gz": gzip.compress(TEXT.replace("\n", "\r\n").encode("utf-16")),
-    **{f"{name}.txt": TEXT.encode(name) for name in ("utf-8-sig", "utf-32", "cp1252")},
-    **{f"{n}-{end}.txt": TEXT.encode(f"utf-{n}-{end}") for n in (16, 32) for end in ("le", "be")},
+    **{f"{name}.txt": TEXT.encode(name) for name in ("utf-8-sig", "utf-32")},
     "bom-be.txt": f"\ufeff{TEXT}".encode("utf-16-be"),
     "a.jsonl": records(lambda line: {"id": "a", "text": line}) + b'\n{"text": null}\n',
     "a.jsonl.gz": gzip.compress(records(lambda line: {"id": 1, "story": line + "\n"})),
@@ -123,47 +122,59 @@ LANGUAGES = {
     "iso8859_2": "Az idő gyönyörű, és a hűvös erdőben sétálunk.\n",
     "cp1254": "Pijamalı hasta yağız şoföre çabucak güvendi.\n",
     "mac_roman": "Le cœur déçu mais l'âme plutôt naïve, il rêva d'un été à la mer.\n",
+    "cp1252": TEXT,
+    "cp1257": "Vakar mēs bijām pilsētā, kur cilvēki runāja par darbu.\n",
+    "utf-16-le": "Only ASCII, whose bytes are also valid UTF-8.\n",
+    "utf-16-be": "Все счастливые семьи похожи друг на друга.\n",
+    "utf-32-le": TEXT,
     "cp850": "Zwölf Boxkämpfer jagen Viktor quer über den großen Sylter Deich.\n",
 }
 
 
 @pytest.mark.parametrize("encoding", LANGUAGES)
-def test_a_legacy_encoding_is_never_misread_and_can_be_named(encoding, read):
+def test_another_encoding_is_refused_until_it_is_named(encoding, read):
     text = LANGUAGES[encoding] * 20
-    try:
-        outcome = read("a.txt", text.encode(encoding)).decode()
-    except ValueError as error:
-        outcome = str(error)
-    assert outcome == text or "--text-encoding" in outcome
+    with pytest.raises(ValueError, match=r"a\.txt .*--text-encoding"):
+        read("a.txt", text.encode(encoding))
     assert read("a.txt", text.encode(encoding), encoding=encoding) == text.encode()
 
 
-def test_a_legacy_encoding_is_found_after_a_long_ascii_start(read, monkeypatch):
-    monkeypatch.setattr(containers, "CHUNK_BYTES", 600)
-    assert read("a.txt", b"ascii\n" * 999 + TEXT.encode("cp1252")) == b"ascii\n" * 999 + PLAIN
+@pytest.mark.parametrize("encoding", ["cp1257", "utf-16-le"])
+@pytest.mark.parametrize(
+    ("name", "form"), [("a.txt", "%s"), ("a.csv", "text\n%s"), ("a.jsonl", '{"text": "%s"}')]
+)
+def test_a_file_in_another_encoding_is_not_skipped_in_an_archive(name, form, encoding, read):
+    content = zipped({name: (form % "mēs bijām").encode(encoding)})
+    with pytest.raises(ValueError, match=f"{name} .*--text-encoding"):
+        read("a.zip", content)
+    assert read("a.zip", content, encoding=encoding).strip() == "mēs bijām".encode()
 
 
-def test_utf8_is_found_after_an_ascii_start_with_a_stray_zero(read, monkeypatch):
+def test_the_byte_order_of_utf16_is_not_guessed(read):
+    with pytest.raises(ValueError, match=r"a\.txt is not valid utf-16 .*--text-encoding"):
+        read("a.txt", TEXT.encode("utf-16-be"), encoding="utf-16")
+
+
+def test_stray_zeros_do_not_make_a_text_binary(read, monkeypatch):
     monkeypatch.setattr(containers, "CHUNK_BYTES", 600)
     content = (b"ascii\n" * 150 + b"\0") * 3 + PLAIN
     assert read("a.txt", content) == content
 
 
-def test_a_broken_utf8_character_is_replaced_with_a_warning(read, capsys):
-    assert read("a.txt", PLAIN + "€".encode()[:2]) == PLAIN + "\ufffd".encode()
-    assert f"at byte {len(PLAIN):,}" in capsys.readouterr().err
-    assert read("a.txt", PLAIN + b"\xff" + PLAIN) == PLAIN + "\ufffd".encode() + PLAIN
-
-
-@pytest.mark.parametrize("word", ["naïve", "Müller", "5 €", "à la", "5 × 3", "Straße"])
-def test_a_single_western_word_is_read_as_cp1252(word, read):
-    assert read("a.txt", f"The {word} is here\n".encode("cp1252")) == f"The {word} is here\n".encode()
+@pytest.mark.parametrize("after", [b"", PLAIN], ids=["at the end", "in the middle"])
+@pytest.mark.parametrize("encoding", [None, "utf-8"])
+def test_a_late_invalid_byte_is_refused_unless_it_is_to_be_replaced(after, encoding, read, monkeypatch):
+    monkeypatch.setattr(containers, "CHUNK_BYTES", len(PLAIN) + 1)  # which cuts the damaged character
+    content = PLAIN + "€".encode()[:2] + after
+    with pytest.raises(ValueError, match=f"at byte {len(PLAIN):,} .*--text-encoding utf-8:replace"):
+        read("a.txt", content, encoding=encoding)
+    assert read("a.txt", content, encoding="utf-8:replace") == PLAIN + "\ufffd".encode() + after
 
 
 @pytest.mark.parametrize(
-    ("stored", "given"), [("utf-16-be", "utf-16"), ("utf-16", "cp1252"), ("utf-8-sig", "cp1252")]
+    ("stored", "given"), [("utf-16", "utf-16"), ("utf-16", "cp1252"), ("utf-8-sig", "cp1252")]
 )
-def test_a_byte_order_overrides_or_completes_a_named_encoding(stored, given, read):
+def test_a_byte_order_mark_overrides_a_named_encoding(stored, given, read):
     assert read("a.txt", TEXT.encode(stored), encoding=given) == PLAIN
 
 
@@ -216,7 +227,7 @@ def test_a_bad_file_is_refused_by_name_and_cause(name, read, monkeypatch):
         read(name, content)
 
 
-@pytest.mark.parametrize("encoding", ["klingon", "base64"])
+@pytest.mark.parametrize("encoding", ["klingon", "base64", "utf-8:ignore"])
 def test_an_unknown_encoding_is_refused(encoding, read):
     with pytest.raises(ValueError, match=f"--text-encoding .* got {encoding}"):
         read("a.txt", PLAIN, encoding=encoding)

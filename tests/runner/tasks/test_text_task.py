@@ -21,12 +21,12 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.tasks.records import containers
+from gossip_jax.runner.tasks.records import containers, decoding
 from gossip_jax.runner.tasks.text import corpus, language
 from gossip_jax.runner.tasks.text import language as text
 from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.util import memory
+from gossip_jax.runner.util import cache, memory
 from tests.support.prepared import write_tfds
 from tests.support.trainer import set_up
 
@@ -152,7 +152,7 @@ def test_variants_give_the_dataset_of_the_plain_text_at_any_size(
         "a.gz": gzip.compress(NUMBERED),
         "crlf.txt": NUMBERED.replace(b"\n", b"\r\n"),
         "bom.txt": b"\xef\xbb\xbf" + NUMBERED,
-        "latin1.txt": NUMBERED.decode().encode("latin-1"),
+        "utf-16.txt": NUMBERED.decode().encode("utf-16"),
     }
     hashes = set()
     for name, content in variants.items():
@@ -166,12 +166,20 @@ def test_variants_give_the_dataset_of_the_plain_text_at_any_size(
     assert load(tmp_path / "plain.txt").about["sha256"] not in hashes
 
 
-def test_a_long_plain_file_is_never_streamed(tmp_path, monkeypatch):
-    with (tmp_path / "a.txt").open("wb") as stream:
-        stream.write(NUMBERED)
-        stream.truncate(2**27)
-    monkeypatch.setattr(corpus, "read", lambda *_: pytest.fail("it was streamed"))
-    assert load(tmp_path / "a.txt").about["bytes"] == 2**27
+def test_a_long_plain_file_is_checked_whole_but_only_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(corpus, "MAX_WHOLE_BYTES", 1_000)
+    monkeypatch.setattr(corpus, "_PROBE_BYTES", 100)
+    monkeypatch.setattr(cache, "_place", tmp_path / "cache")
+    monkeypatch.setattr(corpus, "read", lambda *_: pytest.fail("it was converted"))
+    (path := tmp_path / "a.txt").write_bytes(NUMBERED)
+    corpus.from_path(path)
+    with monkeypatch.context() as patched:
+        patched.delattr(decoding, "decode")
+        assert corpus.from_path(path).size == len(NUMBERED)
+    path.write_bytes(NUMBERED.replace(b" 29000", b" \xe929000"))
+    assert corpus.is_plain(path)  # no probe has the byte
+    with pytest.raises(ValueError, match=r"not valid utf-8 at byte .*--text-encoding"):
+        corpus.from_path(path)
 
 
 @pytest.mark.parametrize("encoding", [None, "raw"])

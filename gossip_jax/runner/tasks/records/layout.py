@@ -52,6 +52,11 @@ def suffix(name: str) -> str:
     return next((one for one in reversed(found) if one not in PACKED_SUFFIXES), "")
 
 
+def is_named_as_text(name: str) -> bool:
+    """Whether a file's extension says that it holds text or records."""
+    return suffix(name) in (*RECORD_SUFFIXES, *TEXT_SUFFIXES, *_NOTE_SUFFIXES)
+
+
 def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
     """Returns the split of each file that holds data.
 

@@ -46,7 +46,7 @@ class Source:
 
     Attributes:
       path: a file or a folder.
-      encoding: the encoding of files without a byte order mark. Default: detected.
+      encoding: the encoding of files without a byte order mark. Default: UTF-8.
       field: the fields that hold the text, as `--text-field` names them. Default: detected.
       split: which files of a folder or archive to read. A single file is a training set.
       without: a file or folder that is not read, because it serves another purpose.
@@ -120,7 +120,7 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
         try:
             kind, description, records = _open(member, source, reading)
         except decoding.NotTextError:
-            if member.is_alone or layout.suffix(member.name) in layout.RECORD_SUFFIXES:
+            if member.is_alone or layout.is_named_as_text(member.name):
                 raise
             binary.append(member.name)
             continue

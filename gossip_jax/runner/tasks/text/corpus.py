@@ -18,6 +18,7 @@ from gossip_jax.runner.tasks.records.formats import Document
 from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, errors_named
 from gossip_jax.runner.tasks.spec import Reader
+from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import checksum
 from gossip_jax.runner.util.messages import Reporter, progress
 from gossip_jax.runner.util.spelling import flag
@@ -64,8 +65,8 @@ def from_path(
 ) -> Corpus:
     """Returns a user's text, in any form that `read` takes.
 
-    A long plain file is read only where it is used. Any other long text is streamed twice: to measure
-    it, and to collect the pieces.
+    A long plain file is checked once, and then read only where it is used. Any other long text is
+    streamed twice: to measure it, and to collect the pieces.
 
     Args:
       path: see `read`.
@@ -112,8 +113,10 @@ def from_path(
         may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
         if encoding == RAW or (may_seek and is_plain(path, version)):
             require_fit(size)
-            digest = checksum(path) if encoding == RAW else None  # stored runs hold this hash
-            return Corpus(path.name, size, _seeking(path), digest)
+            if encoding == RAW:  # stored runs hold this hash
+                return Corpus(path.name, size, _seeking(path), checksum(path))
+            _require_utf8(path)
+            return Corpus(path.name, size, _seeking(path), None)
     text = measured(path.name, read_split(TRAIN, reading))
     held_out = list[Corpus]()
     for split in () if version <= Reader.PARTIAL or is_pipe else (VALIDATION, TEST):
@@ -160,6 +163,20 @@ def tiny_shakespeare(data_dir: Path | None) -> Corpus:
     with paths.errors_named(f"{name} in {where}"):
         splits = map(tfds.Prepared(name, folder).examples, (TRAIN, VALIDATION, TEST))
         return from_bytes(name, b"".join(bytes(one["text"]) for split in splits for one in split))
+
+
+def _require_utf8(path: Path) -> None:
+    """Raises ValueError unless a whole file is UTF-8. The cache remembers a file that has passed."""
+
+    def check() -> dict[str, np.ndarray]:
+        with path.open("rb") as stream:
+            chunks = iter(lambda: stream.read(containers.CHUNK_BYTES), b"")
+            for _ in decoding.decode(_with_progress(chunks, "checking the text"), str(path), None):
+                pass
+        return {}
+
+    name = hashlib.sha256(bytes(path.resolve())).hexdigest()[:16]
+    cache.arrays(f"utf8-{name}", paths.fingerprint([path]), check)
 
 
 def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
