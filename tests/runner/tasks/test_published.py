@@ -1,5 +1,6 @@
 """`--download` gets the published files from a bad server on loopback, and loses none of the user's."""
 
+import gzip
 import itertools
 import json
 import threading
@@ -89,7 +90,16 @@ def without_length(body):
     return lambda to, content: to.respond(200, body(content), {"Content-Length": None})
 
 
+def compressing(to, content):
+    if "gzip" in to.headers["Accept-Encoding"]:
+        to.respond(200, gzip.compress(content), {"Content-Encoding": "gzip"})
+    else:
+        to.send(content)
+
+
 BAD_SERVERS = {
+    "labels the archive": [lambda to, content: to.respond(200, content, {"Content-Encoding": "gzip"})],
+    "compresses it again": [compressing],
     "drops": [dropping, Handler.send],
     "stalls": [stalling, Handler.send],
     "is busy": [

@@ -21,6 +21,7 @@ from gossip_jax.runner.util.spelling import flag
 _TIMEOUT = 20.0  # seconds without a byte, after which a connection counts as stalled
 _RETRIES = 5  # pooch pauses for 1, 2, ... seconds before them
 _TEMPORARY_REFUSALS = {408, 425, 429}  # of the HTTP codes from 400 to 499
+_UNCOMPRESSED = {"Accept-Encoding": "identity"}  # asks for the bytes of the file itself
 
 
 class File(NamedTuple):
@@ -125,8 +126,11 @@ def _fetch(url: str, file: File, control: Control) -> bytes:
         progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
         size, report = 0, Reporter()
         try:
-            with requests.get(url, stream=True, timeout=_TIMEOUT) as response, open(path, "wb") as copy:
+            response = requests.get(url, headers=_UNCOMPRESSED, stream=True, timeout=_TIMEOUT)
+            with response, open(path, "wb") as copy:
                 _require_success(response)
+                # Some servers give a .gz file this header, and requests would then unpack the file.
+                response.raw.headers.discard("Content-Encoding")
                 for chunk in response.iter_content(2**16):
                     _require_running(control)
                     if (size := size + copy.write(chunk)) > file.size:
