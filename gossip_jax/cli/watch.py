@@ -143,7 +143,7 @@ def _read_status(run: RunDirectory) -> Status:
         cells = (
             one_line(str(run.path)),
             _progress(config, last.epoch, last.updates),
-            mean,
+            "diverged" if last.diverged else mean,
             f"{worst}-{best}",
             _consensus(last),
             megabytes(last.bytes_sent_per_worker),

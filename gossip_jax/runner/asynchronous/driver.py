@@ -124,6 +124,7 @@ def _evaluate(
         seconds_before + float(np.median([report.seconds for report in present])),
         {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
         last,
+        diverged=not all(report.is_finite for report in present),
     )
     names, rows = setup.program.measured, [report.sums for report in present if report.loss_count]
     losses, *measured = (tuple(str(row[index]) for row in rows) for index in range(1 + len(names)))

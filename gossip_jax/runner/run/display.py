@@ -226,6 +226,7 @@ class EpochProgress:
         if metrics is not None:
             metric = self._setup.config.task.metric
             score = metric.on_terminal(metrics.scores[f"validation_{metric.name}_mean"])
+            score = "diverged" if metrics.diverged else score
             self._score, self._scored_at = f", validation {score}", metrics.updates
         self._reach(self._setup.steps_after(progress.epoch))
         now = awake.seconds()

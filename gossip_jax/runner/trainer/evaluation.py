@@ -92,6 +92,7 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
         bytes_needed_per_worker=_bytes_needed(progress),
         worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
         measurements=(loss.means | _of_state(setup, progress, mean is not None)) or None,
+        diverged=progress.diverged,
     )
     is_costly = setup.program.placement.has_several_processes  # otherwise memory counts for more
     is_kept = is_costly or progress.epoch == setup.config.training.epochs

@@ -31,6 +31,8 @@ class EpochMetrics(NamedTuple):
     measurements: dict[str, float] | None = None
     """What the user has asked for: `training_NAME` of the loss, `protocol_NAME`, and with
     `--layer-metrics` `gradient_norm`, `gradient_norm/LAYER` and `consensus_distance/LAYER`."""
+    diverged: bool = False
+    """Whether an active worker held NaN or infinity. The scores then mean nothing, even if finite."""
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""

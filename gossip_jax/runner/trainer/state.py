@@ -135,6 +135,8 @@ class Progress(NamedTuple):
     exchange: ExchangeState = None  # of --overlap
     shares: Shares | None = None  # of --balance
     before_end: "Progress | None" = None  # if the run's end has completed an exchange
+    diverged: bool = False
+    """Whether an active worker held NaN or infinity at the last pause; see `--on-nan continue`."""
 
     @property
     def resumable(self) -> "Progress":
