@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import jax
+import numpy as np
 import tomli_w
 from rich.console import Console
 
@@ -22,13 +23,14 @@ from gossip_jax.runner.sweep import command, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.planned_run import model_path
-from gossip_jax.runner.sweep.rows import ARGUMENTS, SETTINGS, require_known
+from gossip_jax.runner.sweep.rows import SETTINGS, require_known
 from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.sweep.table import Table, slug
 from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag, in_python
 
 _Path = str | os.PathLike[str]
@@ -286,9 +288,14 @@ class _Converter:
 
     def _value(self, name: str, value: object, label: str) -> object:
         value = value.value if isinstance(value, own.Given) else value
+        if isinstance(value, list | tuple) and any(one is None for one in value):
+            raise ValueError(
+                f"{name} cannot have None among its values, since a table is stored as TOML: add a "
+                f"row that leaves out {name}"
+            )
         if name == "expand" and isinstance(value, Mapping):
             return {key: self._each(key, one, label) for key, one in value.items()}
-        if name in ARGUMENTS and isinstance(value, Mapping):
+        if name in values.ARGUMENTS and isinstance(value, Mapping):
             return {key: _argument(name, key, one) for key, one in value.items()}
         if isinstance(value, list | tuple) and name in (*own.SETTINGS, "task"):
             are_edges = name == "graph" and not all(isinstance(one, str) for one in value)
@@ -308,7 +315,10 @@ class _Converter:
 
     def _each(self, name: str, given: object, label: str) -> object:
         """Converts several values of a setting. Schedules, which have one name, get their number."""
-        if not isinstance(given, list | tuple):
+        setting, _, entry = str(name).partition(".")
+        if entry:
+            return _argument(setting, entry, [*given] if isinstance(given, tuple) else given)
+        if not isinstance(given, list | tuple) or any(one is None for one in given):
             return self._value(name, given, label)
         labels = (f"{label}{n + 1}" if name in own.RATES else label for n in range(len(given)))
         return [*map(functools.partial(self._value, name), given, labels)]
@@ -337,7 +347,9 @@ def _listed(value: object) -> object:
 
 def _argument(setting: str, name: str, value: object) -> object:
     """A list or an array holds the values to tune, and a tuple is one value."""
-    if isinstance(value, list | range) or getattr(value, "ndim", 0):
-        return [_argument(setting, name, one) for one in value]  # pyright: ignore
-    value = values.plain(values.argument(setting, name, value))
-    return value if isinstance(value, str | int | float) else str(value)
+    if hasattr(value, "__array__") and not isinstance(value, type):
+        value = np.asarray(value).tolist()
+    if isinstance(value, list | range):
+        return [_argument(setting, name, one) for one in value]
+    value = values.storable(setting, name, value)
+    return value if isinstance(value, str | int | float) else keywords.Written.of(value)

@@ -155,5 +155,5 @@ def as_json(value: Any) -> Any:
     if isinstance(value, (custom.TaskInfo, ProtocolInfo)):
         return value.to_json()
     if isinstance(value, tuple):
-        return list(value)
+        return [str(one) if isinstance(one, str) else one for one in value]
     return str(value) if isinstance(value, (Path, own.Given)) else value

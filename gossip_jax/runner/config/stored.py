@@ -50,7 +50,7 @@ def typed(key: str, value: Any) -> Any:
         return value
     if get_origin(kind) is tuple:
         of = get_args(kind)[0]
-        if not (isinstance(value, list) and all(type(item) is of for item in value)):
+        if not (isinstance(value, list) and all(_is_of(of, item) for item in value)):
             items = "whole numbers" if of is int else "strings"
             raise ValueError(f"{key} must be a list of {items}; got {value!r}")
         return tuple(value)
@@ -66,6 +66,10 @@ def typed(key: str, value: Any) -> Any:
     if type(value) is not kind:
         raise ValueError(f"{key} must be {KINDS.get(kind, 'a string')}; got {value!r}")
     return value
+
+
+def _is_of(kind: type, value: object) -> bool:
+    return isinstance(value, kind) and not isinstance(value, bool)
 
 
 def portable(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 import functools
 import numbers
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -11,7 +11,11 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 import numpy as np
 
 from gossip_jax.runner.config import own
+from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
+
+ARGUMENTS = ("optimizer_args", "protocol_args", "task_args")
+"""The settings that hold keyword arguments, each as NAME=VALUE."""
 
 _TYPES: dict[object, tuple[tuple[type, ...], str]] = {
     bool: ((int, NoneType), "True or False"),
@@ -43,21 +47,54 @@ def as_declared(name: str, declared: object, value: object) -> object:
         callable(value) if name in own.RATES else not isinstance(value, str | None)
     ):
         return own.Given.of(name, value)
-    if name.endswith("_args") and isinstance(value, Mapping):
-        return tuple(f"{key}={argument(name, key, one)}" for key, one in value.items())
+    if name in ARGUMENTS and isinstance(value, Mapping):
+        return tuple(
+            keywords.argument(key, keywords.Written.of(storable(name, key, one)))
+            for key, one in value.items()
+        )
     if isinstance(value, str | os.PathLike) and declared == Path | None:
         return Path(os.path.expanduser(value))  # as a shell would
     return os.path.expanduser(value) if isinstance(value, os.PathLike) else plain(value)
 
 
-def argument(setting: str, name: str, value: object) -> object:
-    """Returns the value of a NAME=VALUE setting, or raises ValueError if its text would lose it."""
-    if callable(value) or " at 0x" in repr(value):
+def storable(setting: str, name: str, value: object) -> object:
+    """Returns an argument as a Python literal, or raises ValueError if its text would lose it."""
+    literal = _with_python_scalars(value)
+    if isinstance(literal, float) and _is_array_scalar(value):
+        literal = float(str(value))  # 0.1 in float32 is written as 0.1
+    if not keywords.are_equal(keywords.parse_value(repr(literal)), literal):
         raise ValueError(
-            f"{setting} are stored as text, so {name} cannot be a {type(value).__name__}: bind it with "
-            f"functools.partial"
+            f"{setting} are stored as text, so {name} cannot be the {type(value).__name__} "
+            f"{value!r:.60}. Give a string, a number, a bool, None, or a tuple, list or dict of those, "
+            f"and convert it in your function; or bind it with functools.partial"
         )
-    return plain(value) if getattr(value, "ndim", 0) else value
+    return literal
+
+
+def _is_array_scalar(value: object) -> bool:
+    return hasattr(value, "__array__") and getattr(value, "ndim", None) == 0
+
+
+def _with_python_scalars(value: Any) -> object:
+    if type(value) in (list, tuple):
+        return type(value)(map(_with_python_scalars, value))
+    if type(value) is dict:
+        return {key: _with_python_scalars(one) for key, one in value.items()}
+    return np.asarray(value).item() if _is_array_scalar(value) else value
+
+
+def stored_spelling(
+    given: Mapping[str, Sequence[str]], stored: Mapping[str, Sequence[str]]
+) -> dict[str, tuple[str, ...]]:
+    """Returns a stored run's `ARGUMENTS` that have the given values, in any order or spelling."""
+    found = dict[str, tuple[str, ...]]()
+    for setting in ARGUMENTS:
+        ours, theirs = keywords.by_name(given[setting]), keywords.by_name(stored[setting])
+        if ours.keys() == theirs.keys() and all(
+            keywords.is_spelling_of(text, theirs[name]) for name, text in ours.items()
+        ):
+            found[setting] = tuple(stored[setting])
+    return found
 
 
 def own_form(name: str) -> str:

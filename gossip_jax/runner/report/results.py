@@ -16,6 +16,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import expected_settings, model_path
+from gossip_jax.runner.sweep.respelling import respelled
 from gossip_jax.runner.sweep.table import (
     LENGTH_IN_NAME,
     TUNING_SEED,
@@ -203,8 +204,9 @@ def flat_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns settings with each entry of a list of arguments by itself, as `optimizer_args.b2`."""
     found = dict(settings)
     for name in ("optimizer_args", "task_args", "protocol_args"):
-        entries = (one.partition("=") for one in found.pop(name) or ())
-        found |= {f"{name}.{key}": keywords.parse_value(text) for key, _, text in entries}
+        entries = keywords.by_name(found.pop(name) or ())
+        found |= {f"{name}.{key}": keywords.parse_value(text) for key, text in entries.items()}
+    found.pop("derived_defaults", None)
     return found
 
 
@@ -262,6 +264,7 @@ class Results:
         self.records = {path: _read(path) for path in paths}
         self.unused: list[Path] = []
         self._by_row: dict[tuple[str, str, str], dict[Length, list[Record]]] = {}
+        self._respelled = [respelled(table, self._folders(table.group).items()) for table in tables]
         self._candidates = functools.cache(self._candidates_of)
         for path in paths:
             if _group(path) in groups:
@@ -362,6 +365,11 @@ class Results:
         stem = LENGTH_IN_NAME.sub("", name)
         return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
 
+    def _folders(self, group: str) -> dict[str, dict[str, Any]]:
+        """Returns the settings of a run in each folder of a group."""
+        own = (path for path in self.records if _group(path) == group)
+        return {path.parent.name: self.records[path].settings for path in own}
+
     def _add(self, table: Table, row: Row, record: Record) -> None:
         by_length = self._by_row.setdefault((table.group, table.name, row.label), {})
         by_length.setdefault(Length.of(record.settings), []).append(record)
@@ -403,7 +411,7 @@ class Results:
     ) -> dict[str, list[tuple[Table, Row, Resolved, str]]]:
         """Returns the possible runs of a protocol and length, with their present names, by any name."""
         found: dict[str, list[tuple[Table, Row, Resolved, str]]] = {}
-        for table in self.tables:
+        for table in self._respelled:
             for row in table.rows if table.group == group else ():
                 can_have_length = length.steps or not row.config.training.steps
                 if row.config.spec.name != protocol or not can_have_length:

@@ -14,7 +14,7 @@ import numpy as np
 from rich.console import Console
 from rich.filesize import decimal
 
-from gossip_jax.runner.config import Config, Resolved, resolve
+from gossip_jax.runner.config import Config, Resolved, resolve, values
 from gossip_jax.runner.config.validation import check_ranges, require_effect
 from gossip_jax.runner.run import advice, estimates, resume
 from gossip_jax.runner.run.display import EpochProgress, format_rate, result_grid
@@ -67,7 +67,7 @@ def configure(
       ValueError: the settings are invalid, or do not fit the run that they continue.
       OSError: that run cannot be read or copied.
     """
-    given = with_workers(given, count_workers)
+    given = _with_stored_spelling(with_workers(given, count_workers))
     if (path := given.output.resume) is not None:
         stored = resume.stored_config(path)
         given = resume.checked(stored, stored.replace(**given.given()))
@@ -88,6 +88,15 @@ def configure(
         return config
     counts = divide(config)
     return resolve(config.replace(workers_per_process=counts if len({*counts}) > 1 else ()))
+
+
+def _with_stored_spelling(given: Config) -> Config:
+    """Spells the arguments as the run that continues does, if they have its values."""
+    arguments = given.select(values.ARGUMENTS)
+    if not (any(arguments.values()) and (path := resume.stored_run(given.output))):
+        return given
+    spelled = values.stored_spelling(arguments, resume.stored_config(path).select(values.ARGUMENTS))
+    return given.replace(**{name: one for name, one in spelled.items() if one != arguments[name]})
 
 
 def with_workers(given: Config, count_workers: CountWorkers) -> Config:

@@ -23,15 +23,16 @@ from gossip_jax.runner.config import (
 from gossip_jax.runner.config.own import Given, is_own
 from gossip_jax.runner.config.own_protocol import ANY_ARGUMENT, Source
 from gossip_jax.runner.config.validation import require_effect
+from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.storage.migrations.settings import (
     once_in_names,
     table_directory,
     with_moved_task,
 )
-from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, entries_of, value_of
+from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, value_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer import arguments
-from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util import escaping, keywords
 from gossip_jax.runner.util.spelling import flag
 
 Settings = Mapping[str, Any]
@@ -53,9 +54,6 @@ KEYS = {
 }
 """The keys of a table, with their types."""
 
-ARGUMENTS = ("optimizer_args", "protocol_args", "task_args")
-"""The settings whose entries can be tuned and expanded."""
-
 _ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
 SETTINGS = (
     {*names_of("result")} - {"seed", "validate_every", "task_info", "protocol_info"} - _ASYNCHRONOUS
@@ -71,6 +69,10 @@ _OF_THE_PROBLEM = {
 _OF_THE_COMMAND = {"seeds", "jobs", "out", "backend", "data_dir", "download", "keep_models", "log"}
 _OF_PROTOCOLS = {*names_of("protocol"), "p", "peers", "graph", "routes"}
 _PUBLISHED = [one.name for one in dataclasses.fields(Published)]
+
+
+class _Listed(str):
+    """The VALUE in a list of NAME=VALUE: text that is yet to be parsed, and not a string value."""
 
 
 def expansions(expand: Settings, row: Settings) -> dict[str, Choice]:
@@ -221,6 +223,17 @@ def with_distinct_names(rows: list[Row]) -> tuple[Row, ...]:
     return tuple(distinct)
 
 
+def require_whole_label(label: str, row: Settings) -> None:
+    """Raises ValueError if TOML has read a label with a point as a table within a table."""
+    for key, value in row.items():
+        known = (*SETTINGS, *KEYS, "published")
+        if isinstance(value, dict) and not difflib.get_close_matches(str(key)[:100], known, cutoff=0.8):
+            whole = escaping.one_line(f"{label}.{key}")
+            raise ValueError(
+                f'there is no {key!r}; a label with a point needs quotes, as in "{whole}" = {{ ... }}'
+            )
+
+
 def require_known(given: Collection[str], known: Collection[str]) -> None:
     """Raises ValueError for a key that does not belong here, and says where it may."""
     for key in (key for key in given if key not in known):
@@ -265,8 +278,17 @@ def _typed(key: str, value: Any) -> Any:
     """Like `typed`, also for a table of arguments. Only those of a protocol are sorted."""
     if key in ARGUMENTS and isinstance(value, dict):
         names = sorted(value) if key == "protocol_args" else value
-        return tuple(f"{name}={value[name]}" for name in names)
+        return tuple(keywords.argument(name, _text(value[name])) for name in names)
     return typed(key, value)
+
+
+def _text(value: object) -> str:
+    """Returns an argument's text. A string may stand for None or a list, which TOML cannot pass."""
+    if isinstance(value, keywords.Written | _Listed):
+        return value
+    if isinstance(value, str) and isinstance(keywords.parse_value(value), tuple | list | dict | None):
+        return value
+    return keywords.Written.of(value)
 
 
 def _typed_values(name: str, values: list[Any]) -> Choice:
@@ -274,7 +296,7 @@ def _typed_values(name: str, values: list[Any]) -> Choice:
         raise ValueError(f"{name} must have 1 to {MAX_CHOICES:,} values; got {len(values):,}")
     if "." in name and name.partition(".")[0] not in ARGUMENTS:
         raise ValueError(f"there is no {name!r}: only {', '.join(ARGUMENTS)} have entries")
-    found = tuple(f"{one}" if "." in name else _typed(name, one) for one in values)
+    found = tuple(_text(one) if "." in name else _typed(name, one) for one in values)
     if len({*found}) < len(found):
         raise ValueError(f"{name} must have different values; got {values}")
     return found
@@ -286,8 +308,8 @@ def _with(given: Settings, values: Values) -> dict[str, Any]:
     for name, value in values:
         setting, _, entry = name.partition(".")
         if entry:
-            entries = entries_of(found.get(setting, ())) | {entry: value}
-            value = tuple(f"{key}={text}" for key, text in entries.items())
+            entries = keywords.by_name(found.get(setting, ())) | {entry: value}
+            value = tuple(itertools.starmap(keywords.argument, entries.items()))
         found[setting] = value
     return found
 
@@ -305,7 +327,9 @@ def _entries(settings: Settings, key: str) -> dict[str, Any]:
     """Returns arguments by name, from a table or from a list of NAME=VALUE."""
     found = settings.get(key, [])
     is_listed = isinstance(found, list) and all(isinstance(one, str) for one in found)
-    return entries_of(found) if is_listed else found if isinstance(found, dict) else {}
+    if is_listed:
+        return {name: _Listed(text) for name, text in keywords.by_name(found).items()}
+    return found if isinstance(found, dict) else {}
 
 
 def _protocol_args(protocol: Any, shared: Settings, own: Settings, place: Settings) -> dict[str, Any]:

@@ -141,9 +141,14 @@ class Row:
         return [*itertools.product(*(values for _, values in self.grid))]
 
     def choice_of(self, settings: Mapping[str, Any]) -> Choice:
-        """Returns the choice with which a run was made."""
-        values = (value_of(settings, name) for name, _ in self.grid)
-        return tuple(tuple(one) if isinstance(one, list) else one for one in values)
+        """Returns the choice with which a run was made, spelled as in the grid."""
+        choice = []
+        for name, values in self.grid:
+            value = value_of(settings, name)
+            if "." in name and value is not None and value not in values:
+                value = next((one for one in values if keywords.is_spelling_of(one, value)), value)
+            choice.append(tuple(value) if isinstance(value, list) else value)
+        return tuple(choice)
 
     def tuned_values(self, choice: Choice) -> dict[str, Any]:
         """Returns the values of a choice. An entry has its own name, unless another has that too."""
@@ -266,12 +271,7 @@ def best_choice(metric: Metric, scores: Mapping[Choice, float]) -> Choice:
 def value_of(settings: Resolved | Mapping[str, Any], name: str) -> Any:
     """Returns the value of a setting, or the text of an entry; None if there is no such entry."""
     setting, _, entry = name.partition(".")
-    return entries_of(settings[setting]).get(entry) if entry else settings[setting]
-
-
-def entries_of(arguments: Iterable[str]) -> dict[str, str]:
-    """Returns the texts in a list of NAME=VALUE, by name."""
-    return {name: text for name, _, text in (one.partition("=") for one in arguments)}
+    return keywords.by_name(settings[setting]).get(entry) if entry else settings[setting]
 
 
 def slug(text: str) -> str:

@@ -15,6 +15,7 @@ import tomli_w
 from gossip_jax.runner.config import DEFAULTS, KINDS, typed
 from gossip_jax.runner.config.own import is_from_python, is_own
 from gossip_jax.runner.config.validation import LIMITS
+from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.sweep.rows import KEYS, MAX_CHOICES, prefixed
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Row, Table, Values, slug
@@ -189,7 +190,7 @@ class Source:
                 rows.check_choices(row, import_tasks)
         if import_tasks:
             across = {
-                key: one for key, one in content.get("expand", {}).items() if key not in rows.ARGUMENTS
+                key: one for key, one in content.get("expand", {}).items() if key not in ARGUMENTS
             }
             found = rows.with_warnings(found, shared | across, content["rows"])
         if len(metrics := {row.config.task.metric for row in found}) > 1:
@@ -239,6 +240,7 @@ class Source:
             with prefixed(f"{self._where}, row {origin}"):
                 if not isinstance(row, dict):
                     raise ValueError(f"a row must be a table of settings; got {row!r}")
+                rows.require_whole_label(origin, row)
                 lists = rows.expansions(self._content.get("expand", {}), row)
                 if (count := len(found) + math.prod(map(len, lists.values()))) > MAX_ROWS:
                     raise ValueError(

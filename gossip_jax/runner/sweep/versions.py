@@ -7,6 +7,7 @@ folders hold, so that an upgrade, which may change every digest, never starts a 
 import contextlib
 import dataclasses
 import functools
+import itertools
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_de
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
+from gossip_jax.runner.sweep.respelling import respelled
 from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, digest
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.identity import Identity
@@ -67,6 +69,7 @@ class Matcher:
         """
         out, rows, notes = self._options.out, list[Row](), dict[str, list[str]]()
         folders, latest = _folders(table, out), table_file.stored_versions(table, out)
+        table = respelled(table, _first_runs(out, table.group, folders))
         for row in table.rows:
             row = dataclasses.replace(row, version="")
             stored = self._stored(table, row, folders)
@@ -184,6 +187,15 @@ def _folders(table: Table, out: Path) -> dict[str, list[tuple[str, str]]]:
         if (match := _VERSIONED.fullmatch(stem)) and match[2] not in suffixes:
             found.setdefault(match[1], []).append((match[2], name))
     return found
+
+
+def _first_runs(
+    out: Path, group: str, folders: Mapping[str, list[tuple[str, str]]]
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yields the name of each of `_folders` that holds a run, with the settings of its first."""
+    for name in sorted({name for some in folders.values() for _, name in some}):
+        for settings, _, _ in itertools.islice(_runs_in(out, group, name), 1):
+            yield name, settings
 
 
 def _runs_in(

@@ -1,0 +1,68 @@
+"""Matches a table's arguments to those of its stored runs by value, in any order and spelling.
+
+A folder's name and a record hold the text of the arguments. So a row whose arguments have the values of
+a stored run takes that run's text, and everything else can compare texts.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.values import ARGUMENTS, stored_spelling
+from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Row, Table, Values
+
+
+class _Folder(NamedTuple):
+    """The name of a folder with runs, and their arguments by setting."""
+
+    name: str
+    arguments: dict[str, tuple[str, ...]]
+
+    def holds(self, row: Row, config: Resolved) -> bool:
+        """Returns whether its runs are the row's with these settings, at any length or version."""
+        if self.arguments != config.select(ARGUMENTS):
+            return False
+        stem = LENGTH_IN_NAME.sub("", dataclasses.replace(row, version="").name(config))
+        return self.name.startswith(f"{stem}-")
+
+
+def respelled(table: Table, stored: Iterable[tuple[str, Mapping[str, Any]]]) -> Table:
+    """Returns a table whose rows spell their arguments as their stored runs do.
+
+    Args:
+      table: as its file spells them.
+      stored: the name of each folder in its group, with the settings of a run in it.
+    """
+    if not any(row.config[name] for row in table.rows for name in ARGUMENTS):
+        return table
+    folders = [
+        _Folder(name, {key: (*settings[key],) for key in ARGUMENTS}) for name, settings in stored
+    ]
+    chosen = [row.at(choice) for row in table.rows for choice in row.choices] if folders else []
+    free = [folder for folder in folders if not any(folder.holds(one, one.config) for one in chosen)]
+    if not free:
+        return table
+    return dataclasses.replace(table, rows=tuple(_respelled(row, folders, free) for row in table.rows))
+
+
+def _respelled(row: Row, folders: Sequence[_Folder], free: Sequence[_Folder]) -> Row:
+    """Gives each choice without a folder the spelling of a `free` one, which no row has yet."""
+
+    @functools.cache
+    def configure(values: Values) -> Resolved:
+        chosen = row.at(tuple(value for _, value in values))
+        config = chosen.config
+        if any(folder.holds(chosen, config) for folder in folders):
+            return config
+        for folder in free:
+            spelled = stored_spelling(config.select(ARGUMENTS), folder.arguments)
+            if spelled == folder.arguments and folder.holds(
+                chosen, other := Resolved.unchecked(config, **spelled)
+            ):
+                return other
+        return config
+
+    first = tuple((name, values[0]) for name, values in row.grid)
+    return dataclasses.replace(row, config=configure(first), configure=configure)
