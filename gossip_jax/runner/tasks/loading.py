@@ -309,10 +309,11 @@ def parse_arguments(
             raise ValueError(f"{setting} must be NAME=VALUE, and {reference} {names}; got {argument}")
         one = parameters.get(name)
         is_text = one and (one.annotation in (str, "str") or isinstance(one.default, str))
-        if is_text or keywords.Verbatim in rest:
+        if keywords.Verbatim in rest:
             settings[name] = text
             continue
-        settings[name] = keywords.parse_value(text)
+        settings[name] = text if is_text else keywords.parse_value(text)
+        keywords.require_as_given(setting, argument, settings[name])
         if one and isinstance(one.default, int | float) and isinstance(settings[name], str):
             kind = "true or false" if isinstance(one.default, bool) else "a number"
             raise ValueError(f"{setting}: {name} must be {kind}; got {text}")
