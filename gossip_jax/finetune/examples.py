@@ -18,7 +18,7 @@ import numpy as np
 
 from gossip_jax.finetune.template import ChatTemplate
 from gossip_jax.finetune.tokenizer import Tokenizer
-from gossip_jax.runner.tasks.records import turns
+from gossip_jax.runner.tasks.records import turns, unused
 from gossip_jax.runner.tasks.records.formats import Chat, Completion
 from gossip_jax.runner.tasks.records.turns import REASONING, Message
 from gossip_jax.runner.util.spelling import flag
@@ -27,9 +27,11 @@ _BATCH = 32  # examples encoded in parallel
 _MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits
 _MAX_TOKEN_CHARACTERS = 64  # on average; a longer text is too long without being tokenised whole
 
-THOUGHTS, TOOLS = "reasoning", "tools or tool calls"
+THOUGHTS, TOOLS = "reasoning", "tools"
+"""Parts of a chat that a template may lose. The others are named after their role or their key."""
 
 _NO_TEXT = ("role", "content", "id", "type", "tool_call_id")  # `content` is compared by itself
+_KINDS = {"tool_calls": TOOLS, **dict.fromkeys(REASONING, THOUGHTS)}  # by the key in a turn
 _SWITCHES = re.compile(r"</?think>|/(?:no_)?think|/system_override")  # which templates consume
 _OTHER_ROLE = {"developer": "system", "system": "developer", "tool": "ipython", "ipython": "tool"}
 
@@ -277,20 +279,21 @@ def repaired(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
 
 
 def _texts(chat: Chat) -> Iterator[tuple[str, str]]:
-    """Yields the kind and the text of everything in a chat."""
+    """Yields the kind and the text of everything in a chat, but for short metadata."""
     found = [(TOOLS, text) for tool in _listed(chat.variables.get("tools")) for text in _names(tool)]
     for turn in chat.messages:
         for text in turns.texts(turn["content"]):
             thought, _, said = text.rpartition("</think>")
-            found += [(THOUGHTS, thought), (f"text in {turn['role']} turns", said)]
+            found += [(THOUGHTS, thought), (str(turn["role"]), said)]
         for function in _functions(turn):
             called = [function.get("name"), turns.parsed(function.get("arguments"))]
             found += [(TOOLS, text) for text in turns.texts(called)]
         for key, value in turn.items():
             is_caller = key == "name" and turn["role"] in ("tool", "ipython")
             if key not in _NO_TEXT and not is_caller and not (key == "tool_calls" and _functions(turn)):
-                kind = THOUGHTS if key in REASONING else f"the key {key!r:.40} in a turn"
-                found += [(kind, text) for text in turns.texts(value)]
+                kind = _KINDS.get(key, key)
+                texts = turns.texts(value)
+                found += [(kind, text) for text in texts if key in _KINDS or unused.is_prose(key, text)]
     for kind, text in found:
         yield from ((kind, piece.strip()) for piece in _SWITCHES.split(text) if piece.strip())
 

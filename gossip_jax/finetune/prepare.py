@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.finetune import examples, generation, hub, lora, packing, passes, settings, splits
+from gossip_jax.finetune import dropping, generation, hub, lora, packing, passes, settings, splits
 from gossip_jax.finetune.examples import Encoder, Example
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig, Request
@@ -30,10 +30,6 @@ _OPEN, _CLOSE = "⟦", "⟧"
 _MAX_NAMES = 3
 _MAX_SHOWN = 300  # characters of one counted or uncounted part
 _PLAIN_TOKENS = 64
-_REMEDIES = {
-    examples.THOUGHTS: ", or make each answer a chat's last, with <think>...</think> in its content",
-    "text in system turns": ", or put that text into the user's turn",
-}
 
 
 def new_run(request: Request, machines: passes.Machines | None = None) -> Config:
@@ -156,7 +152,7 @@ def _as_begun(request: Request, begun: Mapping[str, Any] | None) -> Request:
         request = request.changed("training", steps=begun["steps"])
     if training.eval_every is None:
         request = request.changed("training", eval_every=begun["eval_every"])
-    unset = [name for name in ("revision", "chat_date") if not getattr(own, name)]
+    unset = [name for name in ("revision", "chat_date", "drop") if not getattr(own, name)]
     kept = {name: getattr(before, name) for name in (*unset, *settings.KEPT)} | _settled(own, before)
     return _with_warmup(request, begun["warmup"]).changed("finetuning", **kept)
 
@@ -243,8 +239,8 @@ def resumed_run(path: Path, stored: Config, request: Request) -> Config:
 
 
 def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[str, ...]:
-    """Returns a stored run's task arguments with the `given` paths and remat in place of its own."""
-    stored = settings.by_name(arguments) | {"remat": given["remat"]}
+    """Returns a stored run's task arguments with the `given` paths and local arguments."""
+    stored = settings.by_name(arguments) | {name: given[name] for name in settings.TRAITS.local}
     for name in settings.TRAITS.paths:
         if Path(stored.get(name, "")).is_absolute() and Path(given[name]).is_absolute():
             stored[name] = given[name]
@@ -313,16 +309,7 @@ def _data_warnings(text: Text, context: int) -> Iterator[str]:
         yield f"{tally.unanswered:,} {of_all} have no answer and are left out"
     if unwanted := text.tokens.reading.unwanted:
         yield f"{unwanted:,} {of_all} are marked as unwanted and are left out"
-    for kind, count in tally.lost.items():
-        yield (
-            f"{count:,} {of_all} have {kind}, which the chat template leaves out; give a "
-            f"{flag('chat_template')} that keeps it{_REMEDIES.get(kind, '')}"
-        )
-    for key, count in text.tokens.reading.ignored.items():
-        yield (
-            f"{count:,} {of_all} have text in the field {key!r:.40}, which is not trained on; "
-            f"{flag('text_field')} names the fields to use"
-        )
+    yield from dropping.warnings(text)
 
 
 def _example(text: Text, encoder: Encoder) -> str:

@@ -38,6 +38,9 @@ LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", 
 KEPT = ("reader", "uninspected_weights")
 """The settings that only a stored run sets, and that it keeps."""
 
+DROP_ALL = "all"
+"""The value of `--drop` that lets any part of the records be left out."""
+
 ComputeType = Literal["auto", "bfloat16", "float32"]
 LossOn = Literal["answers", "all"]
 
@@ -84,6 +87,10 @@ class FinetuneConfig:
 
     split: str = ""
     """The split of a dataset to train on, such as train_sft. Default: train."""
+
+    drop: str = ""
+    """What may be left out of the records, separated by commas: fields with prose, and what the chat
+    template omits, such as system, reasoning or tools; or all. Default: such data is refused."""
 
     loss_on: LossOn = "answers"
     """The tokens of chats and instructions that count in the loss. In plain text all do."""
@@ -168,6 +175,8 @@ def by_name(arguments: Sequence[str]) -> dict[str, str]:
 def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
     """Inverts `to_task_args`."""
     given = by_name(arguments)
+    if "reader" in given:  # a stored run; up to 0.9.0 it had no `drop`, and could leave out anything
+        given.setdefault("drop", DROP_ALL)
     values: dict[str, Any] = {
         one.name: given[one.name]
         if one.type in (str, Suppress[str])

@@ -13,6 +13,7 @@ from jaxtyping import PyTree
 from rich.filesize import decimal
 
 from gossip_jax.finetune import (
+    dropping,
     export,
     generation,
     llama,
@@ -192,6 +193,7 @@ class Finetuning:
 
     def split(self, texts: splits.Texts) -> Dataset:
         """Returns the training stream, the validation set and the test set."""
+        dropping.require_named(texts, self.config.drop)
         config, most = self.config, self._eval_sequences(bool(texts.held_out))
         dataset = splits.split(texts, self.encoder.context, most, config.reader)
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)

@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+import msgspec
 import numpy as np
 
 from gossip_jax.finetune import packing
@@ -23,7 +24,7 @@ from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import locked
 from gossip_jax.runner.util.messages import Reporter
 
-_FORMAT = 6  # part of the cache key: raise it when the same data would give other tokens
+_FORMAT = 7  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
 _QUIET_TOKENS = 10**5  # fewer need no report of progress
 _LENGTH = 8  # bytes that say where the tokens end
@@ -61,7 +62,7 @@ class Tokens:
         self.counted: int = about["counted"]
         self.packed_by: str | None = about["packed_by"]
         self.held_out: list[int] = about["held_out"]
-        self.reading, self.tally = Reading(**about["reading"]), Tally(**about["tally"])
+        self.reading, self.tally = msgspec.convert(about["reading"], Reading), Tally(**about["tally"])
         dtype = np.dtype(about["dtype"])
         self._tokens = np.frombuffer(self._map, dtype, end // dtype.itemsize)
 

@@ -16,10 +16,10 @@ from tests.finetune.test_examples import counted_parts, encoded, examples_in, fi
 from tests.support import chats
 
 KINDS = {
-    "S": "text in system turns",
+    "S": "system",
     "R": examples.THOUGHTS,
     "C": examples.TOOLS,
-    "O": "text in tool turns",
+    "O": "tool",
 }
 STRICT = (
     "{% if not m.tool_calls and m.role != 'tool' %}{% if m.role == last.role %}"
@@ -160,7 +160,7 @@ def test_an_unused_field_and_a_template_without_an_end_token_are_warned_of(tmp_p
     rows = [ROW | {"prompt_copy": "the peer?"}] * 20 + [ROW | {"why": "it is due"}] * 3
     texts = task.read(chats.write_lines(tmp_path / "a.jsonl", rows), None, None)
     field, token = prepare.describe(texts, task.split(texts), task.encoder).split("warning: ")[1:]
-    assert re.match("3 of the 23 .*'why'.*--text-field", field)
+    assert re.match("3 of the 23 .*'why'.*not trained on", field)
     assert "eos_token" in token
 
 

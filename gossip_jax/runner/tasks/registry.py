@@ -33,7 +33,7 @@ class Traits(NamedTuple):
 _PROVIDED = {
     FINETUNE: Traits(
         paths=("model", "eval_file", "adapter"),
-        local=("remat",),
+        local=("remat", "drop"),
         packs_frozen=True,
         quantised_by="LoRA with --base-bits 4",
     )

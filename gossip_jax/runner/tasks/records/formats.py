@@ -26,9 +26,19 @@ _OPTIONAL = {
 }
 _OF_CHATS = ("system", "tools", "options")
 _NAMED_PARTS = ("user", "assistant", "system", "input")
-_LABEL_FIELD = re.compile(r"|(.*[_ ])?(id|uuid|idx|index|url|label|source)|unnamed: \d+", re.IGNORECASE)
-_WORDS = re.compile(r"[^\W\d]\S? \w|[^\x00-\u2e7f]{4}")  # some scripts have no spaces
 _NUMBER = re.compile(r"[-+\d.,eE\s]*")
+
+PART_FIELDS = (
+    *_TEXT_FIELDS,
+    *_CHAT_FIELDS,
+    *_QUESTIONS,
+    *_ANSWERS,
+    *itertools.chain(*_OPTIONAL.values()),
+)
+"""The usual names of the fields that hold a part of a record."""
+
+LABEL_FIELD = re.compile(r"|(.*[_ ])?(id|uuid|idx|index|url|label|source)|unnamed: \d+", re.IGNORECASE)
+"""The names of fields that identify or classify a record."""
 
 
 class Document(NamedTuple):
@@ -75,6 +85,20 @@ class Format(NamedTuple):
         """The fields of a row that hold none of its parts."""
         used = self.fields_among(row).values()
         return {key: value for key, value in row.items() if key not in used}
+
+    def overridden(self, row: Mapping[str, object], chat: Chat) -> dict[str, object]:
+        """The fields of a row that its chat lacks, because lists of turns have taken their place."""
+        if self.name != CHAT:
+            return {}
+        fields, said = self.fields_among(row), [*turns.texts(chat.messages)]
+        optional = {
+            fields[part]: row.get(fields[part]) for part in ("system", "input") if part in fields
+        }
+        return {
+            key: value
+            for key, value in optional.items()
+            if isinstance(value, str) and not any(value in text for text in said)
+        }
 
     def describe(self, rows: Sequence[tuple[str, object]]) -> str:
         """Names the format, the fields of these rows that it uses, and those that it ignores."""
@@ -163,18 +187,6 @@ def with_answer(format: Format, rows: Sequence[tuple[str, object]]) -> Format:
     if 2 * sum(said in whole for whole, said in pairs) > len(pairs):
         return format
     return Format(INSTRUCTION, {"user": text, "assistant": answer}, tuple(_OPTIONAL))
-
-
-def with_other_prose(row: Mapping[str, object], unused: Mapping[str, object]) -> Iterator[str]:
-    """Yields the unused fields of a row that hold words, and do not just repeat the others."""
-    used = [text for key in row if key not in unused for text in turns.texts(row[key])]
-    longest = max(used, key=len, default="").strip()
-    for key, value in unused.items():
-        is_part = key.lower() in (*_QUESTIONS, *_ANSWERS)
-        prose = (text.strip() for text in turns.texts(value) if is_part or _WORDS.search(text))
-        is_new = (longest not in text and not any(text in one for one in used) for text in prose)
-        if not _LABEL_FIELD.fullmatch(key) and any(is_new):
-            yield key
 
 
 def convert(format: Format, place: str, row: object) -> Record | None:
@@ -297,7 +309,7 @@ def _check_length(length: int, place: str) -> None:
 
 def _is_label(key: str, values: list[object]) -> bool:
     """Whether a column holds identifiers or numbers, which CSV gives as strings."""
-    return bool(_LABEL_FIELD.fullmatch(key)) or all(_NUMBER.fullmatch(str(one)) for one in values)
+    return bool(LABEL_FIELD.fullmatch(key)) or all(_NUMBER.fullmatch(str(one)) for one in values)
 
 
 def _characters(value: object) -> int:

@@ -3,7 +3,7 @@
 import itertools
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from gossip_jax.runner.tasks.records import turns
@@ -36,11 +36,14 @@ def starts_with_turns(text: str) -> bool:
 
 
 def unwrapped(
-    rows: Iterator[tuple[str, object]], known: Collection[str]
+    rows: Iterator[tuple[str, object]],
+    known: Collection[str],
+    report: Callable[[dict[str, object]], None],
 ) -> Iterator[tuple[str, object]]:
     """Yields the rows or, if there is only one, the records that it holds under one key.
 
-    A row with a chat, or with text in one of the `known` fields, is a record itself.
+    A row with a chat, or with text in one of the `known` fields, is a record itself. `report`
+    gets the fields that stand beside the records, and are left out.
 
     Raises:
       ValueError: it holds records under several keys.
@@ -63,6 +66,7 @@ def unwrapped(
             f"{place} has records under the keys {large!r:.200}; save each as its own file"
         )
     else:
+        report({key: one for key, one in whole.items() if key != large[0]})
         for number, record in enumerate(whole[large[0]], 1):
             yield f"{place.rpartition(', ')[0]}, record {number}", record
 

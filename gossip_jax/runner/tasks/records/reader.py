@@ -20,7 +20,8 @@ from gossip_jax.runner.tasks.records import (
     turns,
 )
 from gossip_jax.runner.tasks.records.containers import Member
-from gossip_jax.runner.tasks.records.formats import Document, Record
+from gossip_jax.runner.tasks.records.formats import Chat, Document, Record
+from gossip_jax.runner.tasks.records.unused import Unused
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import reason
@@ -32,7 +33,6 @@ T = TypeVar("T")
 _LFS_POINTER = b"version https://git-lfs."
 _COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")
 _COLUMNAR_SUFFIXES = ("parquet", "pq", "arrow", "feather")
-_MAX_IGNORED = 20  # fields that are reported
 _DELIMITED_SUFFIXES = ("csv", "tsv")
 
 _WANTED = ("train", "training", "trainable", "loss", "loss_mask", "loss_weight", "loss_scale", "weight")
@@ -86,7 +86,7 @@ class Reading:
     records: int = 0
     empty: int = 0  # with the unwanted ones
     unwanted: int = 0
-    ignored: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by field with prose
+    unused: Unused = dataclasses.field(default_factory=Unused)
 
     def unread(self) -> list[str]:
         """Returns the files of other splits, and those of none."""
@@ -226,7 +226,10 @@ def _open(
             rows = delimited.records(pieces, name, formats.known_fields(source.field), strips)
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
-            rows = json_lines.unwrapped(rows, formats.known_fields(source.field)) if repairs else rows
+            if repairs:
+                rows = json_lines.unwrapped(
+                    rows, formats.known_fields(source.field), reading.unused.add
+                )
         else:
             return formats.TEXT if head else None, "plain text", iter([Document(pieces, False)])
     if repairs:
@@ -238,15 +241,17 @@ def _open(
         format = formats.with_answer(format, sample)
 
     def convert(place: str, row: object) -> Record | None:
-        if repairs and isinstance(row, dict):
-            others = format.unused(row)
-            if format.name != formats.TEXT and _is_unwanted(others):
-                reading.unwanted += 1
-                return None
-            for key in formats.with_other_prose(row, others) if source.field is None else ():
-                if key in reading.ignored or len(reading.ignored) < _MAX_IGNORED:
-                    reading.ignored[key] = reading.ignored.get(key, 0) + 1
-        return formats.convert(format, place, row)
+        if not (repairs and isinstance(row, dict)):
+            return formats.convert(format, place, row)
+        others = format.unused(row)
+        if format.name != formats.TEXT and _is_unwanted(others):
+            reading.unwanted += 1
+            return None
+        record = formats.convert(format, place, row)
+        overridden = format.overridden(row, record) if isinstance(record, Chat) else {}
+        used = [value for key, value in row.items() if key not in others and key not in overridden]
+        reading.unused.add(overridden | (others if source.field is None else {}), used)
+        return record
 
     records = itertools.starmap(convert, itertools.chain(sample, rows))
     return format.name, format.describe(sample), records

@@ -51,13 +51,16 @@ def is_chat(value: object) -> bool:
     return isinstance(first, dict) and any(speaker in first for speaker, _ in _SPEAKERS)
 
 
+def is_role(name: str) -> bool:
+    """Whether this names a speaker, such as user or gpt."""
+    return name.lower() in _ROLES
+
+
 def has_known_role(value: object) -> bool:
     """Whether a value is a list of turns, and not just of objects with a key such as "from"."""
     turns = parsed(value) if is_chat(value) else None
     first = parsed(turns[0]) if isinstance(turns, list) else None
-    return isinstance(first, dict) and any(
-        str(first.get(key)).lower() in _ROLES for key, _ in _SPEAKERS
-    )
+    return isinstance(first, dict) and any(is_role(str(first.get(key))) for key, _ in _SPEAKERS)
 
 
 def messages(value: object, place: str) -> list[Message]:

@@ -1,0 +1,66 @@
+"""Refuses data of which a passage or a turn would be left out, unless `--drop` names that part."""
+
+import re
+from collections.abc import Iterator
+
+from gossip_jax.finetune import examples
+from gossip_jax.finetune.settings import DROP_ALL
+from gossip_jax.finetune.splits import Text, Texts
+from gossip_jax.runner.tasks.records import turns
+from gossip_jax.runner.util.spelling import flag
+
+_DESCRIPTIONS = {examples.THOUGHTS: "reasoning", examples.TOOLS: "tools or tool calls"}
+_REMEDIES = {
+    examples.THOUGHTS: ", or make each answer a chat's last, with <think>...</think> in its content",
+    "system": ", or put that text into the user's turn",
+}
+
+
+def require_named(texts: Texts, drop: str) -> None:
+    """Raises ValueError if the data loses a part that is not in `drop`, the value of `--drop`."""
+    named = [name.strip() for name in drop.split(",") if name.strip()]
+    problems = {
+        name: problem
+        for text in reversed((texts.train, *texts.held_out))
+        for name, problem in _losses(text)
+        if name not in named
+    }
+    if problems and drop != DROP_ALL:
+        are_plain = all(re.fullmatch(r"[\w.-]{1,40}", name) for name in problems)
+        value = ",".join([*named, *problems]) if are_plain else DROP_ALL
+        raise ValueError(
+            f"{'. '.join(problems.values())}. To train without it, give {flag('drop', value)}"
+        )
+
+
+def warnings(text: Text) -> Iterator[str]:
+    """Yields a line for each part of the records that is left out, including metadata with words."""
+    for name, count in text.tokens.tally.lost.items():
+        yield _of_template(text, name, count)
+    for name, count in text.tokens.reading.unused.words.items():
+        yield _of_field(text, name, count)
+
+
+def _losses(text: Text) -> Iterator[tuple[str, str]]:
+    """Yields the name of each passage or turn that is left out, and a message with the remedy."""
+    for name, count in text.tokens.tally.lost.items():
+        remedy = f"give a {flag('chat_template')} that keeps it{_REMEDIES.get(name, '')}"
+        yield name, f"{_of_template(text, name, count)}; {remedy}"
+    for name, count in text.tokens.reading.unused.passages().items():
+        fields = "user=FIELD,assistant=FIELD,input=FIELD" if text.tokens.is_packed else "FIELD,FIELD"
+        remedy = f"name the fields to use, as in {flag('text_field', fields)}"
+        yield name, f"{_of_field(text, name, count)}; {remedy}"
+
+
+def _of_template(text: Text, name: str, count: int) -> str:
+    what = f"text in {name} turns" if turns.is_role(name) else f"text in a turn's key {name!r:.40}"
+    what = _DESCRIPTIONS.get(name, what)
+    return f"{_share(text, count)} have {what}, which the chat template leaves out"
+
+
+def _of_field(text: Text, name: str, count: int) -> str:
+    return f"{_share(text, count)} have text in the field {name!r:.40}, which is not trained on"
+
+
+def _share(text: Text, count: int) -> str:
+    return f"{count:,} of the {text.tokens.reading.records:,} records of {text.name}"

@@ -1,0 +1,83 @@
+"""Tells passages from metadata, in the fields of records that a format does not use."""
+
+import dataclasses
+import heapq
+import re
+from collections.abc import Iterable, Mapping, Sequence
+
+from gossip_jax.runner.tasks.records import formats, turns
+
+_WORDS = re.compile(r"[^\W\d]\S? \w|[^\x00-\u2e7f]{4}")  # some scripts have no spaces
+_SENTENCE = re.compile(r"(\S+ ){3}.*[.?!]|.*[。？！]")  # noqa: RUF001
+_PROSE_CHARACTERS = 60
+_PASSAGE_CHARACTERS = 300  # longer than any title, and than the wording of a prompt template
+_MAX_FIELDS = 100  # that are counted; the keys of records may all differ
+
+_CHOICES = ("choices", "options")  # which may be single words
+_PASSAGES = (*formats.PART_FIELDS, "passage", "passages", "paragraph", "contexts", "documents")
+_METADATA = re.compile(
+    r"(.*[_ ])?(title|headline|name|authors?|category|categories|topic|subject|tags|keywords"
+    r"|licen[cs]e|meta|metadata|version|agent)"
+)
+
+
+@dataclasses.dataclass
+class Unused:
+    """The text in unused fields, as numbers of records by field. It holds only JSON values.
+
+    Attributes:
+      words: the records in which the field holds words that the used fields do not.
+      prose: those of them in which the words are a sentence, or are long.
+      certain: those of them in which the field is too long for metadata, or is named as a passage.
+    """
+
+    words: dict[str, int] = dataclasses.field(default_factory=dict)
+    prose: dict[str, int] = dataclasses.field(default_factory=dict)
+    certain: dict[str, int] = dataclasses.field(default_factory=dict)
+
+    def add(self, fields: Mapping[str, object], used: Iterable[object] = ()) -> None:
+        """Counts the unused fields of one record. `used` are the values of its other fields."""
+        said = [
+            text.strip() for value in used for text in turns.texts(value) if not turns.is_role(text)
+        ]
+        for key, value in fields.items():
+            name, texts = key.lower(), map(str.strip, turns.texts(turns.parsed(value)))
+            worded = (text for text in texts if name in _CHOICES or _WORDS.search(text))
+            if not (new := [text for text in worded if not _repeats(text, said)]):
+                continue
+            is_certain = name in (*_CHOICES, *_PASSAGES) or max(map(len, new)) >= _PASSAGE_CHARACTERS
+            has_prose = any(is_prose(key, text) for text in new)
+            if is_certain or has_prose or not formats.LABEL_FIELD.fullmatch(key):
+                _count(self.words, key)
+            if has_prose:
+                _count(self.prose, key)
+            if is_certain:
+                _count(self.certain, key)
+
+    def passages(self) -> dict[str, int]:
+        """Returns the number of records for each field that holds more than metadata."""
+        usual = {key: count for key, count in self.prose.items() if 2 * count > self.words.get(key, 0)}
+        return {key: self.words.get(key, count) for key, count in (usual | self.certain).items()}
+
+
+def is_prose(key: str, text: str) -> bool:
+    """Whether the text of a field or key is more than an identifier, a label or a title."""
+    if not _WORDS.search(text):
+        return False
+    if _METADATA.fullmatch(key.lower()):
+        return len(text) >= _PASSAGE_CHARACTERS
+    return len(text) >= _PROSE_CHARACTERS or bool(_SENTENCE.fullmatch(text))
+
+
+def _repeats(text: str, said: Sequence[str]) -> bool:
+    """Whether a text is part of a used one, or is the used texts in a prompt template."""
+    if any(text in one for one in said):
+        return True
+    longest = heapq.nlargest(2, filter(None, said), key=len)
+    is_short = len(text) < 2 * sum(map(len, said)) + _PASSAGE_CHARACTERS
+    return len(longest) == 2 and is_short and all(one in text for one in longest)
+
+
+def _count(records: dict[str, int], key: str) -> None:
+    if key in records or len(records) < _MAX_FIELDS:
+        records[key] = records.get(key, 0) + 1
