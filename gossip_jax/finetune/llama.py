@@ -10,6 +10,7 @@ layers, the others' weights are stacked under `UNQUANTISED`, and "row" is a laye
 
 import functools
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import flax.linen as nn
@@ -38,6 +39,9 @@ _NORMAL = nn.initializers.normal(0.02)
 # What is cheap is always recomputed: norms, activation functions, and weights in the compute type.
 _PRODUCT = "product"
 _STORE_PRODUCTS = jax.checkpoint_policies.save_only_these_names(_PRODUCT, attention.RESULT)
+
+BLOCK = 2**21
+"""On CPUs, the entries of the output embedding that take part in one matrix product."""
 
 _STATE_COPIES = 8  # of the trained parameters: with gradients, moments, and a protocol's buffers
 _SHARE = 0.5  # of the remaining memory; the rest is for one layer's temporaries and the logits
@@ -123,9 +127,12 @@ class Llama(nn.Module):
 
     @nn.nowrap
     def output_embedding(self, weights: Any) -> Array:
-        """The matrix [vocab_size, hidden_size] for `logits`, in the compute type."""
-        name = "lm_head" if "lm_head" in weights else "embed_tokens"
-        return cast(weights[name]["weight"], self.dtype)
+        """The matrix [vocab_size, hidden_size] for `logits`.
+
+        It has the compute type, unless it is so large that its blocks are converted one at a time.
+        """
+        weight = weights["lm_head" if "lm_head" in weights else "embed_tokens"]["weight"]
+        return weight if _is_used_in_blocks(weight) else cast(weight, self.dtype)
 
     @nn.nowrap
     def empty_cache(self, batch_size: int, length: int) -> Cache:
@@ -165,7 +172,53 @@ def _widened(
 
 def logits(hidden: Array, output_embedding: Array) -> Array:
     """From hidden states [..., hidden_size] to float32 [..., vocab_size]."""
-    return jnp.einsum("...i,oi->...o", hidden, output_embedding, preferred_element_type=jnp.float32)
+
+    def product(rows: Array) -> Array:
+        return jnp.einsum("...i,oi->...o", hidden, rows, preferred_element_type=jnp.float32)
+
+    def fill(result: Array, first: Array | int, rows: Array) -> Array:
+        return lax.dynamic_update_slice_in_dim(result, product(rows), first, axis=-1)
+
+    if not _is_used_in_blocks(output_embedding):
+        return product(output_embedding)
+    empty = jnp.zeros((*hidden.shape[:-1], len(output_embedding)), jnp.float32)
+    return _fold_blocks(fill, empty, output_embedding, hidden.dtype)
+
+
+def hidden_gradient(d_logits: Array, output_embedding: Array) -> Array:
+    """The backward pass of `logits`: from [N, vocab_size] to [N, hidden_size], in the compute type."""
+
+    def add(total: Array, first: Array | int, rows: Array) -> Array:
+        columns = lax.dynamic_slice_in_dim(d_logits, first, len(rows), axis=1)
+        return total + jnp.matmul(columns, rows, preferred_element_type=jnp.float32)
+
+    if not _is_used_in_blocks(output_embedding):
+        return d_logits @ output_embedding
+    zeros = jnp.zeros((len(d_logits), output_embedding.shape[1]), jnp.float32)
+    return _fold_blocks(add, zeros, output_embedding, d_logits.dtype).astype(d_logits.dtype)
+
+
+def _is_used_in_blocks(embedding: Array) -> bool:
+    """Whether products with the output embedding take one block of its rows at a time.
+
+    A product on a CPU may copy its whole matrix into a buffer that the compiler's figure for the memory
+    omits. Blocks keep that copy small, and spare the matrix in the compute type too.
+    """
+    return embedding.size > BLOCK and is_on_cpu() and not loops.is_partitioned()
+
+
+def _fold_blocks(
+    body: Callable[[Array, Array | int, Array], Array], start: Array, embedding: Array, dtype: DTypeLike
+) -> Array:
+    """Applies `body(carry, first_row, rows)` to each block of an embedding, converted to `dtype`."""
+    size = max(BLOCK // embedding.shape[1], 1)
+    count, rest = divmod(len(embedding), size)
+
+    def step(carry: Array, first: Array | int, length: int) -> Array:
+        return body(carry, first, cast(lax.dynamic_slice_in_dim(embedding, first, length), dtype))
+
+    result = lax.fori_loop(0, count, lambda index, carry: step(carry, index * size, size), start)
+    return step(result, count * size, rest) if rest else result
 
 
 @functools.cache

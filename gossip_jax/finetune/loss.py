@@ -76,7 +76,8 @@ def _sum_chunks(
         is_label = (jnp.arange(len(embedding))[None] == labels).astype(jnp.float32)
         d_logits = jnp.where(is_counted, weights / norm - is_label, 0.0).astype(states.dtype)
         if d_hidden is not None:
-            d_hidden = lax.dynamic_update_index_in_dim(d_hidden, d_logits @ embedding, index, axis=0)
+            d_states = llama.hidden_gradient(d_logits, embedding)
+            d_hidden = lax.dynamic_update_index_in_dim(d_hidden, d_states, index, axis=0)
         if d_embedding is not None:
             d_embedding += d_logits.T @ states
         return total + jnp.where(is_counted, losses, 0.0).sum(), (d_hidden, d_embedding)

@@ -1,3 +1,4 @@
+import dataclasses
 import types
 
 import jax
@@ -6,7 +7,7 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax.finetune import architecture, llama, loops, loss
+from gossip_jax.finetune import architecture, generation, llama, loops, loss
 from gossip_jax.finetune.lora import Lora
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.packing import Packed
@@ -74,6 +75,44 @@ def test_logits_are_computed_once_and_only_for_counted_tokens(base, monkeypatch)
     jax.block_until_ready(jax.jit(jax.grad(mean_loss))(adapters))
     jax.effects_barrier()
     assert sum(computed) == batch.counts[:, 1:].sum()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trains_all", [True, False])
+def test_blocks_of_the_vocabulary_give_the_same_loss_and_gradient(base, trains_all, monkeypatch):
+    frozen = base.checkpoint.load()
+    task = Finetuning(base, FinetuneConfig(lora_rank=0 if trains_all else 2, remat=False))
+    params = task.init(jax.random.key(0), frozen)
+
+    def computed():
+        program = jax.vmap(
+            jax.value_and_grad(lambda one, batch: task.loss(one, batch, frozen)), (None, 0)
+        )
+        return jax.jit(program)(params, chats(0.6, 0.2))
+
+    whole = computed()
+    monkeypatch.setattr(llama, "BLOCK", 70 * base.architecture.hidden_size)  # the last block is shorter
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), computed(), whole)
+
+
+@pytest.mark.slow
+def test_no_program_on_a_cpu_multiplies_by_a_whole_large_embedding(base):
+    shape = dataclasses.replace(base.architecture, vocab_size=2**20)
+    model, tokens = llama.Llama(shape), np.zeros((1, 5), np.int32)
+    weights = jax.tree.map(
+        lambda one: jax.ShapeDtypeStruct(one.shape, jnp.uint16), llama.weight_shapes(shape)
+    )
+    adapters = Lora(2, 4).init(shape, jax.random.key(0))
+
+    def mean_loss(adapters, weights):
+        return loss.mean_loss(model, {"params": weights, "lora": adapters}, tokens)
+
+    programs = [
+        jax.jit(jax.grad(mean_loss)).lower(adapters, weights),
+        generation.generate.lower(model, {"params": weights}, tokens[0], jax.random.key(0), 2),
+    ]
+    for program in programs:
+        assert f"{shape.vocab_size}x{shape.hidden_size}xf32" not in program.as_text()
 
 
 def test_a_sparse_loop_runs_what_any_replica_needs():
