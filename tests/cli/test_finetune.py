@@ -208,7 +208,9 @@ def test_a_dry_run_shows_what_was_read_and_needs_no_weights(command, tmp_path):
     chats.write_lines(
         tmp_path / "chats.jsonl", [*records, records[0] | {"tools": chats.TOOLS, "id": 1}]
     )
-    code, printed, error = command(*CHATS, "--out", "run", "--dry-run")
+    code, _, error = command(*CHATS, "--dry-run")
+    assert (code, "have tools" in error, "--drop tools" in error) == (2, True, True)
+    code, printed, error = command(*CHATS, "--out", "run", "--dry-run", "--drop", "tools")
     assert (code, error) == (0, "")
     for expected in (
         "files: chats.jsonl\nformat: chat, from 'messages', 'tools', ignoring 'id'",
