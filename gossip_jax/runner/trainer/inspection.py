@@ -84,7 +84,6 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     return Findings(model[0], loss, (*sorted(values),), sums, effects.streams, (*warnings,))
 
 
-@retracing.anew()
 def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     """Returns the paths of the keys in a worker's state that must differ between workers."""
     state, step = program.worker_state, program.step
@@ -93,7 +92,8 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     if (paths := randomness.paths_of_keys(state.opt_state)) and not step.config.spec.averages_gradients:
         init = step.parts(dict.fromkeys(step.config.traced, 1.0))[1].join(optax.identity()).init
         bound = jax.make_jaxpr(init, axis_env=[("workers", step.config["workers"])], return_shape=True)
-        shared = randomness.paths_of_keys(bound(step.exchanged(state.params))[1])
+        with retracing.anew():
+            shared = randomness.paths_of_keys(bound(step.exchanged(state.params))[1])
         # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
         tails = tuple(path.partition("]")[2] or path for path in shared)
         found |= {f".opt_state{path}" for path in paths if not path.endswith(tails)}
@@ -166,7 +166,7 @@ def check_options(config: Resolved, key: Array) -> None:
 def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     """Traces a user's code for the shapes of one worker's parameters. Raises ValueError if it fails."""
     what, drawn = own_flags(config), silent_round(config.training.workers, 1)
-    drawn = config.draw(key, 1) if config.spec.needs_schedule else drawn
+    drawn = jax.jit(config.draw)(key, 1) if config.spec.needs_schedule else drawn
     rounds = [drawn, drawn.replace(num_routes=range(1))] if config.spec.needs_schedule else [drawn]
     for round in rounds if 0 in rounds[0].num_routes else rounds[:1]:
         try:
