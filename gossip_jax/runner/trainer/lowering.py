@@ -1,7 +1,7 @@
 """Digests JAX code by the program that it is lowered to, whatever its names and its source text.
 
-Every host lowers for a CPU, so that all get the same digest. Logging is removed before that, and code
-for accelerators is replaced by equivalent code that can be lowered for a CPU.
+Every host lowers for a CPU, so that all get the same digest. Before that, logging is removed, and other
+callbacks and code for accelerators are replaced by code that any host can lower for a CPU.
 """
 
 import functools
@@ -16,6 +16,9 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.trainer.traces import Trace, equations, kept, shape_of, without_dead_code
 
+INCOMPLETE = "?"
+"""Begins a digest that does not cover all that a function computes."""
+
 _FUNCTION = re.compile(r"\n  func\.func \w+ ")
 _SYMBOL = re.compile(r'@(?:"[^"]*"|[\w.$-]+)')
 _CALLBACK = re.compile(r"custom_call @\w*python\w*callback")
@@ -23,36 +26,41 @@ _PLATFORMS = frozenset({"cpu", "cuda", "rocm", "tpu"})
 _CUDNN = ("dot_product_attention", "scaled_matmul")  # the beginnings of the names of its primitives
 
 
-def digest_program(trace: Callable[[], Trace]) -> str | None:
-    """Returns the digest of a traced function, or None if its result depends on a callback.
+def digest_program(trace: Callable[[], Trace]) -> str:
+    """Returns the digest of a traced function. Raises whatever the function raises.
 
-    Raises whatever the function or its lowering raise.
+    The digest begins with `INCOMPLETE` if the result depends on a callback, and then covers only the
+    JAX code around the callback. It is just `INCOMPLETE` if the function cannot be lowered.
     """
     traced = trace()
-    return kept(("digest", traced.code), functools.partial(_digest, traced))
+    try:
+        return kept(("digest", traced.code), functools.partial(_digest, traced))
+    except Exception:  # any primitive may lack a lowering for CPUs, and raise any error
+        return INCOMPLETE
 
 
-def _digest(traced: Trace) -> str | None:
-    logging = {effect for one in _callbacks(traced.jaxpr) for effect in one.effects}
+def _digest(traced: Trace) -> str:
+    logging = {
+        effect for one, _ in equations(traced.jaxpr) if _is_callback(one) for effect in one.effects
+    }
     # Without their effects, the callbacks whose results are not used are dead code.
     traced = traced.with_jaxpr(_rewritten(traced.jaxpr, lambda one: one, logging))
-    if _callbacks(traced.jaxpr):
-        return None
-    choices = [one.params["platforms"] for one, _ in equations(traced.jaxpr) if _chooses_platform(one)]
-    lowered: Any = traced.with_jaxpr(_rewritten(traced.jaxpr, _for_cpu)).staged()
-    lowered = lowered.lower(lowering_platforms=("cpu",))
-    if _CALLBACK.search(text := lowered.compiler_ir().operation.get_asm()):  # of another primitive
-        return None
+    live = [one for one, _ in equations(traced.jaxpr)]
+    staged: Any = traced.with_jaxpr(_rewritten(traced.jaxpr, _for_cpu)).staged()
+    lowered = staged.lower(lowering_platforms=("cpu",))
+    text = lowered.compiler_ir().operation.get_asm()
     # From jax 0.12 on, those of inner functions are arguments too. No public name gives their values.
     constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
     program = hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
-    return hashing.of_text([program, choices or ""])  # stored runs hold digests of this form
+    choices = [one.params["platforms"] for one in live if _chooses_platform(one)]
+    digest = hashing.of_text([program, choices or ""])  # stored runs hold digests of this form
+    # A library's own primitive may become a callback only when it is lowered.
+    calls_python = any(map(_is_callback, live)) or _CALLBACK.search(text)
+    return INCOMPLETE + digest if calls_python else digest
 
 
-def _callbacks(jaxpr: Jaxpr) -> list[JaxprEqn]:
-    """Returns the equations that call Python."""
-    every = (one for one, _ in equations(jaxpr))
-    return [one for one in every if "callback" in one.params or one.primitive.name == "debug_print"]
+def _is_callback(equation: JaxprEqn) -> bool:
+    return "callback" in equation.params or equation.primitive.name == "debug_print"
 
 
 def _chooses_platform(equation: JaxprEqn) -> bool:
@@ -74,12 +82,16 @@ def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
         return equation.replace(params=params)  # an ordinary conditional keeps all its branches
     if name == "pallas_call" and params["interpret"] is not True:
         return equation.replace(params=params | {"interpret": True})
-    if name.startswith(_CUDNN):  # an opaque call, which is named after the primitive and its options
-        results = [shape_of(one.aval) for one in equation.outvars]
-        call = jax.ffi.ffi_call(f"{name}_{hashing.of_text(sorted(params.items()))}", results)
-        (opaque,) = jax.make_jaxpr(call)(*(shape_of(one.aval) for one in equation.invars)).eqns
-        return equation.replace(primitive=opaque.primitive, params=opaque.params)
-    return equation
+    if name.startswith(_CUDNN):
+        return _opaque(equation, f"{name}_{hashing.of_text(sorted(params.items()))}")
+    return _opaque(equation, name) if _is_callback(equation) else equation
+
+
+def _opaque(equation: JaxprEqn, name: str) -> JaxprEqn:
+    """Returns a call to an external function of this name, with the same arguments and results."""
+    call = jax.ffi.ffi_call(name, [shape_of(one.aval) for one in equation.outvars])
+    (made,) = jax.make_jaxpr(call)(*(shape_of(one.aval) for one in equation.invars)).eqns
+    return equation.replace(primitive=made.primitive, params=made.params)
 
 
 def _rewritten(

@@ -13,7 +13,7 @@ from jax.experimental.buffer_callback import buffer_callback
 from jax.extend.core import Primitive
 from jax.interpreters import mlir
 
-from gossip_jax.runner.trainer.lowering import digest_program
+from gossip_jax.runner.trainer.lowering import INCOMPLETE, digest_program
 from gossip_jax.runner.trainer.traces import Trace
 
 X = jax.ShapeDtypeStruct((4,), jnp.float32)
@@ -25,7 +25,7 @@ def digest(function, argument=X):
 
 
 def differ(*digests):
-    return None not in digests and len({*digests}) == len(digests)
+    return len({*digests}) == len(digests) and not any(INCOMPLETE in one for one in digests)
 
 
 LOGGERS = {
@@ -51,7 +51,7 @@ def test_logging_is_no_part_of_a_gradient(name):
 
         return jax.value_and_grad(loss)
 
-    assert digest(gradient(LOGGERS[name])) == digest(gradient(lambda x: None)) is not None
+    assert digest(gradient(LOGGERS[name])) == digest(gradient(lambda x: None)) != INCOMPLETE
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_logging_is_no_part_of_an_inner_function(around):
             wrapped.defjvp(lambda primals, tangents: (body(*primals), *tangents))
         return wrapped
 
-    assert digest(function(logged)) == digest(function(lambda x: jnp.exp(x))) is not None
+    assert digest(function(logged)) == digest(function(lambda x: jnp.exp(x))) != INCOMPLETE
 
 
 def _on_host(context, x):
@@ -98,9 +98,26 @@ CALLBACKS = {
 
 
 @pytest.mark.parametrize("name", CALLBACKS)
-def test_a_callback_whose_result_is_used_cannot_be_compared(name):
-    assert digest(CALLBACKS[name]) is None
-    assert digest(lambda x: lax.platform_dependent(x, cpu=jnp.sin, default=CALLBACKS[name])) is None
+def test_only_the_code_around_a_callback_whose_result_is_used_counts(name):
+    call = CALLBACKS[name]
+    found = [
+        digest(lambda x: call(x)),
+        digest(lambda x: 2 * call(x)),
+        digest(lambda x: call(2 * x)),
+        digest(lambda x: lax.platform_dependent(x, cpu=jnp.sin, default=call)),
+    ]
+    assert all(one.startswith(INCOMPLETE) for one in found)
+    assert differ("", *(one.removeprefix(INCOMPLETE) for one in found))
+
+
+def test_the_function_of_a_callback_does_not_count():
+    assert digest(lambda x: jax.pure_callback(np.cos, X, x)) == digest(CALLBACKS["pure"])
+
+
+def test_code_that_cannot_be_lowered_has_no_digest():
+    unknown = Primitive("unknown")
+    unknown.def_abstract_eval(lambda x: x)
+    assert digest(unknown.bind) == INCOMPLETE
 
 
 @pytest.mark.slow
