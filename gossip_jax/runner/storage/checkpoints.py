@@ -226,7 +226,24 @@ class Checkpoints:
           ValueError: the checkpoint has a newer format, or is not one of a run.
         """
         self.finish()
-        position = _position(position)
+        checkpoint = self._open(_position(position), part, with_arrays)
+        if checkpoint.notes.get("gaps"):
+            # Without its score, a checkpoint would not rank, and the next save would delete it.
+            metrics = [*self._own_metrics(checkpoint.position), *checkpoint.notes["metrics"]]
+            by_epoch = {one["epoch"]: one for one in metrics}
+            checkpoint.notes["metrics"] = [by_epoch[epoch] for epoch in sorted(by_epoch)]
+        return checkpoint
+
+    def _own_metrics(self, before: Position) -> list[dict[str, Any]]:
+        """Returns the last validation of each earlier checkpoint, which is in its own notes."""
+        found = list[dict[str, Any]]()
+        for position, part in sorted({*self._folders().values()}):
+            if position < before:
+                with contextlib.suppress(DamagedCheckpointError):
+                    found += self._open(position, part, with_arrays=False).notes["metrics"][-1:]
+        return found
+
+    def _open(self, position: Position, part: str, with_arrays: bool) -> Checkpoint:
         path = self._locate(folder_name(position, part))
         try:
             number = checkpoint_files.verify(path, with_arrays)

@@ -45,6 +45,16 @@ def test_the_metrics_move_and_are_deleted_with_their_checkpoints(tmp_path):
     assert Checkpoints(tmp_path / "aside").open(40).notes["metrics"] == notes(40)["metrics"]
 
 
+def test_an_earlier_checkpoint_keeps_its_score_if_the_block_with_it_is_damaged(tmp_path):
+    checkpoints = Checkpoints(tmp_path)
+    checkpoints.save(3, {}, notes(4))
+    checkpoints.save(19, {}, notes(20))
+    (block,) = (tmp_path / "metrics").iterdir()
+    block.unlink()
+    found = Checkpoints(tmp_path).open(19).notes["metrics"]
+    assert found == [notes(20)["metrics"][epoch] for epoch in (3, 16, 17, 18, 19)]
+
+
 @pytest.mark.slow
 def test_a_long_run_resumes_with_its_history_and_also_without_a_damaged_part(tmp_path, capsys):
     def epochs():
@@ -57,7 +67,8 @@ def test_a_long_run_resumes_with_its_history_and_also_without_a_damaged_part(tmp
     assert (tmp_path / "config.json").read_text().count("label_counts") == 1
     (block,) = (tmp_path / "checkpoints/metrics").iterdir()
     block.write_text("[]")
+    saved = Checkpoints(tmp_path / "checkpoints").epochs()
     runner.train(task, runner.Config(resume=tmp_path, epochs=20))
     assert "some earlier scores are lost" in " ".join("".join(capsys.readouterr()).split())
-    assert epochs() == [17, 18, 19, 20]
+    assert epochs() == sorted({*saved, 17, 18, 19, 20})
     assert len((tmp_path / "metrics.jsonl.set-aside").read_text().splitlines()) == 19
