@@ -15,11 +15,11 @@ _BYTES_PER_SECOND = 1e9  # of a save, until one has been timed
 
 
 class Saver:
-    """Saves checkpoints when they are due. All processes must call its methods, and decide alike.
+    """Saves checkpoints when they are due. All processes must create it and call its methods.
 
     Args:
       journals: runs that train together. Their settings give the interval.
-      keeps_last: whether to save the last epoch.
+      keeps_last: whether to save the last epoch. After an error, `save_now` saves it either way.
       on_saved: called once the first checkpoint is on this disk, in the thread that wrote it.
 
     Attributes:
@@ -46,7 +46,10 @@ class Saver:
         self._training_since: float | None = None  # without a pause
         self._saved = Position()
         self._is_first_open = False  # the first save has started, and is not confirmed
-        self._best = {*journals[0].checkpoints.epochs()} if keeps_last else set[int]()  # so far
+        # The best epochs so far. Each process's disk may hold other ones, and all must decide alike.
+        own = journals[0].checkpoints.epochs() if keeps_last else []
+        every = self._group.gather(own, list[int], "the saved epochs")
+        self._best = {epoch for epochs in every for epoch in epochs}
         self._saved_at: float | None = None  # the start of the last save
         # Seconds for which it held up training, to copy or fetch the states; at first, an estimate.
         self._blocked = journals[0].setup.local_bytes / _BYTES_PER_SECOND
@@ -86,7 +89,7 @@ class Saver:
         is_due = self.is_due(position) or any(fault["epoch"] == position.epoch for fault in faults)
         if self._is_best(runs[0]) and not is_due:
             is_due = not self._journals[0].hold(runs[0])
-        if is_due:
+        if is_due and not self._is_needless(position):
             self._start_save(runs, self._decided_at)
             if is_first_save:
                 self._journals[0].checkpoints.when_saved(self._on_saved)
@@ -104,7 +107,9 @@ class Saver:
 
     def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
         """Saves the runs, if that has not been done or is wanted `again`, and confirms it."""
-        if again or runs[0].position != self._saved:
+        position = runs[0].position
+        is_wanted = not self._is_needless(position) if again else position != self._saved
+        if is_wanted:
             self._start_save(runs, time.monotonic())
         self.confirm()
 
@@ -122,12 +127,14 @@ class Saver:
             journal.checkpoints.finish()
 
     def _start_save(self, runs: Sequence[Progress], began: float) -> None:
-        if runs[0].epoch == self._config.training.epochs and not self._keeps_last:
-            return
         for journal, progress in zip(self._journals, runs, strict=True):
             journal.start_save(progress)
         self._saved_at, self._saved = began, runs[0].position
         self._blocked = time.monotonic() - began
+
+    def _is_needless(self, position: Position) -> bool:
+        """Returns whether the run ends there, and its last checkpoint would be deleted at once."""
+        return position.epoch == self._config.training.epochs and not self._keeps_last
 
     def _is_due(self, epoch: int, is_last: bool) -> bool:
         every = self._config.output.checkpoint_every

@@ -11,7 +11,7 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.util.position import Position
 from tests.support.commands import PATIENCE
@@ -98,6 +98,25 @@ def test_the_first_pause_for_a_checkpoint_comes_later_if_the_state_is_large(monk
     while not clock.saver.wish():
         clock.now += 1
     assert clock.now == 60
+
+
+def test_a_process_that_lacks_the_best_checkpoint_does_not_save_alone():
+    class Joined(ProcessGroup):
+        def gather(self, value, kind, name):
+            return [[1], value]  # the other process's disk holds epoch 1, which is the best
+
+    config, saved = Config(epochs=9, checkpoint_every=9), []
+    journal = SimpleNamespace(
+        setup=SimpleNamespace(config=config, group=Joined(), local_bytes=0),
+        checkpoints=SimpleNamespace(epochs=list, when_saved=id),
+        ranking=SimpleNamespace(worth_keeping=lambda epochs: {min(epochs)}),
+        hold=lambda progress: False,
+        start_save=saved.append,
+        faults=[],
+        is_unsaved=False,
+    )
+    Saver([journal])([SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())])
+    assert not saved
 
 
 @pytest.mark.slow
