@@ -111,20 +111,25 @@ def parse(name: str, text: str, num_steps: int | None) -> list[tuple[int, float]
     found = list[tuple[int, float]]()
     try:
         for value, at, start in (one.strip().partition("@") for one in text.split(",")):
-            share = Fraction(start[:-1]) / 100 if start.endswith("%") else None
+            share = _number(start[:-1]) / 100 if start.endswith("%") else None
             step = int(start if at else 0) if share is None else math.ceil(share * (num_steps or 0))
             is_in_order = (
                 (at and not (num_steps and step < found[-1][0])) if found else not (step or share)
             )
             if not (is_in_order and step >= 0 and 0 <= (share or 0) < 1):
                 raise ValueError
-            found.append((step, float(Fraction(value))))
+            found.append((step, float(_number(value))))
     except (ValueError, ArithmeticError):
         raise ValueError(
             f"train: {flag(name)} must be a number, FILE.py:NAME, or a first value followed by values "
             f"at rising steps or shares of the run, as in 1/4,1/16@100,0@90%; got {text}"
         ) from None
     return found
+
+
+def _number(text: str) -> Fraction:
+    """Reads a fraction or a decimal. `Fraction` alone would compute any power of ten in full."""
+    return Fraction(text if "/" in text else str(float(text)))
 
 
 def piecewise(changes: Sequence[tuple[int, float]], counts: np.ndarray) -> np.ndarray:

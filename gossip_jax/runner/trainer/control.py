@@ -24,7 +24,8 @@ SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one buck
 _AIM, _LEAST_FACTOR, _LARGEST_FACTOR = 0.6, 0.85, 4.0
 _LEAST_P = 2**-10  # from which p can grow again
 _ROUNDING = 1e-6  # by which a schedule that ends at 0 or 1 may miss it
-_CHECKED_AT_ONCE = 2**20  # steps
+_CHECKED_AT_FIRST = 2**20  # steps, spread over the run; the others are checked when they are planned
+_MOST_STEPS = 2**31 - 1  # they are int32
 
 
 class Decision(NamedTuple):
@@ -127,23 +128,27 @@ class Control:
         elif (target := config["target_distance"]) is not None:
             budget = config["byte_budget"]
             self._controller = functools.partial(consensus_control, target=target, budget=budget)
+        self._checked = dict.fromkeys(names, (math.inf, -math.inf))  # the least and the largest value
+        last = min(num_steps, _MOST_STEPS)
         for name in names:
-            for first in range(1, num_steps + 1, _CHECKED_AT_ONCE):
-                values = self.at(name, np.arange(first, min(first + _CHECKED_AT_ONCE, num_steps + 1)))
-                assert values is not None
-                for extreme in (values.argmin(), values.argmax()):
-                    what = f"{flag(name, config[name])} after {first - 1 + extreme} steps"
-                    self._check(name, what, values[extreme].item())
+            self.at(name, np.linspace(1, last, min(last, _CHECKED_AT_FIRST)).round().astype(np.int64))
 
     def at(self, name: str, steps: np.ndarray) -> Float32[np.ndarray, " T"] | None:
-        """Returns "p" or "alpha" at steps that count from 1; None if it is constant."""
+        """Returns "p" or "alpha" at steps that count from 1; None if it is constant.
+
+        Raises:
+          ValueError: its schedule fails, or gives a value that is out of range.
+        """
         if not self._config.varies(name):
             return None
-        counts = np.clip(steps - 1, 0, self._num_steps - 1).astype(np.int32)  # a plan has spare steps
+        last = min(self._num_steps, _MOST_STEPS)
+        counts = np.clip(steps - 1, 0, last - 1).astype(np.int32)  # a plan has spare steps
         if name in self._schedules:
             with user_code(flag(name, self._config[name])):
                 values = np.asarray(self._schedules[name](counts), np.float32).reshape(counts.shape)
-            return np.where(abs(values - 0.5) < 0.5 + _ROUNDING, values.clip(0, 1), values)
+            values = np.where(abs(values - 0.5) < 0.5 + _ROUNDING, values.clip(0, 1), values)
+            self._check_extremes(name, counts, values)
+            return values
         decided = [(one.step, getattr(one, name)) for one in self.decisions]
         return schedules.piecewise([(0, self._config[name]), *decided], counts)
 
@@ -222,6 +227,15 @@ class Control:
             )
         after = f"of {what} after {now.step} steps"
         return {key: self._check(key, f"the {key} {after}", one) for key, one in found.items()}
+
+    def _check_extremes(self, name: str, counts: np.ndarray, values: np.ndarray) -> None:
+        """Checks those of a schedule's values that lie outside the range checked so far."""
+        for extreme in (values.argmin(), values.argmax()):
+            (least, largest), value = self._checked[name], values[extreme].item()
+            if not least <= value <= largest:
+                what = f"{flag(name, self._config[name])} after {counts[extreme]} steps"
+                self._check(name, what, value)
+                self._checked[name] = min(least, value), max(largest, value)
 
     def _check(self, name: str, what: str, value: object) -> float:
         config, number = self._config, checks.in_range("train", what, value, "[0, 1]")

@@ -270,6 +270,18 @@ def test_a_schedule_may_miss_its_end_by_rounding(value, right):
     assert made.at("p", np.array([1, 2])).tolist() == [right, right]
 
 
+@pytest.mark.parametrize("p", ["1e999999999,0@3", "1,0@1e999999999%"])
+def test_a_huge_exponent_is_refused_without_being_computed(p):
+    with pytest.raises(ValueError, match="must be a number"):
+        resolve(Config(p=p))
+
+
+def test_a_step_of_a_very_long_schedule_is_checked_when_it_is_planned():
+    made = control.Control(resolve(Config(p=lambda count: jnp.where(count == 7, 2.0, 0.5))), 10**12)
+    with pytest.raises(ValueError, match="after 7 steps"):
+        made.at("p", np.arange(1, 20))
+
+
 @pytest.mark.slow
 def test_a_users_round_with_a_peer_that_does_not_exist_is_refused():
     with pytest.raises(ValueError, match=r"--peers .*peer\[2\] is 7"):
