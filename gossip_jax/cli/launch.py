@@ -14,7 +14,13 @@ from gossip_jax.cluster import hardware, launcher
 from gossip_jax.cluster.authentication import shared_secret
 from gossip_jax.cluster.coordinator import serve
 from gossip_jax.cluster.launcher import check_slowdown
-from gossip_jax.runner.util.address import ALL_INTERFACES, Address, free_port, listen, listening_address
+from gossip_jax.runner.util.address import (
+    ALL_INTERFACES,
+    Address,
+    free_port,
+    listen,
+    listening_addresses,
+)
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.interrupts import WARNING_SIGNALS
 from gossip_jax.runner.util.messages import announce
@@ -63,19 +69,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 )
             for number in WARNING_SIGNALS:  # the processes still need it to save their run
                 signal.signal(number, signal.SIG_IGN)
-            listener = listen(_standalone_address(options.coordinator_only, options.trust_network))
-            serve(listener, shared_secret(), trust_network=options.trust_network)
+            addresses = _standalone_addresses(options.coordinator_only, options.trust_network)
+            serve([*map(listen, addresses)], shared_secret(), trust_network=options.trust_network)
             return
         check_slowdown("launch", options.straggler)
         commands = _commands(options.processes, train_arguments)
     raise SystemExit(launcher.run(commands, _environment(len(commands)), options.straggler))
 
 
-def _standalone_address(given: str, trust_network: bool) -> Address:
+def _standalone_addresses(given: str, trust_network: bool) -> list[Address]:
     if ":" not in given:
-        return Address(ALL_INTERFACES, Address.parse(f"localhost:{given}").port)
+        return [Address(ALL_INTERFACES, Address.parse(f"localhost:{given}").port)]
     try:
-        return listening_address(Address.parse(given), trust_network)
+        return listening_addresses(Address.parse(given), trust_network)
     except OSError as error:
         raise OSError(f"launch: --coordinator-only {given}: {error.strerror}") from error
 

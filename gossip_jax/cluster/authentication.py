@@ -13,6 +13,7 @@ import os
 import secrets
 import socket
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -76,22 +77,24 @@ class _Pending:
 class Authenticator:
     """The coordinator's side: accepts connections and authenticates them, without blocking."""
 
-    def __init__(self, listener: socket.socket, secret: bytes):
-        listener.setblocking(False)
-        self._listener, self._secret = listener, secret
+    def __init__(self, listeners: Sequence[socket.socket], secret: bytes):
+        for listener in listeners:
+            listener.setblocking(False)
+        self._listeners, self._secret = listeners, secret
         self._pending: dict[Connection, _Pending] = {}
 
     @property
     def sockets(self) -> list[Any]:
         """The sockets to pass to `select`."""
-        return [self._listener, *self._pending]
+        return [*self._listeners, *self._pending]
 
     def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello | Report]]:
         """Advances the handshakes, given the result of `select`, and returns those that completed."""
         now, completed = time.monotonic(), []
-        if self._listener in readable:
-            with contextlib.suppress(OSError):
-                self._accept(now)
+        for listener in self._listeners:
+            if listener in readable:
+                with contextlib.suppress(OSError):
+                    self._accept(listener, now)
         for connection, pending in list(self._pending.items()):
             try:
                 received = connection.receive() if connection in readable else []
@@ -107,13 +110,14 @@ class Authenticator:
         return completed
 
     def close(self) -> None:
-        """Closes the listening socket and all pending connections."""
-        self._listener.close()
+        """Closes the listening sockets and all pending connections."""
+        for listener in self._listeners:
+            listener.close()
         for connection in list(self._pending):
             self._drop(connection)
 
-    def _accept(self, now: float) -> None:
-        stream, _ = self._listener.accept()
+    def _accept(self, listener: socket.socket, now: float) -> None:
+        stream, _ = listener.accept()
         connection, nonce = Connection(stream, _HANDSHAKE_TIMEOUT), secrets.token_hex(16)
         self._pending[connection] = _Pending(nonce, now + _HANDSHAKE_TIMEOUT)
         if len(self._pending) > _MAX_PENDING:

@@ -11,6 +11,7 @@ import math
 import select
 import socket
 import time
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from gossip_jax.cluster import messages
@@ -29,7 +30,10 @@ _MAX_FAILURES = 3  # without a completed epoch in between; then the process at f
 
 
 def serve(
-    listener: socket.socket, secret: bytes, timeout: float = math.inf, trust_network: bool = False
+    listeners: Sequence[socket.socket],
+    secret: bytes,
+    timeout: float = math.inf,
+    trust_network: bool = False,
 ) -> None:
     """Coordinates one run, until its last process has disconnected.
 
@@ -37,13 +41,13 @@ def serve(
     to reconnect, as they would to a restarted coordinator.
 
     Args:
-      listener: the socket that supervisors connect to.
+      listeners: the sockets that supervisors connect to.
       secret: the shared secret.
       timeout: seconds to wait for the first process. If it is infinite, processes that were refused
         before they began to train, for example for different settings, can try again.
       trust_network: whether processes may have public addresses. All of them must allow that too.
     """
-    authenticator = Authenticator(listener, secret)
+    authenticator = Authenticator(listeners, secret)
     while timeout:
         timeout = _Coordinator(authenticator, trust_network).run(timeout)
     authenticator.close()

@@ -108,7 +108,7 @@ def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> No
     if found is None:
         raise ValueError("JAX detects none")
     service = Address.parse(found)
-    bound = address.listening_address(service, trust_network)
+    bound = address.listening_addresses(service, trust_network)[0]  # JAX takes only one
     hosts = address.resolve(service.host, trust_network)
     host = bound.host or min(hosts, key=lambda host: ":" in host)  # IPv4 first, as the listener
     jax.distributed.initialize(

@@ -19,7 +19,7 @@ from gossip_jax.runner.util.address import (
     Address,
     is_local,
     listen,
-    listening_address,
+    listening_addresses,
     require_private,
     resolve,
 )
@@ -115,11 +115,12 @@ class Rendezvous:
     def _fork_coordinator(self) -> None:
         """Starts the coordinator as a daemon, which outlives this process."""
         options = self._options
-        bound = listening_address(self.address, options.trust_network)
-        listener = listen(bound)
+        bound = listening_addresses(self.address, options.trust_network)
+        listeners = [*map(listen, bound)]
         if os.fork():
-            listener.close()
-            _served[self.address] = Address(bound.host or "localhost", bound.port)
+            for listener in listeners:
+                listener.close()
+            _served[self.address] = Address(bound[0].host or "localhost", bound[0].port)
             return
         try:
             os.setsid()
@@ -130,7 +131,7 @@ class Rendezvous:
             null = os.open(os.devnull, os.O_RDWR)
             for stream in range(3):  # whoever reads the supervisor's output must not wait for a daemon
                 os.dup2(null, stream)
-            serve(listener, self._secret, options.join_timeout, options.trust_network)
+            serve(listeners, self._secret, options.join_timeout, options.trust_network)
         finally:
             os._exit(0)
 

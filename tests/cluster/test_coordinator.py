@@ -108,7 +108,7 @@ class Server:
         self.now, self.polls, self.peers = 0.0, 0, list[Peer]()
         listener = listen(Address("localhost", 0))
         self.address = Address("localhost", listener.getsockname()[1])
-        arguments = listener, SECRET, timeout, trust_network
+        arguments = [listener], SECRET, timeout, trust_network
         self.thread = threading.Thread(target=coordinator.serve, args=arguments, daemon=True)
 
     def new_clock(self) -> "Server":
@@ -569,9 +569,20 @@ def test_mutated_handshakes_neither_stop_a_run_nor_its_coordinator(server):
     expect_all(peers, Released)
 
 
+def test_the_coordinator_accepts_connections_at_each_of_its_sockets():
+    listeners = [listen(Address("localhost", 0)) for _ in range(2)]
+    authenticator = Authenticator(listeners, SECRET)
+    for listener in listeners:
+        client = Connection(socket.create_connection(listener.getsockname()), PATIENCE)
+        authenticator.poll(select.select([listener], [], [], PATIENCE)[0])
+        assert isinstance(client.receive_one(), messages.Challenge)
+        client.close()
+    authenticator.close()
+
+
 def test_a_hello_that_has_arrived_counts_even_after_the_deadline(monkeypatch):
     with listen(Address("localhost", 0)) as listener:
-        authenticator = Authenticator(listener, SECRET)
+        authenticator = Authenticator([listener], SECRET)
         monkeypatch.setattr(authentication, "_HANDSHAKE_TIMEOUT", PATIENCE)
         client = Connection(
             socket.create_connection(("localhost", listener.getsockname()[1])), PATIENCE

@@ -78,15 +78,17 @@ def test_only_the_private_addresses_of_a_name_are_used(resolves_to):
 @pytest.mark.parametrize(
     ("name", "hosts", "expected"),
     [
-        ("localhost", ["::1", "127.0.0.1"], "127.0.0.1"),
-        ("node", [PUBLIC, "10.0.0.1"], "10.0.0.1"),
-        ("node.example", ["127.0.1.1"], address.ALL_INTERFACES),  # as on Debian
-        ("service", ["10.9.9.9"], address.ALL_INTERFACES),
+        ("localhost", ["::1", "127.0.0.1"], ["127.0.0.1", "::1"]),
+        ("node", [PUBLIC, "10.0.0.1"], ["10.0.0.1"]),
+        ("head", ["10.0.0.1", "10.9.9.9", "127.0.0.1", "10.0.0.1"], ["10.0.0.1", "127.0.0.1"]),
+        ("node.example", ["127.0.1.1"], [address.ALL_INTERFACES]),  # as on Debian
+        ("service", ["10.9.9.9"], [address.ALL_INTERFACES]),
     ],
 )
-def test_the_coordinator_binds_its_address_if_this_machine_has_it(name, hosts, expected, resolves_to):
+def test_the_coordinator_binds_all_its_addresses_on_this_machine(name, hosts, expected, resolves_to):
     resolves_to(*hosts)
-    assert address.listening_address(Address(name, 7000), False) == Address(expected, 7000)
+    found = address.listening_addresses(Address(name, 7000), False)
+    assert found == [Address(host, 7000) for host in expected]
 
 
 def test_nccl_stays_on_loopback_for_the_processes_of_one_host(monkeypatch):

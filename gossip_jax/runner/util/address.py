@@ -80,19 +80,20 @@ def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> l
     raise UntrustedNetworkError(owner if host == hosts[0] else f"{owner} ({host})", hosts[0])
 
 
-def listening_address(coordinator: Address, trust_network: bool) -> Address:
+def listening_addresses(coordinator: Address, trust_network: bool) -> list[Address]:
     """Returns where to listen so as to be found at the coordinator's address. Raises as `resolve`.
 
-    That is the address itself if this machine has it. Otherwise, as for the name of a service, the
-    connections may arrive at any interface.
+    Those are all of the name's addresses that this machine has, IPv4 first, since other machines may
+    know it by any of them. If it has none, as for the name of a service, the connections may arrive at
+    any interface.
     """
     own = [*filter(is_local, resolve(coordinator.host, trust_network))]
     name = coordinator.host.partition(".")[0].lower()
     if name != "localhost" and name == socket.gethostname().partition(".")[0].lower():
         # Debian resolves the machine's own name to 127.0.1.1, but other machines do not.
         own = [host for host in own if not ip_address(host).is_loopback]
-    host = min(own, key=lambda host: ip_address(host).version, default=ALL_INTERFACES)
-    return Address(host, coordinator.port)
+    hosts = sorted(dict.fromkeys(own), key=lambda host: ip_address(host).version)
+    return [Address(host, coordinator.port) for host in hosts or [ALL_INTERFACES]]
 
 
 def listen(address: Address) -> socket.socket:
