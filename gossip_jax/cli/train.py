@@ -27,7 +27,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
-from gossip_jax.runner.util import memory, numerics, xla
+from gossip_jax.runner.util import memory, numerics
 from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
@@ -110,8 +110,6 @@ def run(
         if processes.is_distributed:  # the fewest that hold equally many workers each
             counts = divide(config)
             make_cpu_devices(counts[processes.process_id or 0] // math.gcd(*counts), exactly=True)
-            if config.communication.overlap:
-                xla.add_cpu_thread()
         out = str(frontend.directory_of(config))
 
     def directory(proposal: str) -> Path:
@@ -171,6 +169,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     """Returns everything on which the processes of a run must agree."""
     settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
     del settings["accumulate"]  # it suits a machine's memory
+    settings |= dict.fromkeys(settings.pop("derived_defaults"))  # a new process has yet to derive them
     return settings | {
         division.SETTING: workers_per_process(config, processes),
         "backend": config.training.backend,

@@ -121,6 +121,10 @@ def _join_network(
     host, service = start.hosts[group.rank], Address(start.hosts[0], start.port)
     transport.configure_gloo(host)
     is_nccl_at_host = transport.configure_nccl(host)
+    # XLA compiles for its number of threads. With jaxlib 0.12, the collectives of programs that
+    # differ in that number wait for each other for ever.
+    needed = xla.cpu_threads(spare=int(exchanges_on_cpu))
+    xla.set_cpu_threads(max(group.all_gather(needed, "the number of threads")))
     reachability = Reachability(start, options, group)
     reachability.require_service(service)
     reachability.await_service(service)

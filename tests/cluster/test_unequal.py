@@ -1,5 +1,6 @@
 """Processes with different numbers or kinds of devices, and with settings that suit their memory."""
 
+import os
 from types import SimpleNamespace
 
 import jax
@@ -68,6 +69,20 @@ def test_the_wait_for_the_devices_of_a_missing_process_ends(fork):
     enough, too_few = (fork(count_devices, free_port(), quorum) for quorum in (1, 2))
     enough.expect(r"\(2, 2\)")
     too_few.expect("--process-id 1 .* did not connect within --join-timeout")
+
+
+def with_cpu_devices(process, port, count):
+    os.environ["PJRT_NPROC"] = "2"
+    jax.config.update("jax_num_cpu_devices", count)
+    options = ProcessOptions(f"localhost:{port}", 2, process, peer_timeout=PATIENCE)
+    supervise(lambda *_: print(os.environ["PJRT_NPROC"], "threads"), options, {})
+
+
+@pytest.mark.slow
+def test_all_processes_have_as_many_threads_as_the_largest_needs(fork):
+    port = free_port()
+    for process in [fork(with_cpu_devices, 0, port, 3), fork(with_cpu_devices, 1, port, 1)]:
+        process.expect("3 threads")
 
 
 def with_gpu(process, port, kind):

@@ -39,13 +39,24 @@ def cores() -> int | None:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
 
 
-def add_cpu_thread() -> None:
-    """Gives XLA a thread more than there are cores. Call it before JAX creates devices.
+def cpu_threads(spare: int) -> int:
+    """Returns the number of CPU threads that XLA needs in this process, without creating devices.
 
-    A collective holds one of these threads while it waits for the network.
+    Args:
+      spare: threads for collectives that wait for the network while steps run. They are left out if
+        the user has set `PJRT_NPROC`.
     """
+    counts = re.findall(r"--xla_force_host_platform_device_count=(\d+)", flags())
+    devices = max([jax.config.values["jax_num_cpu_devices"], *map(int, counts)])
+    if (given := os.environ.get("PJRT_NPROC", "")).isdecimal():
+        return max(int(given), devices)
     given = os.environ.get("NPROC", "")  # which XLA would read next
-    os.environ.setdefault("PJRT_NPROC", str((int(given) if given.isdecimal() else cores() or 1) + 1))
+    return max(int(given) if given.isdecimal() else cores() or 1, devices) + spare
+
+
+def set_cpu_threads(count: int) -> None:
+    """Sets the number of XLA's CPU threads. Call it before JAX creates devices."""
+    os.environ["PJRT_NPROC"] = str(count)
 
 
 def add_flag(name: str, value: str | int) -> None:
