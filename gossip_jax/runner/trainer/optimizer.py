@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 from jax.core import Tracer
+from jax.tree_util import KeyPath, keystr
 from jaxtyping import PyTree
 
 import gossip_jax as gj
@@ -33,6 +34,9 @@ class Usage(NamedTuple):
     schedule: Literal["itself", "held", "value"] = "value"
     """What the task's optimizer gets of a schedule: that function, which it reads by its own count; or
     its value at the run's step, as a constant function or as a number."""
+    injected: frozenset[str] = frozenset()
+    """The paths of the hyperparameters in its state that it computes from the number at the start, as
+    with `optax.inject_hyperparams`. Each step computes them again."""
     accepted: frozenset[str] = frozenset()
     """The extra arguments that the optimizer's `update` accepts."""
     accepted_by_wrapper: frozenset[str] | None = None  # None without a wrapper
@@ -179,9 +183,22 @@ def local_optimizer(
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
         # An optimizer's own count stops while its worker skips steps.
-        return at(extra["round"].step - 1).update(updates, state, params)
+        current = at(extra["round"].step - 1)
+        if usage.injected:
+            state = _with_leaves_of(current.init(params), usage.injected, state)
+        return current.update(updates, state, params)
 
     return Optimizer(lambda params: at(jnp.int32(0)).init(params), update)
+
+
+def _with_leaves_of(source: PyTree, paths: Set[str], state: PyTree) -> PyTree:
+    """Returns `state` with the leaves of `source` at these paths."""
+    leaves = {keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(source)}
+
+    def chosen(path: KeyPath, leaf: Array) -> Array:
+        return leaves[keystr(path)].astype(leaf.dtype) if keystr(path) in paths else leaf
+
+    return jax.tree.map_with_path(chosen, state)
 
 
 def wrapped(
