@@ -22,7 +22,7 @@ from gossip_jax.runner.tasks.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
-from gossip_jax.runner.util import keywords, retracing, memory
+from gossip_jax.runner.util import keywords, memory, retracing
 from gossip_jax.runner.util.spelling import flag
 
 OWN = "task"
@@ -321,12 +321,9 @@ def _learner(task: Task, frozen: Any) -> Learner:
             checks.require_arrays(scores, "the task's score function")
             return jax.tree.map(jnp.asarray, scores)
         _require_metrics(task, scores, "score")
-        unlisted: dict[str, Any] = dict.fromkeys(map(str, scores))  # named, for a warning
-        return unlisted | {
-            one.name: jnp.asarray(scores[one.name], jnp.float32)
-            * (number_of(batch) if one.is_mean else 1)
-            for one in task.metrics
-        }
+        sizes = {one.name: number_of(batch) if one.is_mean else 1 for one in task.metrics}
+        names = sizes | dict(scores)  # the listed metrics come first, as in stored digests
+        return {name: jnp.asarray(scores[name], jnp.float32) * sizes.get(name, 1) for name in names}
 
     def finish(totals: PyTree) -> Mapping[str, float]:
         with np.errstate(all="ignore"):  # a class without examples, or a model that has diverged
@@ -355,6 +352,12 @@ def _require_metrics(task: Task, scores: object, function: str) -> None:
             f"the task's {function} function must return a dict with a scalar for each of its metrics: "
             f"{', '.join(names)}"
         )
+    for name, value in scores.items():
+        if not (isinstance(name, str) and checks.is_scalar(value)):
+            raise ValueError(
+                f"every value of the task's {function} function is recorded, so each must be a scalar "
+                f"with a string as its name; got something else for {name!r}"
+            )
 
 
 def _count(task: Task, examples: Any) -> Array:
