@@ -246,7 +246,13 @@ MESSAGE_OPTIONS = (
 _COMPRESSION_DEFAULTS = {one.name: one.default for one in COMPRESSION}
 OUTER = (
     Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7),
-    Option("outer_momentum", float, "Nesterov momentum of the outer SGD.", 0.9),
+    Option(
+        "outer_momentum",
+        float,
+        "Nesterov momentum of the outer SGD. Unless it is given, a run of fewer than 20 periods has "
+        "none, and its outer learning rate defaults to 1.",
+        0.9,
+    ),
 )
 DEFAULTS = SGD_DEFAULTS | {"learning_rate": 0.005}
 """The outer SGD makes steps seven times as long. At 0.01, runs with small batches diverge."""

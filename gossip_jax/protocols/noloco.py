@@ -128,7 +128,13 @@ SPEC = Spec(
     traffic=_traffic,
     options=(
         communication_period(50),
-        Option("pair_momentum", float, "Momentum of the outer steps.", 0.5),
+        Option(
+            "pair_momentum",
+            float,
+            "Momentum of the outer steps. Unless it is given, a run of fewer than 10 periods has none, "
+            "and its pair learning rate defaults to 1.",
+            0.5,
+        ),
         Option(
             "pair_learning_rate",
             float,

@@ -141,7 +141,12 @@ SPEC = Spec(
     rounds="none",
     traffic=local_sgd.count_traffic,
     options=(
-        Option("slow_momentum", float, "Slow momentum β.", 0.5),
+        Option(
+            "slow_momentum",
+            float,
+            "Slow momentum β. Unless it is given, a run of fewer than 10 periods has none.",
+            0.5,
+        ),
         Option("slow_learning_rate", float, "Slow learning rate α.", 1.0),
         communication_period(48),
     ),

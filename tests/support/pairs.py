@@ -121,7 +121,8 @@ EXEMPT = {
     "is derived from the protocol": "protocol_info",
     "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
     "changes no model": "log profile cache download accept_changes layer_metrics",
-    "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task",
+    "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task strict_task",
+    "is derived from the length; see tests/runner/config/test_outer.py": "derived_defaults",
     "is only for the runs of earlier releases; see tests/compat": "shuffle_intervals",
     "is given in every run's life": "out resume if_exists",
 }

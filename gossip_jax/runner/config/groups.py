@@ -84,6 +84,10 @@ class DataConfig:
     a schedule's value, no loss and no `optimizer_args`, and the trained point is scored, also by a loss
     in training mode."""
 
+    strict_task: tyro.conf.Suppress[bool] = field(default=True, metadata=RESULT)
+    """Only a migration turns it off. All-reduce then leaves the model state of a `task` local, and a
+    score that is random, stateful or no mean over examples gets a warning instead of a refusal."""
+
     task_object: tyro.conf.Suppress[Task | None] = field(
         default=None, metadata=PLACE_COMPILED | NOT_STORED
     )
@@ -109,7 +113,7 @@ class DataConfig:
 
     text_encoding: str | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """The encoding of --text-file, such as cp1250 or shift_jis; raw uses its bytes without any
-    conversion. Default: detected."""
+    conversion. Default: UTF-8, or what a byte order mark says."""
 
     text_field: str | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """The field of each record that holds the text, or several, as in prompt,completion. Default:
@@ -359,13 +363,17 @@ class CommunicationConfig:
 
     share_statistics: tyro.conf.DisallowNone[bool | None] = field(default=None, metadata=RESULT)
     """Average the model state, such as batch-norm statistics, whenever all workers synchronise, as in
-    local_sgd or diloco. Default: on with --participation."""
+    local_sgd or diloco. Default: on with --participation. By default, All-reduce averages the state
+    that training reads; --no-share-statistics keeps that local too."""
 
     protocol_args: tuple[str, ...] = field(default=(), metadata=COMPILED)
     """Keyword arguments of your own --protocol, such as radius=0.5."""
 
     protocol_info: tyro.conf.Suppress[ProtocolInfo | None] = field(default=None, metadata=COMPILED)
     """Describes a user's protocol, as `task_info` does a task."""
+
+    derived_defaults: tyro.conf.Suppress[tuple[str, ...]] = field(default=(), metadata=RESULT)
+    """The settings of the outer optimizer whose values were derived from the run's first length."""
 
 
 _WIDER = {  # than in the Specs, since they also take a schedule or a user's code

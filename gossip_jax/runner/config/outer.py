@@ -13,7 +13,7 @@ from gossip_jax.runner.config.config import Config
 
 
 class _Outer(NamedTuple):
-    """The settings of a protocol's outer optimizer, and the synchronisations that its momentum needs."""
+    """The settings of an outer optimizer, and the synchronisations that its momentum needs."""
 
     momentum: str
     learning_rate: str
@@ -56,6 +56,6 @@ def derive(config: Config, num_steps: int) -> dict[str, float]:
 
 def derived_earlier(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the values that a stored run has derived, of the settings that `config` leaves open."""
-    names = stored.get("derived_defaults", [])
+    names = stored["derived_defaults"]
     found = {name: stored[name] for name in open_defaults(config) if name in names}
     return found | {"derived_defaults": names} if names else {}

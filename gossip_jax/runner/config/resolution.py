@@ -5,7 +5,7 @@ import functools
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import own, validation
+from gossip_jax.runner.config import outer, own, validation
 from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
@@ -65,6 +65,7 @@ def _defaults(config: Resolved) -> dict[str, Any]:
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
     if config.has_own_compressor:  # it may have defaults of its own
         defaults |= dict.fromkeys(own.SIZES)
+    defaults |= dict.fromkeys(outer.open_defaults(config))  # the trainer derives them
     data = config.data
     if data.text_file is None:
         defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES

@@ -9,7 +9,7 @@ import numpy as np
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
-from gossip_jax.runner.config import own
+from gossip_jax.runner.config import outer, own
 from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
@@ -65,6 +65,7 @@ class Resolved(Config):
     """Settings with all defaults filled in: the result of `resolve`, or those of a stored run.
 
     A user's code is described by `task_info` and `protocol_info`, so it is imported only for training.
+    Only the defaults of an outer optimizer stay None until the data is known; see `outer`.
     `replace` returns a plain `Config`, which the trainer does not take before it is resolved again.
     """
 
@@ -187,7 +188,7 @@ class Resolved(Config):
     @property
     def protocol_options(self) -> dict[str, Any]:
         """The options that this protocol takes, by name. This imports a user's compressor."""
-        options = self._numbers(option.name for option in self.spec.options)
+        options = self._numbers(option.name for option in self.spec.options) | outer.open_defaults(self)
         if self.has_own_compressor:
             options["compressor"] = own.compressor(self["compressor"], self.data.task_dir, *self.sizes)
         return options

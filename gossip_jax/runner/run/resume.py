@@ -13,6 +13,7 @@ from gossip_jax.runner.config import (
     moved_task_args,
     names_of,
     names_that_may_change,
+    outer,
     own,
     portable,
     resolve,
@@ -62,6 +63,7 @@ def located(config: Resolved, given: Config) -> Resolved:
     stored = stored_config(out)
     kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if name not in given.given())
     kept |= kept_defaults(config, stored.settings(), given.given())
+    kept |= outer.derived_earlier(config, stored.settings())
     if config.training.steps is not None:  # they were derived from the steps
         kept["epochs"] = stored.training.epochs
     return resolve(checked(stored, config.replace(resume=out, out=None, **kept)))
@@ -125,7 +127,8 @@ def checked(stored: Config, config: Config) -> Config:
     for name in sorted(before.keys() - {*may_change, "protocol_info"}):
         if now[name] == before[name]:
             continue
-        differs = f"{flag(name)} is {config[name]}, but {stored[name]} in the run in {path}"
+        value = "left out" if config[name] is None else config[name]
+        differs = f"{flag(name)} is {value}, but {stored[name]} in the run in {path}"
         if name == "task_info":
             differs = f"the task has other metrics or defaults than that of the run in {path}"
         if config["if_exists"] == "resume":

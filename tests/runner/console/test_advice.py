@@ -147,8 +147,10 @@ def test_diloco_warns_of_its_outer_momentum_only_with_few_synchronisations(digit
         )
         return first_warning(set_up(config, digits))
 
-    assert "only 4 synchronisation(s), an outer momentum of 0.9 overshoots" in (said(20) or "")
-    assert said(20, outer_momentum=0.0) is None
+    assert "only 4 synchronisation(s), an outer momentum of 0.9 overshoots" in (
+        said(20, outer_momentum=0.9) or ""
+    )
+    assert said(20) is None
     assert said(100) is None
 
 

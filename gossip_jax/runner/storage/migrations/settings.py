@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Resolved, names_of, own, typed
+from gossip_jax.runner.config import Resolved, names_of, outer, own, typed
 from gossip_jax.runner.config.config import FIELDS, as_json
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.stored import STORED
@@ -24,6 +24,7 @@ BEFORE_0_9_0 = {
     "shuffle_intervals": True,
     "text_bytes": 200_000,
 }
+_BEFORE_0_10_0 = {"strict_task": False}
 _THESIS = {"momentum": 0.99, "learning_rate": 0.001}  # for SGD, also where a protocol now has its own
 
 REQUIRED = (
@@ -39,6 +40,7 @@ EARLIER = {
     "plain_task": False,
     "schedule": "constant",
     "shuffle_intervals": True,
+    "strict_task": False,
     "text_bytes": 200_000,
     "warmup": 0,
 }
@@ -84,6 +86,8 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
     found = with_moved_task(found, is_before_0_5_0="overlap" not in stored)
     if found["task"] is None:
         found["plain_task"] = True  # it changes nothing for a built-in task
+    if registry.is_built_in(found["task"]):
+        found["strict_task"] = True
     if "reader" not in stored and found["shuffle_intervals"]:
         found["reader"] = Reader.PARTIAL.value
         # Only a config.json has a backend. Its run continues on the same bytes.
@@ -137,7 +141,9 @@ def kept_defaults(
     config: Resolved, stored: Mapping[str, Any], given: Collection[str] = ()
 ) -> dict[str, Any]:
     """Returns a stored run's earlier defaults, of the settings that are neither named nor `given`."""
-    earlier: dict[str, Any] = dict(_BEFORE_0_7_0)
+    earlier: dict[str, Any] = _BEFORE_0_7_0 | _BEFORE_0_10_0
+    if not stored["derived_defaults"]:  # before 0.10.0, a short run had the outer momentum as well
+        earlier |= outer.open_defaults(config)
     if stored["shuffle_intervals"]:  # which only such runs have
         earlier |= BEFORE_0_9_0 | {
             name: _THESIS[name] for name in _THESIS.keys() & config.spec.defaults
@@ -166,7 +172,10 @@ def describe_kept(settings: Mapping[str, Any], config: Resolved) -> str:
     is_idle = {
         "reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
         "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
+        "strict_task": True,
     }
+    if config["steps"] is not None and not outer.is_short(config, config["steps"]):
+        is_idle |= dict.fromkeys(outer.open_defaults(config), True)
     shown = [f"{name} = {json.dumps(one)}" for name, one in settings.items() if not is_idle.get(name)]
     if not (listed := ", ".join(shown)):
         return ""
