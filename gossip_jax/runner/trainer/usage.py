@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array
 from jaxtyping import PyTree
@@ -16,7 +17,7 @@ from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
-from gossip_jax.runner.trainer import optimizer
+from gossip_jax.runner.trainer import injection, optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
 from gossip_jax.runner.trainer.traces import Trace, Unique, as_unknown
 from gossip_jax.runner.util import retracing
@@ -41,7 +42,6 @@ class _Trace(NamedTuple):
 
     result: tuple[PyTree, PyTree]  # the shapes of the updates and the state
     reads_value: bool
-    reads_rate: bool  # of the step: a rate that only initialises the state does not count
     calls: tuple[str, ...]
     code: Hashable
 
@@ -69,6 +69,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
             inner = inside_wrapper(config, rate, params)
     with user_code("the task's optimizer"):
         usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner))
+        usage = injection.with_injected(config, usage, inner, stand_ins(np.zeros((), loss.dtype)))
     trace = functools.partial(trace_for, params)
     own_state = local_state = traced.result[1]
     if task.wrapper is not None:
@@ -94,7 +95,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     return usage._replace(code=(usage.code, traced.code) if is_whole else Unique())
 
 
-def stand_ins(value: Array, calls: list[str] | None = None) -> Inputs:
+def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inputs:
     """Returns inputs for tracing an optimizer without a batch. Their functions note their `calls`."""
     calls = [] if calls is None else calls
 
@@ -131,8 +132,8 @@ def _trace(
 
     scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.float32))
     traced = Trace(step, *scalars, params, params)
-    _, (reads_value, reads_count, *_) = traced.part(True)
-    return _Trace(traced.result, reads_value, reads_count, (*calls,), traced.code)
+    _, (reads_value, *_) = traced.part(True)
+    return _Trace(traced.result, reads_value, (*calls,), traced.code)
 
 
 def _of_optimizer(
@@ -144,13 +145,7 @@ def _of_optimizer(
     try:
         return _with_accepted(usage._replace(schedule=form), "accepted", trace)
     except (TypeError, ValueError):  # without a schedule, the same error comes again
-        usage, traced = _with_accepted(usage._replace(schedule="value"), "accepted", trace)
-    if not traced.reads_rate:
-        raise ValueError(
-            "the task's optimizer takes no schedule, and reads its learning rate only at the start, as "
-            "rprop does: give it a constant learning rate"
-        )
-    return usage, traced
+        return _with_accepted(usage._replace(schedule="value"), "accepted", trace)
 
 
 def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -> tuple[Usage, _Trace]:
