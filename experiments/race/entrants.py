@@ -82,6 +82,8 @@ class Entrant(NamedTuple):
         )
         if period := settings.get("period"):  # after an exchange, equal replicas share one score
             flags += _flags({"eval_every": period * max(round(steps / 10 / period), 1)})
+        if settings["protocol"] == "diloco":  # as in tuning and in torchft, however short the run is
+            flags += _flags({"outer_momentum": 0.9})
         flags += [*self.flags, *hosts.member(host, WORKERS)]
         return launcher.module_command("gossip_jax", "train", *flags)
 
