@@ -205,8 +205,8 @@ def test_a_streamed_run_counts_steps_and_resumes_bit_exactly(tmp_path, capsys):
     assert [epoch.updates for epoch in parts.record.metrics] == [4, 8, 10]
     assert parts.scores == whole.scores
     assert whole.scores["aggregate_initial_loss"] == pytest.approx(np.mean(Y[200:] ** 2))
-    with pytest.raises(ValueError, match="no multiple of eval_every=4"):
-        runner.train(task, Config(resume=tmp_path / "parts", steps=12))
+    longer = runner.train(task, Config(resume=tmp_path / "parts", steps=12))
+    assert [epoch.updates for epoch in longer.record.metrics] == [4, 8, 12]
 
 
 @pytest.mark.slow_but_one

@@ -22,7 +22,7 @@ from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.spelling import either, flag
 
-_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "validate_every")
+_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "eval_every", "validate_every")
 """Their defaults depend on the release, the length or the devices with which a run began."""
 
 
@@ -151,8 +151,8 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
         why_fixed = f"with {flag('schedule', 'cosine')}"
     elif shares := [name for name in own.RATES if "%" in str(config[name])]:
         why_fixed = f"since {flag(shares[0], config[shares[0]])} counts in shares of the run,"
-    elif unit == "steps" and before % stored["eval_every"]:  # its last interval is shorter
-        why_fixed = f"since it is no multiple of {flag('eval_every', stored['eval_every'])},"
+    elif config["byte_budget"] is not None:
+        why_fixed = f"since {flag('byte_budget')} is spread over the whole run,"
     differs = f"{flag(unit)} is {now}, but {before} in the run in {path}"
     if why_fixed and now != before:
         raise ValueError(f"{differs}: {why_fixed} it cannot be changed; leave it out")

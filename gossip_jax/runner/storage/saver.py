@@ -140,6 +140,10 @@ class Saver:
         every = self._config.output.checkpoint_every
         if self._saved_at is None and self._journals[0].is_unsaved:
             return True  # the processes have changed
+        training = self._config.training
+        is_uneven = training.steps is not None and training.steps % self._config["eval_every"]
+        if is_uneven and epoch == training.epochs - 1 and self._keeps_last and every != 0:
+            return True  # the last interval is shorter, so an extension continues from here
         if every is not None:
             return bool(every) and (is_last or epoch % every == 0)
         return is_last or self._saved_at is None or self._is_time()

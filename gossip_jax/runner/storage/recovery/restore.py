@@ -16,7 +16,7 @@ from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError, folder_name
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.runs import is_outdated
-from gossip_jax.runner.storage.recovery import agreement, history, snapshots
+from gossip_jax.runner.storage.recovery import agreement, extension, history, snapshots
 from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
@@ -61,7 +61,13 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
     survey = _Survey(journal, name)
     chosen = survey.choose(hint)
     progress = survey.resume(chosen)
-    left_behind = history.left_behind(journal.checkpoints, survey.own(survey.parts), chosen.history)
+    held = [*survey.own(survey.parts), *survey.cut_short]
+    left_behind = history.left_behind(journal.checkpoints, held, chosen.history)
+    if survey.cut_short:
+        log.info(
+            "the run had ended between two evaluations, so its steps after step "
+            f"{journal.setup.steps_done(progress)} are taken again"
+        )
     return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
 
 
@@ -96,6 +102,7 @@ class _Survey:
 
     Attributes:
       parts: of all processes, without those that were found damaged.
+      cut_short: this process's parts from which an extended run cannot continue.
     """
 
     def __init__(self, journal: Journal, name: str | None = None):
@@ -105,6 +112,8 @@ class _Survey:
         own = history.on_disk(
             journal.checkpoints, self._process, total, setup.local_workers, self._warn
         )
+        self.cut_short = extension.cut_short(setup, journal.checkpoints, own)
+        own = [part for part in own if part not in self.cut_short]
         if group.snapshots:
             own += history.in_memory(group.snapshots, self._process, total)
         offer = _Offer(own, name, [*map(Mark.parse, setup.config.output.abandon)])
@@ -152,6 +161,8 @@ class _Survey:
             return progress
         self._require_same_model(None)
         notes = self.notes(chosen)
+        if message := extension.refusal(self._setup, notes["settings"]):
+            agreement.refuse(self._group, message, ())
         for gap in notes.get("gaps", ()):
             log.warning(gap)
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))

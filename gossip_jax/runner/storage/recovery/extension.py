@@ -1,0 +1,50 @@
+"""What a run needs in order to be made longer, beyond the settings that `run/resume.py` checks."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.recovery.history import Part, end_of
+from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.util import retracing
+
+_SAMPLED_STEPS = 2**16
+
+
+def cut_short(setup: Setup, checkpoints: Checkpoints, parts: Iterable[Part]) -> list[Part]:
+    """Returns the parts that end a shorter run in the middle of one of this run's intervals.
+
+    They are named after the end of that interval, which they have not reached. So the longer run
+    continues from the checkpoint before them.
+    """
+
+    def is_cut_short(part: Part) -> bool:
+        position = end_of(part.history)
+        if part.name is None or position.offset or setup.config["steps"] is None:
+            return False
+        steps = checkpoints.notes(position, part.name)["settings"].get("steps")
+        return steps is not None and steps < setup.steps_after(position.epoch)
+
+    return [*filter(is_cut_short, parts)]
+
+
+def refusal(setup: Setup, stored: Mapping[str, Any]) -> str | None:
+    """Returns why the steps that were added to a run with the `stored` settings are useless, if so."""
+    config = setup.config
+    before = stored.get("steps") or stored["epochs"] * setup.updates_per_epoch
+    now = setup.steps_after(config["epochs"])
+    if now <= before or config["schedule"] != OWN or (schedule := config.task.own().schedule) is None:
+        return None
+    counts = np.linspace(before, min(now, 2**31) - 1, min(now - before, _SAMPLED_STEPS))
+    with user_code("the task's schedule"), retracing.anew():
+        if np.any(jax.vmap(schedule)(counts.round().astype(np.int32))):
+            return None
+    return (
+        f"the task's schedule gives a learning rate of 0 after step {before}, so a longer run would "
+        "learn nothing more: start a new run, with a longer schedule"
+    )
