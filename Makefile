@@ -28,7 +28,7 @@ create_venv = @if $(PYTHON) -c 'import ensurepip' 2>/dev/null; then $(PYTHON) -m
 # The tests start Python many times, which is slow without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo thesis setup oracles setup-all test test-slow test-all test-devices test-lowest test-newest gpu-compile lint docs dist clean
+.PHONY: demo thesis setup oracles setup-all test test-slow test-devices test-lowest test-newest gpu-compile lint docs dist clean
 
 demo: $(STAMP)-nnx  ## compares protocols on digits: a table and a plot
 	$(BIN)/gossip-jax demo
@@ -43,7 +43,7 @@ setup: $(STAMP)-dev  ## creates .venv with the tools for development
 
 oracles: setup $(STAMP)-oracles  ## adds torch and transformers, which some slow tests compare with
 
-setup-all: oracles $(STAMP)-docs  ## installs all that `make test-all` needs
+setup-all: oracles $(STAMP)-docs  ## installs all that the default and the slow tests need
 
 # Work stealing keeps the tests of a file in one process, where they share their compiled programs.
 test: $(STAMP)-test  ## the default tests
@@ -52,9 +52,6 @@ test: $(STAMP)-test  ## the default tests
 # Three at a time, since many of them wait for other processes.
 test-slow: setup $(STAMP)-docs  ## the slow tests, which include the wheel and the site
 	$(BIN)/python -m pytest -n 3 --dist worksteal -m slow --durations=30 $(PYTEST_FLAGS)
-
-test-all: setup-all  ## the default and the slow tests in one session, so that they share their compiled programs
-	$(BIN)/python -m pytest -n 3 --dist worksteal --durations=30 $(PYTEST_FLAGS)
 
 test-devices: $(STAMP)-test  ## compares protocols and trainer with their references on this host's devices
 	$(install_for_accelerator)

@@ -1,6 +1,7 @@
 """Every optimizer and wrapper of optax ends where a plain loop ends, or is refused for a reason."""
 
 import inspect
+import typing
 
 import jax
 import jax.numpy as jnp
@@ -47,7 +48,7 @@ PUBLIC = {name: one for module in (optax, contrib) for name, one in vars(module)
 FACTORIES = {
     name: one
     for name, one in PUBLIC.items()
-    if callable(one) and not (name.startswith("_") or inspect.isclass(one))
+    if callable(one) and not (name.startswith("_") or inspect.isclass(one) or typing.get_origin(one))
 }
 OPTIMIZERS = {
     name: one
