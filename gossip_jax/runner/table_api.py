@@ -28,7 +28,6 @@ from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.sweep.table import Table, slug
 from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
-from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag, in_python
@@ -331,11 +330,7 @@ class _Converter:
             given = own.Given.named(value.name, value)
         else:
             given = own.Given.of(setting, value)
-        while (first := self._named.setdefault((setting, given), given)) is not given:
-            if not isinstance(value, Task) and (hashing.of_object(value) or "") == hashing.of_object(
-                first.value
-            ):
-                break
+        while self._named.setdefault((setting, given), given) is not given:
             given = own.Given.named(f"{given}_{slug(label).replace('-', '_').replace('.', '_')}", value)
         self._known[setting, id(value)] = given
         return given

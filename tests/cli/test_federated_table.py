@@ -12,9 +12,9 @@ from gossip_jax._base import keys
 from gossip_jax.cli import table
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import from_stored
+from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.group import Polls
 from gossip_jax.runner.trainer.participation import sampled
-from gossip_jax.runner.trainer.partition import partition
 from tests.support import clinics
 
 PERIOD, EPOCH, STEPS, BATCH, RATE = 3, 10, 20, 8, 0.1  # an epoch ends within a period
@@ -47,10 +47,10 @@ def local_step(model, batch):
 def losses_in_plain_jax(config, server_optimizer):
     """From the package it takes only what is random: the start, the samples and the batches."""
     key, dataset = keys.run_key(config["seed"]), config.load()
-    stream = partition(config, dataset, key).stream
+    batches = Batches(config, dataset)
 
     def batch(site, step):
-        read = stream.batches(site, 50, step, 1, BATCH, config["seed"])
+        read = batches.read(site, np.array([step]))
         return {name: read[name][0] for name in "xy"}
 
     server = clinics.init(keys.derive(key, keys.Purpose.INITIALISE))

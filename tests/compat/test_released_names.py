@@ -5,14 +5,12 @@ import json
 import runpy
 
 import jax
-import optax
 import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.cli import train
 from gossip_jax.finetune.settings import TASK, from_task_args
-from gossip_jax.runner.storage.migrations import fingerprint
 from gossip_jax.runner.storage.migrations.settings import upgrade
 
 
@@ -29,22 +27,16 @@ def test_a_fine_tuning_run_is_read_and_resumed(stored, called, monkeypatch):
         assert now[name] == pytest.approx(before[name], rel=1e-5)
 
 
-def test_the_digests_of_built_in_protocols_and_compressors_are_those_that_tables_stored(stored):
-    """They hold the names, defaults and closures of our functions. `fingerprint` must undo a change."""
-    released = json.loads((stored("names", "objects") / "digests.json").read_text())
-    assert {
-        call: fingerprint.of(eval(call, {"gj": gj, "optax": optax})) for call in released
-    } == released
-
-
 @pytest.mark.slow
 def test_a_finished_table_of_objects_is_not_trained_again(stored, monkeypatch):
     monkeypatch.chdir(folder := stored("names", "objects"))
     method, options = runpy.run_path("method.py"), {"seeds": 1, "out": "results", "backend": "vmap"}
     records = {*folder.glob("results/runs/*/*/seed-*.json")}
-    runner.table(method["PROTOCOLS"], **options)
-    is_other_jax = jax.__version__ != "0.10.1"  # the digest of a task is that of its jaxprs
-    runner.table(method["TASK"], method["line"](), **options, accept_changes=is_other_jax)
+    for arguments in ([method["PROTOCOLS"]], [method["TASK"], method["line"]()]):
+        with pytest.raises(ValueError, match=r"cannot be compared, since a release before 0\.9\.0"):
+            runner.table(*arguments, **options)
+        runner.table(*arguments, **options, accept_changes=True)
+        runner.table(*arguments, **options)
     assert {*folder.glob("results/runs/*/*/seed-*.json")} == records
 
 

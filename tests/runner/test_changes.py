@@ -1,6 +1,5 @@
 """A stored run is used only for the code and data that made it."""
 
-import importlib
 import itertools
 import json
 import random
@@ -20,7 +19,7 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.sweep.sweep import Sweep
 from gossip_jax.runner.tasks import hashing, loading
-from gossip_jax.runner.trainer import identity
+from gossip_jax.runner.trainer import readings
 from gossip_jax.runner.trainer.identity import Identity
 
 pytestmark = pytest.mark.slow
@@ -132,8 +131,7 @@ EDITS = {  # the old and the new text, and the parts that change
     "a flag of a composite primitive": ("right=False", "right=True", {"loss"}),
     "the last digit of a constant": ("[0, 0.5]", "[0, 0.5000001]", {"loss"}),
     "one entry of a large constant": (BEFORE, f"{BEFORE}; large[AT, 1] = 2", {"loss"}),
-    "the function of a callback": ("np.tanh", "np.sin", {"loss"}),
-    "a constant in a callback": ("tanh(values)", "tanh(2 * values)", {"loss"}),
+    "the argument of a callback": ("on_host, batch, batch", "on_host, batch, 2 * batch", {"loss"}),
     "the count": ("> -2", "> 0", {"loss"}),
     "the score": ("jnp.max", "jnp.min", {"score"}),
     "the batches of the score": ("eval_batch_size=16", "eval_batch_size=4", {"score"}),
@@ -206,14 +204,6 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def _in_the_folder(folder, monkeypatch):
-    def lowered(*arguments):
-        try:
-            return digest(*arguments)
-        except Exception as error:
-            pytest.fail(f"it would be hashed, not lowered: {error!r}")
-
-    digest = identity.digest_program
-    monkeypatch.setattr(identity, "digest_program", lowered)
     monkeypatch.chdir(folder)
 
 
@@ -229,7 +219,12 @@ def parts_of(text, run, as_objects=False):
         settings |= {"task": "task", "task_object": settings["task"]}
     config = resolve(Config(**settings, batch_size=8))
     loading.forget_tasks()
-    return Identity(config, config.load(), config.task.frozen).parts(2)
+    identity = Identity(config, config.load(), config.task.frozen)
+    parts = identity.parts(2)
+    assert "?" not in parts.values()  # it could not be lowered
+    if run == "stream":
+        parts["stream"] = repr([readings.of_whole_run(identity.data.batches, one) for one in range(4)])
+    return parts
 
 
 @pytest.fixture(scope="module")
@@ -265,7 +260,6 @@ def test_edits_change_exactly_the_parts_that_they_concern(names, unedited):
     expected = sorted(part for _, _, parts in edits for part in parts)
     run = next(iter(RUNS.keys() & expected), "")
     found = parts_of(edited(edits, rng), run, rng.random() < 0.5)
-    assert None not in found.values()
     assert sorted(part for part in found if found[part] != unedited(run)[part]) == expected
 
 
@@ -387,7 +381,7 @@ def test_after_an_upgrade_a_table_repeats_nothing_and_takes_nothing_for_equal(ed
         assert table(accept_changes=True)[1] == 1
 
 
-def test_a_stream_that_logs_its_calls_is_unchanged_and_an_opaque_one_needs_a_version(edit, table):
+def test_a_stream_that_logs_its_calls_is_unchanged_and_a_random_one_needs_a_version(edit, table):
     class Stream:
         def __init__(self):
             self.calls, self.value = [], 1
@@ -407,7 +401,8 @@ def test_a_stream_that_logs_its_calls_is_unchanged_and_an_opaque_one_needs_a_ver
     stream.value = 2
     with pytest.warns(UserWarning, match="the training data has changed"):
         assert run() == 1
-    stream.opaque = (one for one in ())
+    noise = np.random.default_rng(0)
+    stream.batches = lambda *_: noise.random((1, 32), np.float32)
     with pytest.raises(ValueError, match=r"the training data cannot be compared.*Dataset\(about="):
         run()
     with pytest.warns(UserWarning, match="data has changed"):
@@ -461,30 +456,3 @@ def test_a_tasks_file_is_run_again_in_each_call_since_it_may_read_other_files(ed
     np.save("x.npy", np.full(32, 2, np.float32))
     with pytest.warns(UserWarning, match="the training data .*have changed"):
         assert table() == (pytest.approx(4 * before), 1)
-
-
-class Shards:
-    def __init__(self, where):
-        self.where = where
-
-    def batches(self):
-        import late_helper
-
-        return late_helper.read(self.where)
-
-
-@pytest.mark.parametrize("where", [Path("shards"), "shards", "./shards", "shards/*/*.npy"])
-def test_a_streams_digest_follows_its_files_and_the_modules_that_it_imports_late(
-    where, edit, monkeypatch
-):
-    monkeypatch.syspath_prepend(".")
-    for folder in ("shards", "elsewhere"):
-        Path(folder).mkdir()
-    Path("shards/linked").symlink_to("../elsewhere")
-    found = []
-    for value, helper in ((1, "read = 1"), (1, "read = 1  # one"), (2, "read = 1"), (2, "read = 2")):
-        np.save("elsewhere/part.npy", value)
-        Path("late_helper.py").write_text(helper)
-        importlib.invalidate_caches()
-        found.append(hashing.of_object(Shards(where)))
-    assert [found.index(one) for one in found] == [0, 0, 2, 3]

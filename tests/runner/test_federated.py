@@ -85,7 +85,8 @@ def sites_of(sizes, loss=lambda w, batch: w * batch["x"].mean(), dtype=object, *
 
 @pytest.mark.parametrize("dtype", [object, str, bytes, "T"])
 def test_sites_go_to_the_workers_in_the_order_of_their_names(dtype):
-    assert [{*own} for own in sites_of([9, 5, 7], dtype=dtype).shards["x"]] == [{0}, {1}, {2}]
+    batches = sites_of([9, 5, 7], dtype=dtype).batches
+    assert [{*batches.train["x"][own]} for own in batches.shards] == [{0}, {1}, {2}]
 
 
 def test_a_loss_that_compares_names_is_refused():
@@ -96,7 +97,9 @@ def test_a_loss_that_compares_names_is_refused():
 @pytest.mark.slow
 def test_validation_takes_no_whole_site():
     setup = sites_of([1, 1, 1, 1, 1, 7], validation_examples=6)
-    assert [own.tolist() for own in setup.shards["x"]] == [[one] for one in range(6)]
+    assert [setup.batches.train["x"][own].tolist() for own in setup.batches.shards] == [
+        [one] for one in range(6)
+    ]
     assert setup.validation["x"].tolist() == [5] * 6
     with pytest.raises(ValueError, match="every group has only one example"):
         sites_of([1, 1, 1])

@@ -15,7 +15,6 @@ from gossip_jax.runner import Config, Dataset, Metric, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.partition import ShardStream
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.trainer import set_up
 
@@ -176,13 +175,6 @@ def test_gradient_accumulation_gives_the_result_of_the_whole_batch(backend):
     config = SMALL.replace(backend=backend)
     whole, parts = (trained_params(LINE, config.replace(accumulate=n))[1].state.params for n in (1, 4))
     np.testing.assert_allclose(parts, whole, atol=1e-5)
-
-
-def test_a_sharded_stream_visits_each_example_once_per_pass_however_it_is_split():
-    stream = ShardStream(np.arange(20).reshape(2, 10))
-    whole = stream.batches(1, 2, 1, 10, 3, seed=0).ravel()
-    assert all(sorted(one) == list(range(10, 20)) for one in whole.reshape(3, 10))
-    np.testing.assert_array_equal(stream.batches(1, 2, 4, 5, 3, seed=0).ravel(), whole[9:24])
 
 
 class Counted:

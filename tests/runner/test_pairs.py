@@ -20,8 +20,8 @@ from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.trainer import evaluation, setup
+from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.group import Polls
-from gossip_jax.runner.trainer.partition import partition
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.interrupts import Interrupts
@@ -109,7 +109,7 @@ class Life:
 
     def __init__(self, settings, monkeypatch):
         config = resolve(configured(settings))
-        self.data = partition(config, config.load(), keys.run_key(config["seed"]))
+        self.data = Batches(config, config.load())
         of_first = [self.examples_of(0, 1 + epoch * EPOCH) for epoch in range(EPOCHS)]
         self.config = configured(settings, of_first if "on_nan" in settings else ())
         self.task, self.policy = self.config["task_object"], settings.get("on_nan", "stop")
@@ -154,16 +154,11 @@ class Life:
             monkeypatch.setattr(axis, "_platform", lambda: settings["PLATFORM"])
 
     def examples_of(self, worker, first_step):
-        if self.data.stream is None:
-            key = keys.derive(
-                keys.run_key(pairs.COMMON["seed"]), keys.Purpose.SHUFFLE, first_step, worker
-            )
-            return self.data.shards["id"][worker][
-                np.asarray(jax.random.permutation(key, EPOCH * BATCH))
-            ]
-        return self.data.stream.batches(worker, W, first_step, EPOCH, BATCH, pairs.COMMON["seed"])[
-            "id"
-        ].ravel()
+        if self.data.is_streamed or self.data.settings.steps or self.data.shards.dtype == object:
+            return self.data.read(worker, first_step + np.arange(EPOCH))["id"].ravel()
+        key = keys.derive(keys.run_key(pairs.COMMON["seed"]), keys.Purpose.SHUFFLE, first_step, worker)
+        shard = self.data.train["id"][self.data.shards[worker]]
+        return shard[np.asarray(jax.random.permutation(key, EPOCH * BATCH))]
 
     def train(self, epochs=EPOCHS, stop_after=None):
         """Starts or resumes the run, and checks it once it has ended."""

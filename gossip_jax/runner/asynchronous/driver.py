@@ -26,6 +26,7 @@ from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.capacity import num_bytes
+from gossip_jax.runner.trainer.readings import Reading
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
@@ -99,7 +100,10 @@ def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]
     own = jax.tree.map(host_copy, states.to_host(setup, progress.state))
     for worker in progress.isolated:
         own[worker] = own[worker]._replace(params=own[progress.workers[0]].params)
-    return [Report(progress.epoch, own[worker], counters[worker]) for worker in setup.workers]
+    return [
+        Report(progress.epoch, own[one], counters[one], reading=progress.readings.get(one, Reading()))
+        for one in setup.workers
+    ]
 
 
 def _evaluate(
@@ -124,6 +128,7 @@ def _evaluate(
         seconds_before + float(np.median([report.seconds for report in present])),
         {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
         last,
+        readings={worker: one.reading for worker, one in enumerate(reports) if one.reading.pieces},
         diverged=not all(report.is_finite for report in present),
     )
     names, rows = setup.program.measured, [report.sums for report in present if report.loss_count]

@@ -112,7 +112,7 @@ class RayPool:
             scheduling_strategy="SPREAD",
             enable_task_events=False,
         )
-        about = {} if setup.is_streamed else setup.about
+        about = {} if setup.batches.is_streamed else setup.about
         load = functools.partial(_load, setup.config, about, needed, _trust_network)
         group = RayGroup(f"run-{uuid.uuid4().hex}")
         self._actors = [actor.remote(i, functools.partial(load, i), group) for i in setup.workers]

@@ -23,15 +23,16 @@ from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.trainer.partition import ShardStream, read_stream
+from gossip_jax.runner.trainer import readings
+from gossip_jax.runner.trainer.readings import Reading
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.schedules.rounds import silent_round
 
-_STEPS_PER_READ = 32
 _POLL_SECONDS = 0.05
 
 
@@ -40,7 +41,6 @@ class LocalTraining:
 
     def __init__(self, setup: Setup):
         self.setup, self.config, program = setup, setup.config, setup.program
-        self._stream = setup.stream or ShardStream(setup.shards)
         self._whole = dataclasses.replace(program.step, config=setup.config, learner=program.learner)
         options = xla.compiler_options(jax.default_backend())
         self.step = jax.jit(self._step, donate_argnums=0, compiler_options=options)
@@ -65,20 +65,15 @@ class LocalTraining:
         sums = scorer.of_one((state.params, state.model_state), self.setup.validation)
         return scorer.finished(sums, self.setup.sums), float(sums[-1])
 
-    def batches(self, worker: int, steps_done: int) -> Iterator[Any]:
-        """Yields a worker's batches after `steps_done` of its own steps, without end."""
-        settings = self.config.training
-        block, skipped = divmod(steps_done, _STEPS_PER_READ)
-        for first in itertools.count(block * _STEPS_PER_READ + 1, _STEPS_PER_READ):
-            examples = read_stream(
-                self._stream, settings, worker, range(first, first + _STEPS_PER_READ)
-            )
-            order = np.arange(len(jax.tree.leaves(examples)[0]))
-            if settings.shuffle_intervals:
-                order = np.random.default_rng([settings.seed, worker, first]).permutation(len(order))
-            for chosen in order.reshape(_STEPS_PER_READ, -1)[skipped:]:
-                yield jax.tree.map(lambda leaf, chosen=chosen: leaf[chosen], examples)
-            skipped = 0
+    def batches(self, worker: int, steps_done: int, reading: Reading) -> Iterator[tuple[Any, Reading]]:
+        """Yields a worker's batches after so many of its own steps, each with the digest so far."""
+        batches = self.setup.batches
+        for piece in itertools.count(int(batches.piece_of(steps_done + 1))):
+            examples, steps = batches.read_piece(worker, piece), batches.steps_of(piece)
+            if self.setup.identity.data.needs_readings:
+                reading = reading.with_piece(batches, piece, readings.sampled(batches, piece, examples))
+            for index in range(max(steps_done + 1 - steps.start, 0), len(steps)):
+                yield data.take(examples, index), reading
 
 
 _Step = Callable[[WorkerState], tuple[WorkerState, np.ndarray]]
@@ -95,6 +90,7 @@ class Report(NamedTuple):
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
     is_finite: bool = True  # its parameters
     validation: tuple[dict[str, float], float] | None = None  # of `LocalTraining.validate`
+    reading: Reading = Reading()  # of a user's source or stream
 
 
 class Order(NamedTuple):
@@ -136,6 +132,7 @@ class Worker:
         self._thread: threading.Thread | None = None
         self._order = Order([], 0, 0.0, False, 0)  # wait
         self._steps, self._is_ready, self._is_stopped = 0, False, False
+        self._reading = Reading()
         self._reports: list[Report] = []
         self._kept: dict[int, Report] = {}  # with the states that were not sent, by epoch
         self._events = collections.deque[Event]()
@@ -145,7 +142,7 @@ class Worker:
     def start(self, checkpoint: Report, steps: int) -> None:
         """Starts the loop from a checkpoint, with the batch that follows `steps` of its own steps."""
         if self._thread is None:
-            self._steps = steps
+            self._steps, self._reading = steps, checkpoint.reading
             self._thread = threading.Thread(target=self._run, args=([checkpoint],), daemon=True)
             self._thread.start()
 
@@ -217,7 +214,7 @@ class Worker:
             if reached > epoch:
                 measured = tuple(np.sum(losses, axis=0, dtype=float).tolist()) if losses else ()
                 sums = _added(before, peer), measured, len(losses), time.monotonic() - clock
-                clock += self._send(local, Report(reached, state, *sums), epoch)
+                clock += self._send(local, Report(reached, state, *sums, reading=self._reading), epoch)
                 epoch, losses = reached, []
             if epoch == last:
                 return
@@ -232,14 +229,15 @@ class Worker:
         """Returns the function that makes and counts this worker's next step."""
         config, index, workers = local.config, self._index, local.config.training.workers
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
-        batches = local.batches(index, self._steps)
+        batches = local.batches(index, self._steps, self._reading)
         first = next(batches)
-        compiled = local.step.lower(like, frozen, first, index, 1, 1).compile()
+        compiled = local.step.lower(like, frozen, first[0], index, 1, 1).compile()
         batches = itertools.chain([first], batches)
 
         def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
             began, own, shared = time.monotonic(), self._steps + 1, self._total() // workers + 1
-            state, measured = compiled(state, frozen, next(batches), index, own, shared)
+            batch, self._reading = next(batches)
+            state, measured = compiled(state, frozen, batch, index, own, shared)
             measured = np.array(measured)
             if not math.isfinite(loss := float(measured[0])) and config.faults.on_nan == "stop":
                 raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")

@@ -129,7 +129,7 @@ def _train_in_numpy(setup: Setup) -> np.ndarray:
     """Returns each worker's parameters as a multiple of the pattern, since all updates are linear."""
     config, targets = setup.config, list[np.ndarray]()
     protocol, workers = config["protocol"], np.arange(config["workers"])
-    for worker, shard in enumerate(setup.shards):
+    for worker, shard in enumerate(setup.batches.train[setup.batches.shards]):
         order = jax.random.permutation(keys.derive(setup.key, Purpose.SHUFFLE, 1, worker), len(shard))
         targets.append(_target(shard[np.asarray(order)]).reshape(_STEPS, _BATCH).mean(axis=1))
     params, velocity, outer = np.zeros((3, len(workers)))

@@ -8,6 +8,7 @@ from gossip_jax.exchange import _lattice
 from gossip_jax.mixing import preserves_sum
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
+from gossip_jax.runner.storage import changes
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
 from gossip_jax.runner.trainer import plan, statistics
@@ -37,6 +38,7 @@ def warnings(setup: Setup) -> list[str]:
         _unread_examples,
         _statistics,
         _three_axes,
+        lambda setup: changes.warning(setup.identity),
     )
     return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
 
@@ -207,8 +209,8 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
         workers = np.flatnonzero(taken == count)
         named = " ".join(map(str, workers[:_MOST_WORKERS])) + " ..." * (len(workers) > _MOST_WORKERS)
         unread = f"{1 - count / steps:.0%} of its batches stay unread"
-        if setup.shards is not None:
-            shard = sizes_of(setup.shards)[workers].mean()
+        if setup.batches.shards is not None:
+            shard = sizes_of(setup.batches.shards)[workers].mean()
             passes = count * (settings.batch_size // settings.workers) / shard
             unread = (
                 f"{1 - passes:.0%} of it stays unread" if passes < 1 else f"it gets {passes:.1f} passes"
@@ -263,7 +265,7 @@ def _wasted_bytes(setup: Setup) -> str | None:
 
 def _unread_examples(setup: Setup) -> str | None:
     config, share = setup.config, setup.config["participation"]
-    if setup.shards is None:
+    if setup.batches.shards is None:
         return (
             f"with {flag('participation')}, about {1 - share:.0%} of the stream's batches stay unread"
             if share < 1
@@ -271,7 +273,7 @@ def _unread_examples(setup: Setup) -> str | None:
         )
     if config["shards"] in EQUAL and share == 1:
         return None
-    sizes, steps = sizes_of(setup.shards), setup.steps_after(config["epochs"])
+    sizes, steps = sizes_of(setup.batches.shards), setup.steps_after(config["epochs"])
     read = round(share * steps * config["batch_size"] / config["workers"])
     if not (unread := np.maximum(sizes - read, 0).sum()):
         return None

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from gossip_jax.runner.config import own
 from gossip_jax.runner.run.display import Cell
-from gossip_jax.runner.tasks import hashing, loading
+from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.tasks.loading import is_library
 from gossip_jax.runner.util import memory, retracing
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
@@ -61,7 +61,6 @@ def call(quiet: bool) -> Iterator[Console]:
         _clear_frames(error)
         raise
     finally:
-        hashing.release_streams()
         loading.forget_tasks()
         free_memory()
         if freezes:

@@ -188,7 +188,6 @@ def prepare(
     dataset = config.load()
     on_phase("compiling")
     setup = set_up(config, dataset, group=group)
-    del dataset  # the workers hold their shards now
     require_same_data(setup)
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:
@@ -209,7 +208,7 @@ def prepare(
 
 def require_same_data(setup: Setup) -> None:
     """Raises ValueError if this process read other data than the first. Streams may differ."""
-    if not setup.about or setup.is_streamed:
+    if not setup.about or setup.batches.is_streamed:
         return
     here = strict_json.dumps(setup.about)
     there = setup.group.broadcast(here, "the same data")
@@ -246,7 +245,7 @@ def train(
         else:
             log.info(f"there is no {flag('profile')}, since processes are missing")
     is_remote = setup.group.spans_hosts or config.asynchrony.ray is not None
-    is_estimate_due = setup.is_large or is_remote or setup.is_streamed
+    is_estimate_due = setup.is_large or is_remote or setup.batches.is_streamed
 
     def enter(phase: str) -> None:
         nonlocal is_estimate_due
@@ -312,9 +311,12 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
         if (dataset := changes.load(config)) is None:
             return Changes()
         now = Identity(config, dataset, functools.cache(config.task.frozen))
-        # This machine may have had the data of only some workers.
-        by_worker = (changes.since(record.provenance, now, [one]) for one in range(config["workers"]))
-        found = Changes() if not (first := next(by_worker)) or not all(by_worker) else first
+        workers = range(config["workers"])
+        # With several streaming processes, this machine may have had the data of only some workers.
+        has_some = "by_worker" in record.provenance[-1].get("data", {})
+        choices = ([one] for one in workers) if has_some else [workers]
+        each = (changes.since(record.provenance, now, some) for some in choices)
+        found = Changes() if not (first := next(each)) or not all(each) else first
     except (ValueError, OSError) as error:
         now, found = None, changes.unreadable(error)
     if found and not config.output.accept_changes:

@@ -110,8 +110,8 @@ class Run:
         group.barrier("the first snapshot")
         if is_new:
             directory.rewrite(journal)
-            if setup.label_counts is not None and config.data.shards != "iid":
-                directory.draw_shards(setup.label_counts)
+            if setup.batches.label_counts is not None and config.data.shards != "iid":
+                directory.draw_shards(setup.batches.label_counts)
         return cls([journal], [progress], directory)
 
     @property

@@ -1,19 +1,27 @@
 """Compares a run's stored identity with the present one. What cannot be compared is never equal."""
 
+import contextlib
 import dataclasses
 import datetime
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import jax
+import msgspec
+import numpy as np
 
-from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.storage.migrations import runs as earlier
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.trainer import readings, totals
+from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.identity import EXACT, Identity, Parts
+from gossip_jax.runner.trainer.lowering import INCOMPLETE
+from gossip_jax.runner.trainer.readings import Reading
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 Start = Mapping[str, Any]
@@ -22,6 +30,14 @@ Start = Mapping[str, Any]
 _SOFTWARE = ("gossip_jax", "jax", "jaxlib", "optax", "flax", "python")
 _WORDS = {"stream": "training data", "revision": "built-in task or protocol"}
 _LATER = "accepted_later"  # in the last start of a finished run: what replaces its identity
+_ROUNDING = 1e-6  # of a controller's p and α, relative
+_NAME_A_VERSION = "name a version with Dataset(about={'version': ...})"
+_IS_RANDOM = f"it differs between two readings ({_NAME_A_VERSION})"
+_CALLS_PYTHON = f"it uses a callback's result, or cannot be lowered ({_NAME_A_VERSION})"
+_IN_ANY_ORDER = (
+    "If you have edited nothing, the code may loop over a set of strings, whose order differs between "
+    "processes: sort it, or fix PYTHONHASHSEED"
+)
 
 
 class Changes(NamedTuple):
@@ -54,55 +70,186 @@ class Changes(NamedTuple):
         """Returns the message by which a command declines to go on."""
         return (
             f"{subject}: {self}. Give {flag('accept_changes', True)} to go on regardless; or "
-            f"{otherwise}"
+            f"{otherwise}{self.hint}"
         )
+
+    def concerns(self, part: str) -> bool:
+        """Returns whether a part whose name ends like this has changed, or cannot be compared."""
+        return any(name.endswith(part) for name in (*self.changed, *dict(self.unknown)))
+
+    @property
+    def hint(self) -> str:
+        """A further sentence that names how code can change without an edit; empty if none changed."""
+        is_code = {"initial model", "loss", "score", "optimizer"}.intersection(self.changed)
+        return f". {_IN_ANY_ORDER}" if is_code else ""
 
 
 def described(identity: Identity) -> dict[str, Any]:
     """Returns an identity as it stands in a provenance entry's list of them."""
     size = identity.config.training.micro_batch
-    return {"batch_size": size, "parts": identity.parts(size)}
+    found = {"batch_size": size, "parts": identity.parts(size)}
+    if identity.is_own:
+        found |= {"sketches": identity.data.sketches(), "about": identity.data.description}
+    return found
+
+
+def warning(identity: Identity) -> str | None:
+    """Says before a run what will keep it from resuming unattended, if anything does."""
+    if identity.data.has_version and identity.is_own:
+        return None
+    parts = identity.parts(identity.config.training.micro_batch)
+    if not (found := differences({}, parts, parts)):
+        return None
+    return f"{found}. Otherwise resuming, or a table's next start, needs {flag('accept_changes', True)}"
+
+
+def starts_in(notes: Mapping[str, Any]) -> list[Start]:
+    """Returns the provenance in a checkpoint's notes, in the form that a record has."""
+    *earlier, last = notes["provenance"]
+    return [*earlier, last | {name: notes[name] for name in ("decisions", "readings")}]
 
 
 def since(
-    starts: Sequence[Start], now: Identity, workers: Iterable[int], any_order: bool = False
+    starts: Sequence[Start],
+    now: Identity,
+    workers: Iterable[int],
+    any_order: bool = False,
+    replays: bool = True,
 ) -> Changes:
     """Returns what has changed for some workers since each of them last trained.
 
     Args:
       starts: the run's provenance.
-      now: the present identity of those workers.
+      now: the present identity of those workers, with the run's seed and length.
       workers: those to compare.
       any_order: whether a built-in dataset's examples may come in another order.
+      replays: whether to read the data again, and to ask the controller and `finish` again.
     """
     starts, workers = [{**start, **start.get(_LATER, {})} for start in starts], {*workers}
-    found, left = list[Changes](), {*workers}
+    found, left, by_checksum, is_described = list[Changes](), {*workers}, {*workers}, True
     for start in reversed(starts):
         for stored in start.get("identity", ()):
             if own := left & {*stored.get("workers", workers)}:
                 left -= own
-                found.append(differences(start, stored["parts"], now.parts(stored["batch_size"])))
+                found.append(_of_parts(start, stored, now))
+                if stored.get("about") is not None:
+                    by_checksum -= own
+                    is_described &= stored["about"] == now.data.description
     if left:
         found.append(Changes(*earlier.changes(starts, now.config, now.frozen)))
     is_named = any(name.endswith("data") for one in found for name in one.changed)
-    if not is_named and _has_other_data(starts, now, workers, any_order):
+    if not is_named and (not is_described or _has_other_data(starts, now, by_checksum, any_order)):
         found.append(Changes(("data",)))
+    if replays:
+        # A part that is in doubt already would only fail to replay, or be named twice.
+        known = Changes.of_all(found)
+        left_to_ask = (name for name in _REPLAYS if not known.concerns(name))
+        found += (_replayed(name, starts, now, workers) for name in left_to_ask)
     return Changes.of_all(found)
 
 
-def differences(start: Start, stored: Parts, now: Parts) -> Changes:
-    """Compares the parts of a provenance entry with the present ones."""
-    changed, unknown, other = list[str](), list[tuple[str, str]](), _other_software(start)
-    for name in stored | now:
+def differences(
+    start: Start, stored: Mapping[str, str | None], now: Parts, has_version: bool = False
+) -> Changes:
+    """Compares the parts of a provenance entry with the present ones. A version completes a digest."""
+    changed, unknown = list[str](), list[tuple[str, str]]()
+    for name in {**stored, **now}:
         before, after, words = stored.get(name, ""), now.get(name, ""), _WORDS.get(name, name)
-        if before is None or after is None:
-            remedy = " (name its version with Dataset(about=...))" * (name == "stream")
-            unknown.append((words, f"it can be neither lowered nor hashed{remedy}"))
-        elif before != after and other and name not in EXACT:
+        is_missing = before is None or INCOMPLETE in (before, after)
+        if before == after and (has_version or not after.startswith(INCOMPLETE)):
+            continue
+        if before == after or (is_missing and not has_version):
+            unknown.append((words, _IS_RANDOM if words.endswith("data") else _CALLS_PYTHON))
+        elif name not in EXACT and (other := _other_software(start)):
             unknown.append((words, other))
-        elif before != after:
+        else:
             changed.append(words)
     return Changes((*changed,), (*unknown,))
+
+
+def _of_parts(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes:
+    """Like `differences`, but other rounding of the data or the frozen parameters is no change."""
+    before, parts = dict(stored["parts"]), now.parts(stored["batch_size"])
+    for name in parts if now.is_own else ():
+        if before.get(name) not in (parts[name], INCOMPLETE) and parts[name] != INCOMPLETE:
+            is_close = now.data.is_close(name, stored.get("sketches", {}).get(name))
+            before |= (
+                {name: parts[name]} if is_close else {name: INCOMPLETE} if is_close is None else {}
+            )
+    return differences(start, before, parts, now.is_own and now.data.has_version)
+
+
+_Replay = Callable[[Sequence[Start], Identity, Set[int]], bool | None]
+"""Returns whether a part behaves as it did in a run, or None if it does not behave the same twice."""
+
+
+def _replayed(name: str, starts: Sequence[Start], now: Identity, workers: Set[int]) -> Changes:
+    try:
+        is_same = _REPLAYS[name](starts, now, workers)
+    except ValueError as error:
+        return Changes((), ((name, str(error)),))
+    if is_same is None and not (now.is_own and now.data.has_version):
+        reason = _IS_RANDOM if name.endswith("data") else f"its answers vary ({_NAME_A_VERSION})"
+        return Changes((), ((name, reason),))
+    return Changes((name,) * (is_same is False))
+
+
+def _reads_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
+    stored = msgspec.convert(starts[-1].get("readings", {}), dict[int, Reading], str_keys=True)
+    own = {worker: stored[worker] for worker in sorted(workers & stored.keys())}
+    if not (own and now.data.needs_readings):
+        return True
+    if level := max(reading.level for reading in own.values()):
+        log.info(f"comparing an even sample of the training data: one step in {2**level}")
+    verdicts = (now.data.has_read(worker, reading) for worker, reading in own.items())
+    return next((one for one in verdicts if not one), True)
+
+
+def _decides_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
+    if not (found := answers(starts, now)):
+        return True
+    accepted = _latest(starts, "answers")
+    decided = [[one["p"], one["alpha"]] for one in starts[-1]["decisions"][len(accepted) :]]
+    if np.allclose(found, [*accepted, *decided][: len(found)], _ROUNDING, 0):
+        return True
+    return False if found == answers(starts, now) else None
+
+
+def _finishes_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
+    recorded = _latest(starts, "totals")
+    if totals.are_close(recorded, found := totals.asked_again(recorded, now.finish)):
+        return True
+    return False if totals.are_close(found, totals.asked_again(recorded, now.finish)) else None
+
+
+_REPLAYS: dict[str, _Replay] = {
+    "training data": _reads_the_same,
+    "controller": _decides_the_same,
+    "score": _finishes_the_same,
+}
+
+
+def answers(starts: Sequence[Start], now: Identity) -> list[list[float]]:
+    """Returns what a user's controller now answers to a run's measurements. Raises ValueError."""
+    if not (own.is_own(now.config["controller"]) and (decisions := starts[-1].get("decisions"))):
+        return []
+    control = Control(now.config, now.data.batches.num_steps)
+    control.restore(decisions)
+    return control.answers()
+
+
+def baseline(starts: Sequence[Start], now: Identity) -> dict[str, Any]:
+    """Returns the present answers, which replace the recorded ones once changes are accepted."""
+    found: dict[str, Any] = {"totals": []} if _latest(starts, "totals") else {}
+    with contextlib.suppress(ValueError):  # an edited score has other totals
+        found |= {name: totals.asked_again(_latest(starts, name), now.finish) for name in found}
+    with contextlib.suppress(ValueError):
+        found |= {"answers": given} if (given := answers(starts, now)) else {}
+    return found
+
+
+def _latest(starts: Sequence[Start], key: str) -> list[Any]:
+    return next((start[key] for start in reversed(starts) if key in start), [])
 
 
 def load(config: Resolved) -> Dataset | None:
@@ -127,8 +274,13 @@ def accepted_later(record: Record, changes: Changes, now: Identity) -> Record:
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "identity": [described(now)],
         "versions": provenance.versions(),
+        "processor": provenance.processor(),
         "devices": [f"{jax.default_backend()}:"],
     }
+    note |= baseline(record.provenance, now)
+    if now.data.needs_readings:
+        workers = range(now.config.training.workers)
+        note["readings"] = {str(one): readings.of_whole_run(now.data.batches, one) for one in workers}
     last = record.provenance[-1] | {_LATER: note | ({"data": now.about} if now.about else {})}
     return dataclasses.replace(record, provenance=[*record.provenance[:-1], last])
 
@@ -151,9 +303,10 @@ def _other_software(start: Start) -> str:
     """Names the first difference in what lowered the programs; empty if there is none."""
     there = start["versions"] | {"the platform": start["devices"][0].partition(":")[0]}
     here = provenance.versions() | {"the platform": jax.default_backend()}
-    name = next(
-        (name for name in (*_SOFTWARE, "the platform") if there.get(name) != here.get(name)), ""
-    )
+    there["the processor"] = start.get("processor") or provenance.processor()  # it rounds constants
+    here["the processor"] = provenance.processor()
+    names = (*_SOFTWARE, "the platform", "the processor")
+    name = next((name for name in names if there.get(name) != here.get(name)), "")
     return name and f"{name} was {there.get(name)} and is now {here.get(name)}"
 
 

@@ -13,6 +13,7 @@ import numpy as np
 
 from gossip_jax.runner.config import names_that_may_change, portable
 from gossip_jax.runner.storage import changes, leaves, parts, records
+from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations.checkpoints import upgrade_progress
 from gossip_jax.runner.storage.migrations.settings import upgrade
@@ -22,6 +23,7 @@ from gossip_jax.runner.tasks.loading import digest_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.exchange_state import ExchangeState
+from gossip_jax.runner.trainer.readings import Reading, Readings
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
@@ -143,6 +145,7 @@ class Journal:
             "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
             "other_bytes": self.setup.bill.total,
             "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
+            "readings": _stored(progress.readings),
             "seconds": progress.seconds,
             "confirmed": self.confirmed,
             **{name: msgspec.to_builtins(getattr(progress, name)) for name in _TYPED_NOTES},
@@ -151,7 +154,7 @@ class Journal:
             "lost": self._inactive(progress, are_present=False),
             "faults": self.faults,
             "metrics": [*self._flat],
-            "provenance": self.provenance,
+            "provenance": self._with_totals(),
         }
 
     def record(self, progress: Progress, result: Result) -> Record:
@@ -161,7 +164,9 @@ class Journal:
         the same under every policy.
         """
         on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
-        provenance = self.provenance
+        provenance = self._with_totals()
+        if progress.readings:
+            provenance = [*provenance[:-1], provenance[-1] | {"readings": _stored(progress.readings)}]
         if decisions := self.setup.control.recorded(self.setup.steps_done(progress)):
             provenance = [*provenance[:-1], provenance[-1] | {"decisions": decisions}]
         if isolated := self._inactive(progress, are_present=True):
@@ -180,8 +185,9 @@ class Journal:
             self.provenance[0][parts.RUN_ID] = name
         return progress
 
-    def resume(self, position: Position, notes: dict[str, Any], accepted: str = "") -> Progress:
+    def resume(self, position: Position, notes: dict[str, Any], accepted: Changes) -> Progress:
         """Continues the history in `notes`, after any `accepted` changes. All must call it."""
+        starts = changes.starts_in(notes)
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
         self._flat = [metrics.flat() for metrics in self.metrics]
         self.provenance, self.faults = notes["provenance"], notes["faults"]
@@ -190,8 +196,14 @@ class Journal:
         if notes["other_bytes"] is not None:
             self.setup.bill.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
-        self._add_provenance(progress, accepted)
-        return progress
+        self._add_provenance(progress, str(accepted))
+        if accepted:
+            self.provenance[-1] |= changes.baseline(starts, self.setup.identity)
+        return (
+            progress._replace(readings={})
+            if accepted.concerns("training data") or "data" in accepted.changed
+            else progress
+        )
 
     def progress(self, position: Position, notes: dict[str, Any]) -> Progress:
         """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
@@ -209,6 +221,7 @@ class Journal:
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
+        typed["readings"] = msgspec.convert(notes["readings"], dict[int, Reading], str_keys=True)
         return upgrade_progress(setup, progress._replace(**typed), notes)
 
     def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
@@ -231,6 +244,12 @@ class Journal:
         except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
             raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
         return notes
+
+    def _with_totals(self) -> list[dict[str, Any]]:
+        """Returns the provenance, with the latest totals of a task's `finish`."""
+        if recorded := self.setup.identity.totals.recorded:
+            self.provenance[-1]["totals"] = recorded
+        return self.provenance
 
     def _settings(self) -> dict[str, Any]:
         return self.setup.config.settings() | numerics.unusual()
@@ -270,19 +289,25 @@ class Journal:
             entry["preprocessing"] = setup.preprocessing
         if setup.program.frozen is not None:
             entry["frozen"] = True
-        if setup.label_counts is not None:
+        if setup.batches.label_counts is not None:
             recorded = [start["label_counts"] for start in self.provenance if "label_counts" in start]
-            if [counts := setup.label_counts.tolist()] != recorded[-1:]:
+            if [counts := setup.batches.label_counts.tolist()] != recorded[-1:]:
                 entry["label_counts"] = counts
         self.provenance.append(entry)
 
     def _identities(self) -> list[dict[str, Any]]:
         """Returns those of all processes. Each names its workers, unless it stands for all."""
         setup, own = self.setup, changes.described(self.setup.identity)
-        every = setup.group.barrier("the identities", [own, [*setup.local_workers]])
+        every = setup.group.gather(
+            (own, [*setup.local_workers]), tuple[dict[str, Any], list[int]], "the identities"
+        )
         if setup.are_all_there and all(one == own for one, _ in every):
             return [own]
         return [one | {"workers": workers} for one, workers in every]
+
+
+def _stored(readings: Readings) -> dict[str, Any]:
+    return msgspec.to_builtins(dict(readings), str_keys=True)
 
 
 HeldOut = frozenset[str]

@@ -323,7 +323,10 @@ class TrainedModel:
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
                 now = identity.of_model(stored[0]["batch_size"])
             found = changes.differences(
-                self.provenance, {name: stored[0]["parts"][name] for name in now}, now
+                self.provenance,
+                {name: stored[0]["parts"][name] for name in now},
+                now,
+                identity.data.has_version,
             )
         except (ValueError, OSError) as error:
             found = changes.unreadable(error)

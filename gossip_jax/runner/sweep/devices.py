@@ -155,7 +155,7 @@ def _activations(setup: Setup) -> int:
     program, model = setup.program, setup.program.initial_model.result
     size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
     score, total = program.trace("score", *model, data.batch_shapes(setup.test, size)), 0
-    for trace in (program.gradient(setup.batch), score):
+    for trace in (program.gradient(setup.batches.batch), score):
         sizes = trace.staged().lower().compile(xla.quick_to_compile()).memory_analysis()
         total += sizes.temp_size_in_bytes if sizes else 0
     return total

@@ -34,12 +34,13 @@ from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
+_OF_EACH_RUN = ("seed", "epochs", "steps", "eval_every")  # in which the runs of a row may differ
 
 
 class _Stored(NamedTuple):
     """A finished or unfinished run in one of a row's folders."""
 
-    config: Resolved  # the row's present settings, with this run's choice and earlier defaults
+    config: Resolved  # the row's present settings, with this run's seed, length, choice and defaults
     kept: dict[str, Any]  # those defaults
     settings: Mapping[str, Any]
     provenance: Sequence[changes.Start]
@@ -104,7 +105,7 @@ class Matcher:
                 return version, f"{found} since the last runs, and earlier ones that fit are used"
         if found.changed:
             aside = f"{found}. The runs from before are not used, but stay in {self._options.out}"
-            return self._new_version(row, stored.keys()), aside
+            return self._new_version(row, stored.keys()), aside + found.hint
         if is_selected and not self._options.accept_changes:
             otherwise = f"train anew with another {flag('out')} or group"
             raise ValueError(found.refusal(f"row {row.label}", otherwise))
@@ -119,8 +120,10 @@ class Matcher:
         is_ours = registry.is_published(config.data.task, config.data.dataset, config.data.text_file)
         if is_ours and not (taken or any(own.is_own(config[name]) for name in own.SETTINGS)):
             return ""
-        now = self._traced(config)
-        parts = now and [changes.described(now), now.about.get("sha256"), config["task_info"]]
+        parts = None
+        if now := self._traced(config):
+            described = changes.described(now)["parts"], now.data.first_batches()
+            parts = [*described, now.about.get("sha256"), config["task_info"]]
         version = digest(repr(parts))
         while version in taken:  # it differs in another choice of its grid
             version = digest(version)
@@ -156,7 +159,7 @@ class Matcher:
         """Like `_identity`, but None if the task fails. Its runs report that, and spare the others."""
         try:
             if now := self._identity(config):
-                changes.described(now)
+                _ = changes.described(now), now.data.first_batches()
         except (ValueError, OSError):
             return None
         return now
@@ -173,6 +176,8 @@ class Matcher:
                     for settings, starts, path in _runs_in(self._options.out, table.group, folder):
                         kept = kept_defaults(config, settings)
                         begun = resolve(config.replace(**kept)) if kept else config
+                        as_run = {name: settings[name] for name in _OF_EACH_RUN}
+                        begun = Resolved.unchecked(begun, **as_run)
                         run = _Stored(begun, kept, settings, starts, path)
                         found.setdefault(version, []).append(run)
         return found
@@ -213,5 +218,5 @@ def _runs_in(
             for position in reversed(checkpoints.positions()):
                 with contextlib.suppress(ValueError, KeyError, TypeError):
                     notes = checkpoints.notes(position, WHOLE)
-                    yield upgrade(notes["settings"]), notes["provenance"], None
+                    yield upgrade(notes["settings"]), changes.starts_in(notes), None
                     break

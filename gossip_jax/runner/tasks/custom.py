@@ -15,8 +15,16 @@ import optax
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import checks
-from gossip_jax.runner.tasks.data import Dataset, as_array, checksum, number_of, without_strings
+from gossip_jax.runner.tasks import checks, sources
+from gossip_jax.runner.tasks.data import (
+    Dataset,
+    LazyExamples,
+    as_array,
+    checksum,
+    number_of,
+    read,
+    without_strings,
+)
 from gossip_jax.runner.tasks.images.arrays import MAX_CLASSES
 from gossip_jax.runner.tasks.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.tasks.metric import Metric
@@ -111,16 +119,19 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
         del splits["train"]
     if dataset.validation is None:
         del splits["validation"]
-    arrays = {
-        name: _as_arrays(
-            split, f"the {name} set of {source.reference}", bool(task.groups or task.labels)
-        )
-        for name, split in splits.items()
-    }
-    hashed = jax.tree.leaves(arrays)
+    if not isinstance(threads := dataset.read_threads, int) or threads < 1:
+        raise ValueError(f"Dataset: read_threads must be 1 or more; got {threads!r}")
+    readers, arrays = sources.Readers(threads), dict[str, PyTree]()
+    for name, split in splits.items():
+        what = f"the {name} set of {source.reference}"
+        if sources.is_source(split):
+            arrays[name] = sources.opened(split, what, readers)
+        else:
+            arrays[name] = _as_arrays(split, what, bool(task.groups or task.labels))
+    hashed = jax.tree.leaves(jax.tree.map(_checksummed, arrays))
     arrays |= {name: without_strings(split) for name, split in arrays.items() if name != "train"}
     for name in ("test", "validation"):
-        if name in arrays and task.count is not None and not _count(task, arrays[name]) > 0:
+        if name in arrays and task.count is not None and not _has_units(task, arrays[name]):
             raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
     try:
         json.dumps(about := dict(dataset.about))
@@ -128,12 +139,24 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
         raise ValueError(
             f"the about of {source.reference} must be a dict of JSON values: {error}"
         ) from error
-    if "sha256" not in about:  # the description counts too: nothing else identifies a stream
+    if "sha256" not in about:  # processes compare this, with the description
         described = (
             [np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8)] if about else []
         )
         about["sha256"] = Checksum(checksum([*hashed, *described]))
     return dataclasses.replace(dataset, **arrays, about=about)
+
+
+def _checksummed(leaf: np.ndarray | LazyExamples) -> PyTree:
+    """Returns the arrays that stand for a leaf of a split. A source is not read whole for that."""
+    if not isinstance(leaf, LazyExamples):
+        return leaf
+    return np.array([len(leaf)]), leaf.sample if leaf.is_repeatable else None
+
+
+def _has_units(task: Task, examples: PyTree) -> bool:
+    parts = examples.parts() if isinstance(examples, LazyExamples) else [examples]
+    return any(_count(task, read(part)) > 0 for part in parts)
 
 
 def _as_arrays(examples: Any, what: str, may_hold_strings: bool) -> Any:

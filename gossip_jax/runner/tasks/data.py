@@ -2,7 +2,7 @@
 
 import dataclasses
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import jax
@@ -17,10 +17,16 @@ from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")  # a pytree of arrays whose first axis indexes the examples
 
+_PART_BYTES, _PART_EXAMPLES = 2**24, 2**14  # of a source that is read from end to end, at once
+
 
 @dataclasses.dataclass(frozen=True)
 class Dataset:
-    """The data of a task: pytrees of arrays whose first axis indexes the examples.
+    """The data of a task.
+
+    Each split is a pytree of arrays whose first axis indexes the examples, or an indexed source: any
+    other object with `__len__` and a `__getitem__` that returns one example, such as a dataset of
+    PyTorch, Grain or Hugging Face. A source is read as it is needed, by `__getitems__` if it has that.
 
     Attributes:
       train: the training set, or a `Stream`.
@@ -29,10 +35,12 @@ class Dataset:
       validation: a validation set, used instead of holding examples out. `train` must then be in
         random order, because `--train-examples` takes its first examples.
       about: JSON values that describe the data. They are stored with a run, which refuses to resume
-        if they have changed. If there is a key "sha256", only that is compared; otherwise, so is a
-        checksum of the arrays.
+        if they have changed. A key "version" stands for all that cannot be compared, and for a source
+        or a stream, which is then not read again. A key "sha256" stands for the arrays too.
       scores_initial: whether the initial model is tested too, as `aggregate_initial_NAME`, which suits
         a pretrained one. Default: if `train` is a stream.
+      read_threads: the number of threads that read a source at once. The default is safe for a source
+        with one file handle or connection.
     """
 
     train: Any
@@ -41,6 +49,7 @@ class Dataset:
     validation: Any = dataclasses.field(default=None, kw_only=True)
     about: dict[str, Any] = dataclasses.field(default_factory=dict, kw_only=True)
     scores_initial: bool | None = dataclasses.field(default=None, kw_only=True)
+    read_threads: int = dataclasses.field(default=1, kw_only=True)
 
     @property
     def preprocessing(self) -> dict[str, Any]:
@@ -50,6 +59,69 @@ class Dataset:
     def selects_by(self, validation: PyTree) -> bool:
         """Returns whether these examples may select a model. A test set in their place may not."""
         return self.validation is not None or validation is not self.test
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class LazyExamples:
+    """Some examples of an indexed source, which `read` turns into arrays.
+
+    It is a single leaf that can be counted and indexed, so `take` and `number_of` accept it.
+
+    Attributes:
+      fetch: maps indices of the source to a pytree of arrays, with any strings.
+      indices: those of these examples.
+      sample: a few examples from all parts of the source, as arrays without strings.
+      is_repeatable: whether two readings of the sample were equal.
+      classes: the results of `classes_of` for the whole source, which all seeds share.
+    """
+
+    fetch: Callable[[np.ndarray], PyTree]
+    indices: np.ndarray | range
+    sample: PyTree
+    is_repeatable: bool
+    classes: dict[object, np.ndarray | None] = dataclasses.field(default_factory=dict)
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def __getitem__(self, chosen: np.ndarray | slice) -> "LazyExamples":
+        if isinstance(self.indices, range) and not isinstance(chosen, slice):
+            return dataclasses.replace(self, indices=self.indices.start + self.indices.step * chosen)
+        return dataclasses.replace(self, indices=self.indices[chosen])  # pyright: ignore
+
+    def parts(self, multiple: int = 1) -> Iterator["LazyExamples"]:
+        """Yields consecutive parts that are small enough to read. Their length has this divisor."""
+        each = sum(leaf[0].nbytes for leaf in jax.tree.leaves(self.sample))
+        size = max(min(_PART_BYTES // max(each, 1), _PART_EXAMPLES) // multiple, 1) * multiple
+        return (self[start : start + size] for start in range(0, len(self), size))
+
+
+def read(examples: PyTree) -> PyTree:
+    """Returns examples as arrays. Raises ValueError if they are a source's, and that fails."""
+    if not isinstance(examples, LazyExamples):
+        return examples
+    return without_strings(examples.fetch(np.asarray(examples.indices)))
+
+
+def is_repeatable(examples: PyTree) -> bool:
+    """Returns False for a source that differs between two readings, as with random augmentation."""
+    return not isinstance(examples, LazyExamples) or examples.is_repeatable
+
+
+def classes_of(
+    examples: PyTree, classify: Callable[[PyTree], np.ndarray | None], indices: np.ndarray
+) -> np.ndarray | None:
+    """Returns a task's `labels` or `groups` of some examples, or None if it has no such function.
+
+    A source is read from end to end for that, once.
+    """
+    if not isinstance(examples, LazyExamples):
+        return classify(take(examples, indices))
+    if (key := getattr(classify, "func", classify)) not in examples.classes:
+        parts = (classify(one.fetch(np.asarray(one.indices))) for one in examples.parts())
+        first = next(parts)
+        examples.classes[key] = None if first is None else np.concatenate([first, *parts])  # type: ignore
+    return None if (found := examples.classes[key]) is None else found[indices]
 
 
 class Examples(NamedTuple):
@@ -88,6 +160,7 @@ class Images(Dataset):
 def batch_shapes(examples: PyTree, size: int) -> PyTree:
     """Returns the shapes of a batch of so many examples, with their types on the devices."""
     dtype_of = jax.dtypes.canonicalize_dtype
+    examples = examples.sample if isinstance(examples, LazyExamples) else examples
     return jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), dtype_of(leaf.dtype)), examples
     )
@@ -131,7 +204,7 @@ def shuffled(train: T, key: Array) -> T:
     return take(train, _split_order(number_of(train), key))
 
 
-def take(examples: T, indices: np.ndarray | slice) -> T:
+def take(examples: T, indices: np.ndarray | slice | int) -> T:
     """Returns the examples at these indices."""
     return jax.tree.map(lambda leaf: leaf[indices], examples)
 
@@ -195,6 +268,8 @@ def as_array(values: ArrayLike) -> np.ndarray:
 
 def without_strings(examples: PyTree) -> PyTree:
     """Returns the examples without their strings, which only `groups` and `labels` can read."""
+    if isinstance(examples, LazyExamples):  # `read` leaves them out
+        return examples
     if not any(leaf.dtype.kind in "SU" for leaf in jax.tree.leaves(examples)):
         return examples
     return jax.tree.map(lambda leaf: OmittedStrings() if leaf.dtype.kind in "SU" else leaf, examples)

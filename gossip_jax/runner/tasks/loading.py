@@ -18,14 +18,12 @@ import traceback
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from types import FunctionType, ModuleType
-from typing import Any, NamedTuple, TypeGuard
+from types import ModuleType
+from typing import Any, NamedTuple
 
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
-
-_DEFINED_IN_PYTHON = 1 << 9  # Py_TPFLAGS_HEAPTYPE
 
 
 class Sources(NamedTuple):
@@ -343,32 +341,6 @@ def is_library(filename: str) -> bool:
     python = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
     is_installed = "/site-packages/" in filename or "/dist-packages/" in filename
     return is_installed or filename.startswith(("<", package, *python))
-
-
-def users_classes(kind: type) -> list[type]:
-    """Returns those of a class and its bases that a user has defined."""
-    bases = (base for base in kind.__mro__ if base.__flags__ & _DEFINED_IN_PYTHON)
-    return [base for base in bases if is_users_module(_with_file(base.__module__))]
-
-
-def _with_file(name: str) -> ModuleType | None:
-    """Returns a module, or for a part of a compiled extension, the parent that has the file."""
-    module, parent = sys.modules.get(name), name.rpartition(".")[0]
-    return _with_file(parent) if parent and not getattr(module, "__file__", None) else module
-
-
-def is_users_module(module: ModuleType | None) -> bool:
-    """Returns whether a module is a user's. A notebook's has no file, and code of `exec` no module."""
-    if file := getattr(module, "__file__", None):
-        return file.startswith("<") or not is_library(file)
-    return module is None or module.__name__ == "builtins" or module.__spec__ is None
-
-
-def is_users(value: object) -> TypeGuard[FunctionType]:
-    """Returns whether a value is a function of the user's, also one that was typed at a prompt."""
-    if not isinstance(value, FunctionType):
-        return False
-    return value.__code__.co_filename.startswith("<") or not is_library(value.__code__.co_filename)
 
 
 def _imported_files(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:

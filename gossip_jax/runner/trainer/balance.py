@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 
-from gossip_jax.runner.trainer.blocks import Blocks
+from gossip_jax.runner.trainer.feed import Feed
 from gossip_jax.runner.trainer.group import Polls, Timing
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Shares, full_share
@@ -57,18 +57,18 @@ class Balancer:
 class Balancing(Wrapper):
     """Follows the speeds before the first step, and after each poll."""
 
-    def __init__(self, inner: Steps, balancer: Balancer, polls: Polls, blocks: Blocks):
+    def __init__(self, inner: Steps, balancer: Balancer, polls: Polls, feed: Feed):
         super().__init__(inner)
-        self._balancer, self._polls, self._blocks = balancer, polls, blocks
+        self._balancer, self._polls, self._feed = balancer, polls, feed
         self._next_poll: float | None = None
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         if self._next_poll != self._polls.next:
-            self._next_poll, active = self._polls.next, self._blocks.plans[0].active
+            self._next_poll, active = self._polls.next, self._feed.plans[0].active
             if shares := self._balancer.follow(carry.shares, carry.step, active, self._polls):
                 carry = carry._replace(shares=shares)
-                block = self._blocks.after(carry)
+                block = self._feed.next(carry)
         return self._inner.take(carry, block, limit)
 
 

@@ -11,7 +11,7 @@ from gossip_jax._base import axis
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.trainer import capacity, evaluation
-from gossip_jax.runner.trainer.blocks import Blocks, Form
+from gossip_jax.runner.trainer.feed import Feed, Form
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import Tally
@@ -88,7 +88,7 @@ class Compiler:
 
     Args:
       setups: the runs.
-      blocks: their inputs, which get the form that the steps need.
+      feed: their input, whose blocks get the form that the steps need.
       evaluates: whether evaluations must fit in memory too.
       on_compile: called before a program is compiled.
     """
@@ -96,12 +96,12 @@ class Compiler:
     def __init__(
         self,
         setups: Sequence[Setup],
-        blocks: Blocks,
+        feed: Feed,
         evaluates: bool,
         on_compile: Callable[[], object],
     ):
         self._setups, self._setup, self._program = setups, setups[0], setups[0].program
-        self._blocks, self._evaluates, self._on_compile = blocks, evaluates, on_compile
+        self._feed, self._evaluates, self._on_compile = feed, evaluates, on_compile
         self._is_first = True
 
     def __call__(
@@ -117,21 +117,21 @@ class Compiler:
         Raises:
           ValueError: the steps do not fit in memory in any way.
         """
-        config, program, blocks = self._setup.config, self._program, self._blocks
-        shapes, rounds = signature(blocks.batch), blocks.plans[0].rounds
-        ways = choose(config, program, program.workload(blocks.batch), rounds, len(self._setups) > 1)
+        config, program, feed = self._setup.config, self._program, self._feed
+        shapes, rounds = signature(feed.batch), feed.plans[0].rounds
+        ways = choose(config, program, program.workload(feed.batch), rounds, len(self._setups) > 1)
         for way in ways:
             has_fallback, tried = way is not ways[-1], (way, shapes, len(self._setups))
-            if (has_fallback and tried in program.too_large) or not blocks.use(way.form):
+            if (has_fallback and tried in program.too_large) or not feed.use(way.form):
                 continue
             try:
-                steps = self._compiled(way, arguments(blocks.after(carry)), exchange, has_fallback)
+                steps = self._compiled(way, arguments(feed.next(carry)), exchange, has_fallback)
                 break
             except DoesNotFitError:
                 if not has_fallback:
                     raise
                 program.too_large.add(tried)
-                blocks.release()
+                feed.release()
         else:
             raise AssertionError("the last way is taken or refused")
         if self._is_first:
@@ -168,7 +168,7 @@ class Compiler:
 
     def _compile(self, way: Way, arguments: Arguments) -> Compiled:
         config, program = self._setup.config, self._program
-        code = way.kind, program.code_of_steps(self._blocks.batch), signature(arguments)
+        code = way.kind, program.code_of_steps(self._feed.batch), signature(arguments)
 
         def keep(name: Hashable, make: Callable[[], object]) -> object:
             return program.keep((name, code), make)

@@ -2,7 +2,7 @@
 
 import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +13,7 @@ from jaxtyping import Float32, PyTree
 
 from gossip_jax._base import checks, keys
 from gossip_jax.runner.config import Resolved, own, schedules
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.loading import UserCodeError, user_code
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
@@ -39,6 +39,7 @@ class Decision(NamedTuple):
     alpha: float
     epoch_loss: float  # the sum over the epoch so far, from which the next `loss` is counted
     epoch_steps: int  # of all workers, in that sum
+    costs: tuple[tuple[float, float], ...] = ()  # each p for which it asked, and the cost that it got
 
 
 class Measurement(NamedTuple):
@@ -183,30 +184,61 @@ class Control:
         Raises:
           ValueError: the controller fails, or returns anything but allowed values.
         """
-        assert self._controller is not None
         if any(one[:2] == (step, distance) for one in self.decisions):
             return
-        config, (total, count, began) = self._config, epoch_loss
+        total, count, began = epoch_loss
         self.decisions = earlier = [one for one in self.decisions if one.step < step]
-        last = earlier[-1] if earlier else Decision(0, 0, 0, 0, config["p"], config["alpha"], 0, 0)
-        since = (last.epoch_loss, last.epoch_steps) if last.step > began else (0, 0)
+        has_summed = earlier and earlier[-1].step > began
+        since = (earlier[-1].epoch_loss, earlier[-1].epoch_steps) if has_summed else (0, 0)
         loss = (total - since[0]) / (count - since[1] or math.nan)
-        values = {"p": last.p, "alpha": last.alpha}
-        if math.isfinite(distance):
-            every = config["control_every"]
-            measured = step, self._num_steps, distance, loss, bytes_sent, last.p, last.alpha, every
-            values |= self._ask(self._controller, Measurement(*measured, cost, (*earlier,)))
-        p, alpha = agreed([*values.values()])
-        earlier.append(Decision(step, distance, loss, bytes_sent, p, alpha, total, count))
+        measured, costs = Decision(step, distance, loss, bytes_sent, 0, 0, total, count), {}
+        p, alpha = agreed(
+            self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
+        )
+        earlier.append(measured._replace(p=p, alpha=alpha, costs=(*costs.items(),)))
+
+    def answers(self) -> list[list[float]]:
+        """Gives the controller the measurements of all decisions again, and returns each p and α.
+
+        Raises:
+          ValueError: the controller fails, or asks for a cost that was not recorded.
+        """
+
+        def cost(decision: Decision, p: float) -> float:
+            if (found := dict(decision.costs).get(float(p))) is None:
+                raise UserCodeError(f"it asks for the cost of p = {p}, which was not recorded")
+            return found
+
+        return [
+            self._answer(one, self.decisions[:index], functools.partial(cost, one))
+            for index, one in enumerate(self.decisions)
+        ]
 
     def recorded(self, step: int) -> list[dict[str, Any]]:
         """Returns the decisions under which a run's first steps were taken, as JSON values."""
         return [one._asdict() for one in self.decisions if one.step < step]
 
-    def restore(self, recorded: list[dict[str, Any]]) -> None:
+    def restore(self, recorded: Sequence[Mapping[str, Any]]) -> None:
         """Inverts `recorded`. JSON holds null for a number that is not finite."""
-        rows = ([one[name] for name in Decision._fields] for one in recorded)
-        self.decisions = [Decision._make(math.nan if x is None else x for x in row) for row in rows]
+
+        def restored(value: Any) -> Any:
+            is_pairs = isinstance(value, list | tuple)
+            return (*map(restored, value),) if is_pairs else math.nan if value is None else value
+
+        self.decisions = [Decision(**{x: restored(one[x]) for x in one}) for one in recorded]
+
+    def _answer(
+        self, measured: Decision, earlier: Sequence[Decision], cost: Callable[[float], float]
+    ) -> list[float]:
+        """Returns p and α after a measurement."""
+        assert self._controller is not None
+        config, (step, distance, loss, bytes_sent, *_) = self._config, measured
+        p, alpha = (earlier[-1].p, earlier[-1].alpha) if earlier else (config["p"], config["alpha"])
+        values = {"p": p, "alpha": alpha}
+        if math.isfinite(distance):
+            now = step, self._num_steps, distance, loss, bytes_sent, p, alpha, config["control_every"]
+            values |= self._ask(self._controller, Measurement(*now, cost, (*earlier,)))
+        return [*values.values()]
 
     def _ask(self, controller: Controller, now: Measurement) -> dict[str, float]:
         name = "target_distance" if self._config["controller"] is None else "controller"

@@ -288,12 +288,20 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
         sums = [np.asarray(total)] * len(sums)
     elif equals and not share:
         total = sums[setup.rows(equals)[0]]
-    finish = functools.partial(program.scorer.finished, like=setup.sums)
+    finish = functools.partial(_finished, setup)
     of_workers = [*map(finish, sums)]
     names = [one.name for one in setup.config.task.metrics]
     by_metric = {name: np.array([row[name] for row in of_workers]) for name in names}
     counts = np.array([row[-1] for row in sums]) if has_own_data else None
     return Scores(by_metric, counts, mean and finish(np.asarray(total)))
+
+
+def _finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:
+    """Returns the scores of a whole set, and records what a task's `finish` makes of them."""
+    scores = setup.program.scorer.finished(sums, setup.sums)
+    if setup.identity.is_own and setup.config.task.own().finish:
+        setup.identity.totals.add(sums, scores)
+    return scores
 
 
 def mean_replica(setup: Setup, progress: Progress) -> MeanReplica:
@@ -331,6 +339,8 @@ def place_validation(setups: Sequence[Setup]) -> None:
     """Puts the validation set of each run on every device, as far as `Program.memory` leaves room."""
     program = setups[0].program
     for setup in setups:
+        if isinstance(setup.validation, data.LazyExamples):
+            return
         if program.memory is None or setup.config.training.devices_per_worker > 1:
             return
         (held, temporary), host = program.memory

@@ -1,11 +1,11 @@
 """What a run depends on beside its settings, as a digest of each part.
 
-A built-in task or protocol is its revision. A user's code is what it computes, or else the object
-itself. Data and frozen parameters are all of their bytes. docs/changes.md is the user's view of this.
+A built-in task or protocol is its revision, and a user's JAX code is its lowered program. Code that
+runs on the host is compared by its answers to recorded inputs. `data_identity` digests the data.
+docs/changes.md is the user's view of this.
 """
 
 import contextlib
-import dataclasses
 import functools
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
@@ -18,21 +18,25 @@ from jax import Array
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
+from gossip_jax._training.training import draw_rounds
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks import custom, data, hashing, registry
-from gossip_jax.runner.tasks.data import Dataset, without_strings
-from gossip_jax.runner.tasks.task import Stream, Task
-from gossip_jax.runner.trainer import optimizer
-from gossip_jax.runner.trainer.lowering import digest_program
-from gossip_jax.runner.trainer.partition import read_stream
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.trainer import optimizer, scoring, usage
+from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer.data_identity import DataIdentity
+from gossip_jax.runner.trainer.lowering import INCOMPLETE, digest_program
 from gossip_jax.runner.trainer.program import traces_of
+from gossip_jax.runner.trainer.totals import Totals
 from gossip_jax.runner.trainer.traces import Trace, as_unknown
+from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Spec
 
 T = TypeVar("T")
 
-Parts = dict[str, str | None]
-"""Digests by the name of their part. None stands for one that cannot be compared."""
+Parts = dict[str, str]
+"""Digests by the name of their part. One that begins with `INCOMPLETE` cannot show an equality."""
 
 EXACT = (
     "training data",
@@ -48,17 +52,22 @@ EXACT = (
 _NAMES = {"peers": "communication schedule", "p": "schedule of p", "alpha": "schedule of α"}
 _KEY = jax.ShapeDtypeStruct((2,), jnp.uint32)  # of which a typed key is made while tracing
 _COUNT, _VALUE = jax.ShapeDtypeStruct((), jnp.int32), jax.ShapeDtypeStruct((), jnp.float32)
+_COUNTED_STEPS = 64  # whose traffic stands for a protocol's own count
 
 
 class Identity:
-    """The identity of a run in this process. It reads the data at once, and traces when it is asked.
+    """The identity of a run in this process. It reads and traces only when it is asked.
 
     Args:
       config: the checked settings.
       dataset: the data that they name.
       frozen: returns the task's frozen parameters.
       known: the digests that were made for other runs on this dataset. New ones are added.
-      worker: one whose stream this process can read.
+      batches: those of the run, if they have been made.
+
+    Attributes:
+      data: the identity of the data and the frozen parameters.
+      totals: what the task's `finish` gets in this run.
     """
 
     def __init__(
@@ -67,31 +76,27 @@ class Identity:
         dataset: Dataset,
         frozen: Callable[[], PyTree],
         known: dict[Hashable, Any] | None = None,
-        worker: int = 0,
+        batches: Batches | None = None,
     ):
         self.config, self.about, self.frozen = config, dataset.about, functools.cache(frozen)
-        self._known, self._worker = {} if known is None else known, worker
-        self._is_own = not registry.is_built_in(config.data.task)
-        self._stream = dataset.train if isinstance(dataset.train, Stream) else None
-        self._of_data = self._data(dataset) if self._is_own else {}
-        if self._is_own:
-            self._examples = (
-                None if self._stream else data.batch_shapes(without_strings(dataset.train), 1)
-            )
+        self._known = {} if known is None else known
+        self.is_own = not registry.is_built_in(config.data.task)
+        self.data, self.totals = (
+            DataIdentity(config, dataset, self.frozen, self._known, batches),
+            Totals(),
+        )
+        if self.is_own:
             size = min(self._task.eval_batch_size, data.number_of(dataset.test))
             self._scored = data.batch_shapes(dataset.test, size)
-        if self._is_own or own.is_own(config["protocol"]) or config.has_own_compressor:
+        if self.is_own or own.is_own(config["protocol"]) or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)
 
     def parts(self, batch_size: int) -> Parts:
         """Returns all parts, with the loss on batches of that size."""
         revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}
-        if not self._is_own:
+        if not self.is_own:
             return revision | self.of_communication()
-        found = revision | self._of_data
-        if self._task.frozen is not None:
-            digest = self._once(lambda: hashing.of_arrays(self.frozen()), key="frozen")
-            found["frozen parameters"] = digest
+        found = revision | self.data.parts()
         return found | self.of_model(batch_size) | self._of_optimizer() | self.of_communication()
 
     def of_model(self, batch_size: int) -> Parts:
@@ -113,20 +118,24 @@ class Identity:
                 found[_NAMES.get(name, name)] = self._function(name)
         return found
 
+    def finish(self, totals: np.ndarray) -> dict[str, float]:
+        """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails."""
+        like = self._traces("score", self.frozen(), *self._initial_model, self._scored).result
+        if (finish := self._traces.learner(self.frozen()).finish) is None:
+            raise ValueError("the task no longer has a finish function")
+        return {name: float(one) for name, one in finish(scoring.totals_of(totals, like)).items()}
+
     @property
     def _task(self) -> Task:
         return self.config.task.own()
 
-    def _function(self, name: str) -> str | None:
-        function = own.function(name, self.config[name], self.config["task_dir"])
+    def _function(self, name: str) -> str:
         if name == "controller":
-            return hashing.of_object(function)
+            return "replayed"
         if name != "peers":
-            return self._digest(function, _COUNT, of=function)
+            return self._digest(own.function(name, self.config[name], self.config["task_dir"]), _COUNT)
         draw = self.config.draw
-        drawn = self._digest(
-            lambda key, t: draw(jax.random.wrap_key_data(key), t), _KEY, _COUNT, of=function
-        )
+        drawn = self._digest(lambda key, t: draw(jax.random.wrap_key_data(key), t), _KEY, _COUNT)
         return _joined(drawn, hash(draw.graph))
 
     def _once(self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
@@ -134,37 +143,8 @@ class Identity:
             self._known[key] = function(*arguments)
         return self._known[key]
 
-    def _data(self, dataset: Dataset) -> Parts:
-        found = self._once(self._splits, dataset)
-        if self._stream is None and (how := self.config.data.shards) != "iid":
-            found = found | self._once(self._shards, dataset, key=how == "by_group")
-        return found
-
-    def _splits(self, dataset: Dataset) -> Parts:
-        """The user's own checksum stands for the arrays, and any description for an opaque stream."""
-        described = {name: one for name, one in dataset.about.items() if name != "sha256"}
-        held_out = [dataset.num_validation, dataset.scores_initial]
-        if not isinstance(dataset.about["sha256"], custom.Checksum):
-            return {"validation data": hashing.of_text(held_out)}
-        found: Parts = {
-            "validation data": hashing.of_text([hashing.of_arrays(dataset.validation), held_out]),
-            "test data": hashing.of_arrays(dataset.test),
-        }
-        if self._stream is None:
-            return found | {"training data": hashing.of_arrays(without_strings(dataset.train))}
-        return found | {
-            "stream": hashing.of_stream(self._stream) or ("described" if described else None)
-        }
-
-    def _shards(self, dataset: Dataset) -> Parts:
-        task = self.config.task
-        classify = task.groups if self.config.data.shards == "by_group" else task.labels
-        found = classify and classify(dataset.train)
-        classes = None if found is None else np.unique(found, return_inverse=True)[1]
-        return {"shards": None if classes is None else hashing.of_arrays(classes)}
-
-    def _digest(self, function: Callable[..., PyTree], *arguments: PyTree, of: object) -> str | None:
-        """Digests a worker's program, or the objects that it is made `of` if it cannot be lowered."""
+    def _digest(self, function: Callable[..., PyTree], *arguments: PyTree) -> str:
+        """Digests a worker's program."""
 
         def of_workers(*arguments: PyTree) -> PyTree:
             def of_one() -> PyTree:
@@ -178,10 +158,10 @@ class Identity:
             except NameError:  # it uses the worker axis
                 return Trace(of_workers, *arguments)
 
-        return _lowered_or_hashed(trace, of)
+        return _lowered(trace)
 
-    def _of_task(self, name: str, *arguments: PyTree, of: object) -> str | None:
-        return _lowered_or_hashed(lambda: self._traces(name, self.frozen(), *arguments), of)
+    def _of_task(self, name: str, *arguments: PyTree) -> str:
+        return _lowered(lambda: self._traces(name, self.frozen(), *arguments))
 
     @property
     def _initial_model(self) -> tuple[PyTree, PyTree]:
@@ -189,34 +169,56 @@ class Identity:
 
     def _model(self, batch_size: int) -> Parts:
         task, model, key = self._task, self._initial_model, keys.run_key(0)
-        examples = self._examples
-        if self._stream is not None:
-            settings = dataclasses.replace(self.config.training, seed=0)
-            examples = read_stream(self._stream, settings, self._worker, range(1, 2))
-        batch, is_loss = data.batch_shapes(examples, batch_size), task.score in (None, task.loss)
+        batch, is_loss = self.data.batch(batch_size), task.score in (None, task.loss)
         names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
-        loss = self._of_task("gradient", *model, batch, key, of=task.loss)
-        score = "" if is_loss else self._of_task("score", *model, self._scored, of=task.score)
+        loss = self._of_task("gradient", *model, batch, key)
+        score = "" if is_loss else self._of_task("score", *model, self._scored)
         return {
-            "initial model": _joined(self._of_task("init", key, of=task.init), names),
-            "loss": _joined(loss, self._of_task("count", batch, of=task.count) if task.count else ""),
-            "score": _joined(score, _of_objects(task.finish), task.eval_batch_size),
+            "initial model": _joined(self._of_task("init", key), names),
+            "loss": _joined(loss, self._of_task("count", batch) if task.count else ""),
+            "score": _joined(score, "replayed" if task.finish else "", task.eval_batch_size),
         }
 
     def _of_optimizer(self) -> Parts:
-        rate = self.config["learning_rate"] if callable(self._task.optimizer) else None
-        key = rate, self.config["optimizer"], self.config["schedule"], self.config.own_optimizer_args
-        return self._once(self._optimizer, key=key)
+        config, task = self.config, self._task
+        rate = config["learning_rate"] if callable(task.optimizer) else None
+        key = rate, config["optimizer"], config["schedule"], config.own_optimizer_args
+        is_plain = task.wrapper is None and task.eval_params is None
+        if not is_plain or (digest := self._once(self._optimizer, key=key)) == INCOMPLETE:
+            digest = self._once(self._whole_step, key=(config.compiled(), config["learning_rate"]))
+        return {"optimizer": digest}
 
-    def _optimizer(self) -> Parts:
+    def _optimizer(self) -> str:
+        """Digests the task's optimizer and schedule alone, which fails if they need the loss."""
         config, task, (params, _) = self.config, self._task, self._initial_model
-        marks = jax.tree.leaves([config.task.stacked(params), config.task.outputs_first(params)])
-        found = [marks, _of_objects(task.wrapper, task.eval_params)]
+        found: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
         if task.schedule is not None and config["schedule"] == custom.OWN:
-            found.append(self._digest(task.schedule, _COUNT, of=task.schedule))
+            found.append(self._digest(task.schedule, _COUNT))
         if config["optimizer"] == custom.OWN:
-            found.append(self._digest(self._update, params, params, _VALUE, of=task.optimizer))
-        return {"optimizer": _joined(*found)}
+            found.append(self._digest(self._update, params, params, _VALUE))
+        return _joined(*found)
+
+    def _whole_step(self) -> str:
+        """Digests the optimizer as a step calls it: in its wrapper, and followed by `eval_params`."""
+        config, (params, _) = self.config, self._initial_model
+
+        def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
+            rate = optimizer.learning_rate(config, config["learning_rate"], 1)
+            local = functools.partial(optimizer.local_optimizer, config, rate, used)
+            made = optimizer.wrapped(config, rate, used, local, usage.stand_ins(value))
+            first = made.init(params)
+            updates, state = made.update(grads, as_unknown(first), params, round=silent_round(1, count))
+            model = (
+                None if used.evaluated is None else optimizer.eval_params(config, used, params, state)
+            )
+            return first, updates, state, model
+
+        used = usage.find(config, 1, params, _VALUE)._replace(is_around=False)
+        return _joined(self._marks(), self._digest(step, params, params, _VALUE, _COUNT))
+
+    def _marks(self) -> list[bool]:
+        task, (params, _) = self.config.task, self._initial_model
+        return jax.tree.leaves([task.stacked(params), task.outputs_first(params)])
 
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
         made = custom.optimizer(
@@ -225,7 +227,7 @@ class Identity:
         extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
         return (state := made.init(params)), made.update(grads, as_unknown(state), params, **extra)
 
-    def _protocol(self, names: list[str]) -> str | None:
+    def _protocol(self, names: list[str]) -> str:
         config = self.config
         is_constant = not callable(optimizer.learning_rate(config, 1.0, 1))
         options = optimizer.offered(config, 0.5 if is_constant else lambda step: 1 / (1 + step), None)
@@ -242,21 +244,28 @@ class Identity:
         params = jax.tree.map(
             lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._initial_model[0]
         )
-        found = [own.find(name, config[name], config["task_dir"], object) for name in names]
-        traffic = hashing.of_object(found[0].traffic) if isinstance(found[0], Spec) else ""
-        return _joined(self._digest(step, params, params, round, of=found), traffic)
+        is_spec = isinstance(own.find(names[0], config[names[0]], config["task_dir"], object), Spec)
+        return _joined(self._digest(step, params, params, round), self._traffic() if is_spec else "")
+
+    def _traffic(self) -> str:
+        """Digests what a user's `Spec` counts for the first steps."""
+        config = self.config
+        rounds = jax.device_get(draw_rounds(config.draw, keys.run_key(0), 1, _COUNTED_STEPS))
+        counted = config.spec.count(rounds, self._initial_model[0], **config.protocol_options)
+        return hashing.of_text(
+            [float(counted.exchanges), np.asarray(counted.bytes_sent, float).tolist()]
+        )
 
 
-def _of_objects(*functions: object) -> str | None:
-    """Hashes those of a task's functions that run on the host, or on states that only a run has."""
-    return hashing.of_object(functions) if any(functions) else ""
+def _joined(*values: object) -> str:
+    """Digests several values. The result is incomplete if a digest among them is."""
+    digests = [one for one in values if isinstance(one, str)]
+    if INCOMPLETE in digests:
+        return INCOMPLETE
+    return INCOMPLETE * any(one.startswith(INCOMPLETE) for one in digests) + hashing.of_text(values)
 
 
-def _joined(*values: object) -> str | None:
-    return None if any(one is None for one in values) else hashing.of_text(values)
-
-
-def _lowered_or_hashed(trace: Callable[[], Trace], objects: object) -> str | None:
+def _lowered(trace: Callable[[], Trace]) -> str:
     with contextlib.suppress(Exception):  # whatever is wrong with the user's code, training says
         return digest_program(trace)
-    return hashing.of_object(objects)
+    return INCOMPLETE

@@ -11,6 +11,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax.runner.config import Resolved, own
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import randomness, scoring
@@ -56,7 +57,8 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
         gradient = program.gradient(batch)
     (loss, (_, values)), _ = gradient.result
     scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
-    by_shape = {signature(one): one for one in scored}
+    shapes = (data.batch_shapes(one, data.number_of(one)) for one in scored)
+    by_shape = {signature(one): one for one in shapes}
     scores = [program.trace("score", *model, one).result for one in by_shape.values()]
     names = set[str]().union(*scores) if task.finish is None else set[str]()
     sums = None

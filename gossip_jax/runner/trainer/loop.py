@@ -4,7 +4,6 @@ import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -20,9 +19,9 @@ from gossip_jax.runner.trainer import (
     plan,
     statistics,
 )
-from gossip_jax.runner.trainer.blocks import Blocks, stack
 from gossip_jax.runner.trainer.compiler import Arguments, Compiler
 from gossip_jax.runner.trainer.exchange_state import InFlight
+from gossip_jax.runner.trainer.feed import Feed, stack
 from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.setup import Setup, infinite
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
@@ -115,7 +114,7 @@ class Loop:
     """Trains runs that differ only in their seed. All processes must make the same calls.
 
     Attributes:
-      blocks: the inputs of the steps.
+      feed: the inputs of the steps.
     """
 
     def __init__(
@@ -127,9 +126,9 @@ class Loop:
     ):
         """A replay does not change the shares. If the caller `evaluates`, that too must fit memory."""
         self._setups, self._setup, self._hooks = setups, setups[0], hooks
-        self.blocks, self._polls = Blocks(setups), Polls(self._setup.group, hooks.wish)
+        self.feed, self._polls = Feed(setups), Polls(self._setup.group, hooks.wish)
         on_compile = functools.partial(hooks.on_phase, "compiling")
-        self._compiler = Compiler(setups, self.blocks, evaluates, on_compile)
+        self._compiler = Compiler(setups, self.feed, evaluates, on_compile)
         self._balancer = balance.Balancer(self._setup, is_replay)
         self._has_prepared = False
         # Seconds in which examples were read and no step ran: before the steps, and after the last.
@@ -141,8 +140,7 @@ class Loop:
         """Trains to the end of the next epoch, to the step `until` or to a pause, whichever is first.
 
         Raises:
-          ValueError: the task's stream failed, or the programs do not fit in memory.
-          OSError: a temporary file cannot be written.
+          ValueError: the task's source or stream failed, or the programs do not fit in memory.
         """
         setup, runs = self._setup, [progress.resumable for progress in runs]
         last = setup.steps_after(runs[0].epoch + 1)
@@ -159,14 +157,14 @@ class Loop:
         setup, hooks, stopped = self._setup, self._hooks, threading.Event()
         before = [*map(evaluation.reported_traffic, self._setups, runs)]
         steps, carry, compiled = self.prepare(runs, watch)
-        plans = self.blocks.plans
+        plans = self.feed.plans
         epoch = f"epoch {plans[0].epoch}"
-        with setup.group.synchronised_epoch(compiled, plans, epoch), ThreadPoolExecutor(1) as sender:
+        with setup.group.synchronised_epoch(compiled, plans, epoch):
             hooks.on_phase("training")
             began = awake.seconds()
-            take_steps = functools.partial(self._take_steps, steps, carry, end, stopped, sender)
-            carry, stepped, wish = self.blocks.reader.beside(
-                take_steps, stopped, lambda: hooks.wish() is Wish.STOP
+            take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
+            carry, stepped, wish = self.feed.serve(
+                take_steps, end, stopped, lambda: hooks.wish() is Wish.STOP
             )
             ended = awake.seconds()
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
@@ -179,6 +177,10 @@ class Loop:
         losses = [row for of_process in rows for row in of_process]
         # All wait for the slowest process, also while that one only reads.
         after = _progress_of(self._setups, runs, plans, carry, losses, max(times), watch)
+        after = [
+            one._replace(readings=read)
+            for one, read in zip(after, self.feed.readings(carry), strict=True)
+        ]
         return [*map(_with_reported_traffic, self._setups, runs, after, before)], wish
 
     def prepare(
@@ -190,7 +192,7 @@ class Loop:
         setup.trim()
         plans = plan.of_next_epoch(self._setups, runs, watch and watch.muted)
         began = awake.seconds()
-        self.blocks.seek(plans, runs[0])
+        self.feed.seek(plans, runs)
         if self._has_prepared:  # the first examples belong to the start, like compiling
             self._read_before = awake.seconds() - began
         self._has_prepared = True
@@ -198,8 +200,8 @@ class Loop:
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
         """Wraps the compiled steps in the run's options. Returns what `prepare` does."""
-        setup, program, blocks, polls = self._setup, self._setup.program, self.blocks, self._polls
-        config, planned, state = setup.config, blocks.plans[0], carry.state
+        setup, program, feed, polls = self._setup, self._setup.program, self.feed, self._polls
+        config, planned, state = setup.config, feed.plans[0], carry.state
         apart = averager = None
         if config.exchanges_apart:
             params, protocol_state = program.of_all((state.params, state.opt_state[1]))
@@ -211,14 +213,14 @@ class Loop:
         def arguments(block: Block) -> Arguments:
             if block.inputs is not None:
                 return carry.state, carry.tally, block.inputs
-            rows, block = next(participation.divided(block, program.cohorts, blocks.send))
+            rows, block = next(participation.divided(block, program.cohorts, feed.send))
             state, tally = program.cohorts.take((carry.state, carry.tally), rows)
             assert block.inputs is not None
             return state, tally, block.inputs
 
         steps = compiled = self._compiler(carry, arguments, apart and apart.memory)
         if config.communication.participation < 1:
-            steps = participation.Sampling(steps, program.cohorts, blocks.send)
+            steps = participation.Sampling(steps, program.cohorts, feed.send)
         if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
             steps = balance.Skipping(steps)
         if is_timed := setup.group.size > 1 or carry.shares is not None:
@@ -228,19 +230,18 @@ class Loop:
         if averager is not None:
             steps = exchanges.Sharing(steps, setup, planned, polls, averager)
         if is_timed:
-            steps = balance.Balancing(steps, self._balancer, polls, blocks)
+            steps = balance.Balancing(steps, self._balancer, polls, feed)
         return steps, carry, compiled
 
     def _take_steps(
-        self, steps: Steps, carry: Carry, end: int, stopped: threading.Event, sender: Executor
+        self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
     ) -> tuple[Carry, float, Wish]:
         """Returns the carry at the next pause, the time at which the steps ended, and the wish."""
-        polls, blocks, wish = self._polls, self.blocks, Wish.NONE
-        report = _LossReport(self._setup, blocks.plans, carry, self._hooks.on_step)
+        polls, feed, wish = self._polls, self.feed, Wish.NONE
+        report = _LossReport(self._setup, feed.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
         while carry.step < end and not stopped.is_set():
-            block = blocks.after(carry)
-            blocks.send_next(sender, end)
+            block = feed.next(carry)
             carry = steps.take(carry, block, int(min(end, polls.next)))
             steps.wait(carry)
             report.send(carry, after=_SECONDS_BETWEEN_REPORTS)

@@ -43,7 +43,7 @@ def profile(setup: Setup, directory: Path) -> None:
             name = _name(round) if count_traffic(setup, round).exchanges else "silence"
             epoch, offset = divmod(index, setup.updates_per_epoch)
             steps, carry, _ = loop.prepare([warm._replace(epoch=epoch, offset=offset)])
-            block = loop.blocks.after(carry)
+            block = loop.feed.next(carry)
             with (
                 jax.profiler.StepTraceAnnotation("update", step_num=index + 1),
                 jax.profiler.TraceAnnotation(name),

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import PyTree
@@ -84,11 +83,3 @@ class Resident:
     def drop(self, *sets: PyTree) -> None:
         """Forgets rows."""
         self._placed.pop((*map(id, sets),), None)
-
-
-def padded(shards: Sequence[np.ndarray], length: int) -> np.ndarray:
-    """Stacks shards of unequal lengths. No index refers to the zeros that fill them up."""
-    stacked = np.zeros((len(shards), length, *shards[0].shape[1:]), shards[0].dtype)
-    for row, shard in zip(stacked, shards, strict=True):
-        row[: len(shard)] = shard
-    return stacked

@@ -72,6 +72,15 @@ def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.n
     return total
 
 
+def totals_of(sums: np.ndarray, like: PyTree) -> PyTree:
+    """Returns what `finish` gets, given `sums_of` a whole set and the shapes of a score."""
+    leaves, structure = jax.tree.flatten(like)
+    parts = np.split(sums[:-1].copy(), np.cumsum([leaf.size for leaf in leaves])[:-1])
+    return structure.unflatten(
+        part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)
+    )
+
+
 class Scorer:
     """Scores on this process's devices, each of which takes one replica and one batch at a time.
 
@@ -127,6 +136,9 @@ class Scorer:
 
     def of_workers(self, models: Model, examples: Rows | PyTree) -> np.ndarray:
         """Returns `sums_of` each of this process's workers, given their stacked models."""
+        if isinstance(examples, data.LazyExamples):  # each part is read once for all workers
+            parts = examples.parts(self._batch_size(len(examples)))
+            return sum((self.of_workers(models, data.read(one)) for one in parts), np.zeros(1))
         count, batches = self._devices.num_workers, range(len(self._sizes(examples)))
         found = []
         for row in range(self._rows):
@@ -139,10 +151,7 @@ class Scorer:
         names = [one.name for one in self._metrics]
         if self._learner.finish is None:
             return dict(zip(names, (sums[:-1] / sums[-1]).tolist(), strict=True))
-        leaves, structure = jax.tree.flatten(like)
-        parts = np.split(sums[:-1], np.cumsum([leaf.size for leaf in leaves])[:-1])
-        totals = [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)]
-        scores = self._learner.finish(structure.unflatten(totals))
+        scores = self._learner.finish(totals_of(sums, like))
         return {name: float(scores[name]) for name in names}
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
@@ -160,7 +169,7 @@ class Scorer:
 
     def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
         """Compiles, and returns a device's memory for the first batch, and its length."""
-        batch = data.take(examples, slice(self._batch_size(data.number_of(examples))))
+        batch = data.read(data.take(examples, slice(self._batch_size(data.number_of(examples)))))
         key = "memory", self._code(batch)
         temporary = self._keep(key, functools.partial(self._temporary_bytes, batch))
         return temporary + capacity.num_bytes(batch), data.number_of(batch)
@@ -194,7 +203,8 @@ class Scorer:
         else:
             batches = batches_of(self._learner, examples)
             for group in groups:
-                own = [batches[batch] for batch in (group * count)[:count]]
+                read = {batch: data.read(batches[batch]) for batch in dict.fromkeys(group)}
+                own = [read[batch] for batch in (group * count)[:count]]
                 stacked = self._place(jax.tree.map(lambda *leaves: np.stack(leaves), *own))
                 program = self._program(models, stacked, own[0])
                 scored = jax.device_get(program(models, stacked, self._frozen))

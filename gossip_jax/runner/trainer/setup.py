@@ -14,11 +14,10 @@ import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved, TrainingConfig
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
-from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer import (
     capacity,
     inspection,
@@ -28,11 +27,11 @@ from gossip_jax.runner.trainer import (
     statistics,
     usage,
 )
+from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.participation import sampled
-from gossip_jax.runner.trainer.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import Program, Programs
 from gossip_jax.runner.trainer.resident import Resident
 from gossip_jax.runner.trainer.state import Bill, Progress, Shares
@@ -48,7 +47,7 @@ _LARGE_STATE = 2**29  # bytes
 class Setup(NamedTuple):
     """The parts of a run that stay the same.
 
-    With `--steps`, an epoch is the interval between two evaluations, and its data comes from `stream`.
+    With `--steps`, an epoch is the interval between two evaluations.
     """
 
     config: Resolved
@@ -58,19 +57,16 @@ class Setup(NamedTuple):
     key: Array
     draw: gj.CommunicationSchedule
     program: Program
-    shards: Any  # see `Partition`
-    batch: Any  # the shapes of one worker's batch
+    batches: Batches
     validation: Any
     has_validation: bool  # if not, the test set is scored in its place, and selects nothing
     test: Any
     updates_per_epoch: int
     about: dict[str, Any]  # identifies the data in records
     identity: Identity
-    label_counts: np.ndarray | None  # examples of each class in each shard, int [W, classes]
     bill: Bill
     control: Control
     resident: Resident  # the examples that are on the devices
-    stream: Stream | None = None
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
     group: ProcessGroup = SINGLE_PROCESS
     examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
@@ -93,15 +89,10 @@ class Setup(NamedTuple):
         return len(self.workers) == self.config.training.workers
 
     @property
-    def is_streamed(self) -> bool:
-        """Whether the task provides its own stream, whose data may differ between processes."""
-        return self.stream is not None and not isinstance(self.stream, ShardStream)
-
-    @property
     def has_own_data(self) -> bool:
         """Whether other processes may have read other data than this one."""
         checksums = {*self.about.get("by_worker", {}).values()}
-        return self.is_streamed and self.group.size > 1 and len(checksums) != 1
+        return self.batches.is_streamed and self.group.size > 1 and len(checksums) != 1
 
     @property
     def local_workers(self) -> tuple[int, ...]:
@@ -192,43 +183,39 @@ def set_up(
     """
     settings, key = config.training, keys.run_key(config.training.seed)
     inspection.check_options(config, key)
-    parts = partition(config, dataset, key)
-    num_steps = settings.steps or settings.epochs * parts.updates_per_epoch
-    config = outer_defaults.with_derived(config, num_steps, group)
+    batches = Batches(config, dataset, group.local_workers(settings.workers)[0])
+    config = outer_defaults.with_derived(config, batches.num_steps, group)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     present = config.of_workers(len(workers))
-    programs, first = programs or Programs(dataset, group), group.local_workers(settings.workers)[0]
-    program_for = functools.partial(programs, present, parts.updates_per_epoch)
+    programs = programs or Programs(dataset, group)
+    program_for = functools.partial(programs, present, batches.updates_per_epoch)
     program = program_for()
-    identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, first)
+    identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, batches)
     about, is_weighted = dataset.about, config.communication.worker_weights == "examples"
-    if parts.shards is None:  # each process may have read its own file
+    if batches.is_streamed:  # each process may have read its own file
         _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
-    scores_initial = parts.shards is None if dataset.scores_initial is None else dataset.scores_initial
+    scores_initial = batches.is_streamed if dataset.scores_initial is None else dataset.scores_initial
     setup = Setup(
         config=config,
         workers=workers,
         key=key,
         draw=config.draw,
         program=program,
-        shards=parts.shards,
-        batch=_batch_shapes(parts, settings, first),
-        validation=parts.validation,
-        has_validation=dataset.selects_by(parts.validation),
+        batches=batches,
+        validation=batches.validation,
+        has_validation=dataset.selects_by(batches.validation),
         test=dataset.test,
-        updates_per_epoch=parts.updates_per_epoch,
+        updates_per_epoch=batches.updates_per_epoch,
         about=about,
         identity=identity,
         preprocessing=dataset.preprocessing,
-        label_counts=parts.label_counts,
         bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
-        control=Control(config, num_steps),
+        control=Control(config, batches.num_steps),
         resident=Resident(),
-        stream=parts.stream,
         group=group,
-        examples=_count_examples(parts, settings.workers, group) if is_weighted else None,
-        warnings=parts.warnings,
+        examples=_count_examples(batches, settings.workers, group) if is_weighted else None,
+        warnings=batches.warnings,
         scores_initial=scores_initial,
     )
     if config.data.task is not None:
@@ -253,11 +240,11 @@ def set_up(
     return setup
 
 
-def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> np.ndarray:
+def _count_examples(batches: Batches, num_workers: int, group: ProcessGroup) -> np.ndarray:
     """Returns float32 [W]. Each process asks its own stream, so lost workers have none."""
-    if parts.shards is not None:
-        return sizes_of(parts.shards).astype(np.float32)
-    if (count := getattr(parts.stream, "num_examples", None)) is None:
+    if batches.shards is not None:
+        return sizes_of(batches.shards).astype(np.float32)
+    if (count := getattr(batches.train, "num_examples", None)) is None:
         raise ValueError(
             f"the task streams its training data, so {flag('worker_weights', 'examples')} needs its "
             "method num_examples(worker, num_workers)"
@@ -274,9 +261,14 @@ def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> 
     return found
 
 
-def _require_same_kind(examples: Any, group: ProcessGroup) -> None:
+def _require_same_kind(examples: PyTree, group: ProcessGroup) -> None:
     """Raises ValueError unless the examples of all processes consist of equally many arrays."""
-    if len({*group.all_gather(len(jax.tree.leaves(examples)), "the kind of the data")}) > 1:
+    if (
+        len(
+            {*group.all_gather(len(jax.tree.leaves(batch_shapes(examples, 1))), "the kind of the data")}
+        )
+        > 1
+    ):
         raise ValueError(
             "the processes have read different kinds of data, such as plain text and chats: give all "
             "the same kind"
@@ -304,19 +296,10 @@ def _require_same_code(identity: Identity, group: ProcessGroup) -> None:
             )
 
 
-def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> Any:
-    if parts.shards is not None:
-        examples = jax.tree.map(lambda leaf: leaf[worker], parts.shards)
-    else:
-        assert parts.stream is not None
-        examples = read_stream(parts.stream, settings, worker, range(1, 2))
-    return batch_shapes(examples, settings.local_batch)
-
-
 def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     """Traces a user's functions, and returns the setup with a program that suits them."""
     config, scored = setup.config, (setup.validation, setup.test)
-    found = inspection.inspect(config, setup.program, setup.batch, *scored)
+    found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
     program = program_for(
         usage.find(config, setup.updates_per_epoch, found.params, found.loss), found.values
     )

@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import jax
@@ -14,6 +15,7 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.exchange_state import ExchangeState
+from gossip_jax.runner.trainer.readings import Readings
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules import traffic
@@ -137,6 +139,8 @@ class Progress(NamedTuple):
     before_end: "Progress | None" = None  # if the run's end has completed an exchange
     diverged: bool = False
     """Whether an active worker held NaN or infinity at the last pause; see `--on-nan continue`."""
+    readings: Readings = MappingProxyType({})
+    """The digests of what each worker has read from a user's source or stream."""
 
     @property
     def resumable(self) -> "Progress":

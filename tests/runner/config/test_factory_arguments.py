@@ -7,8 +7,6 @@ import json
 import sys
 from pathlib import Path
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -22,7 +20,6 @@ from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
-from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.loading import Sources, syntax
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.optimizer import make_parts
@@ -263,37 +260,6 @@ def test_the_function_of_a_graph_is_called_for_each_run():
         config = SMALL.replace(protocol="dpsgd", out=str(reach))
         result = runner.train(config=config, graph=lattice, quiet=True).record.result
         assert result.exchanges == 8 * {1: 4, 2: 6}[reach]
-
-
-class Method:
-    def __init__(self, period):
-        self.period = period
-
-    def build(self):
-        return gj.local_sgd(self.period)
-
-
-def reading(value):
-    """Returns a function that reads a value from its module."""
-    return eval("lambda: gj.local_sgd(PERIOD)", {"gj": gj, "PERIOD": value})
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda n: functools.partial(gj.local_sgd, period=n),
-        lambda n: lambda: gj.local_sgd(n),
-        lambda n: (server_sgd, mixing)[n - 2],
-        lambda n: gj.diloco(optax.adam(1 / n)),
-        lambda n: Spec(factory=functools.partial(server_sgd, jnp.float32(n))),
-        lambda n: gj.compression.top_k(1 / n),
-        lambda n: gj.diloco(compressor=half(), key=jax.random.key(n)),
-        lambda n: Method(n).build,
-        reading,
-    ],
-)
-def test_an_object_is_recognised_by_its_code_and_its_values(make):
-    assert hashing.of_object(make(2)) == hashing.of_object(make(2)) != hashing.of_object(make(3))
 
 
 @pytest.mark.slow

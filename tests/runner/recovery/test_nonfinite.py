@@ -38,7 +38,7 @@ from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.spec._delayed import InFlight
 from tests.support.stored import state_at
-from tests.support.trainer import set_up
+from tests.support.trainer import set_up, shards_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
@@ -433,7 +433,7 @@ def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
 
     placed: Any = setup.program.placement.map(epoch, (0, 0, None, None, None), donate_argnums=(0,))
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
-    arguments = initial_progress(setup).state, setup.shards, rounds, setup.key, setup.traced
+    arguments = initial_progress(setup).state, shards_of(setup), rounds, setup.key, setup.traced
     assert plain["is-finite"] == opcodes(placed.lower(*arguments).compile())["is-finite"]
     assert watched["is-finite"] > plain["is-finite"]
 

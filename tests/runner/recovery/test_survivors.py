@@ -128,7 +128,7 @@ def test_an_outer_step_protocol_continues_like_a_run_that_has_only_the_survivors
     first, _ = next(loop.epochs_of_one(three, initial_progress(three)))
     state = jax.tree.map(lambda leaf: np.array(leaf)[:2], first.state)
     two = set_up(Config(workers=2, batch_size=64, **settings), digits)
-    two = two._replace(shards=survivors.shards, updates_per_epoch=three.updates_per_epoch)
+    two = two._replace(batches=survivors.batches, updates_per_epoch=three.updates_per_epoch)
     outcomes = []
     for setup in (survivors, two):
         start = initial_progress(setup)._replace(state=setup.program.placement.scatter(state), epoch=1)

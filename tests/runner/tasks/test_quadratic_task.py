@@ -8,7 +8,7 @@ from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.setup import initial_progress
-from tests.support.trainer import set_up
+from tests.support.trainer import set_up, shards_of
 
 pytestmark = pytest.mark.usefixtures("compiled_once")
 DATASET = quadratic.load(None)
@@ -76,8 +76,8 @@ def test_a_validation_set_of_its_own_leaves_nothing_to_hold_out():
         set_up(Config(**WHOLE, validation_examples=8), DATASET)
     setup = set_up(Config(**WHOLE, seed=1), DATASET)
     other = set_up(Config(**WHOLE, seed=2), DATASET)
-    assert sorted(setup.shards.target.ravel()) == sorted(DATASET.train.target)
-    assert not np.array_equal(setup.shards.target, other.shards.target)
+    assert sorted(shards_of(setup).target.ravel()) == sorted(DATASET.train.target)
+    assert not np.array_equal(shards_of(setup).target, shards_of(other).target)
 
 
 @pytest.mark.slow

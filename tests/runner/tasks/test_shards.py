@@ -103,8 +103,8 @@ def test_the_shards_are_the_same_on_every_placement():
     here, there = (
         set_up(shards="dirichlet", dirichlet_alpha=0.1, backend=kind) for kind in ("vmap", "pmap")
     )
-    np.testing.assert_array_equal(np.asarray(here.shards.label), np.asarray(there.shards.label))
-    np.testing.assert_array_equal(here.label_counts, there.label_counts)
+    np.testing.assert_array_equal(here.batches.shards, there.batches.shards)
+    np.testing.assert_array_equal(here.batches.label_counts, there.batches.label_counts)
 
 
 @pytest.mark.slow

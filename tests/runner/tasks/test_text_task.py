@@ -297,7 +297,9 @@ def test_validation_and_test_use_their_own_windows(file):
 
 def test_processes_that_read_different_texts_get_an_error():
     group = SimpleNamespace(broadcast=lambda text, name: text)
-    setup = SimpleNamespace(about={"sha256": "a"}, is_streamed=False, group=group)
+    setup = SimpleNamespace(
+        about={"sha256": "a"}, batches=SimpleNamespace(is_streamed=False), group=group
+    )
     frontend.require_same_data(cast(Setup, setup))
     group.broadcast = lambda text, name: text.replace('"a"', '"b"')
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):

@@ -12,7 +12,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner.trainer import capacity, compiler
-from gossip_jax.runner.trainer.blocks import Blocks
+from gossip_jax.runner.trainer.feed import Feed
 from gossip_jax.runner.trainer.steps.compiled import Looped
 
 X = np.ones((64, 2), np.float32)
@@ -87,17 +87,17 @@ def test_a_compiler_that_refuses_a_program_leads_to_the_fallback_or_a_remedy(
 @pytest.mark.slow
 def test_the_next_block_is_sent_while_a_launch_blocks_its_caller(tmp_path, monkeypatch):
     expected, sent = train(tmp_path / "plain"), [threading.Event() for _ in range(4)]
-    send, take = Blocks.send, Looped.take
+    send, take = Feed.send, Looped.take
 
-    def noted(blocks, steps, *rest):
+    def noted(feed, steps, *rest):
         sent[steps.start // 2].set()
-        return send(blocks, steps, *rest)
+        return send(feed, steps, *rest)
 
     def blocking(steps, carry, block, limit):
         assert sent[min(block.steps.stop // 2, 3)].wait(60)
         return take(steps, carry, block, limit)
 
     monkeypatch.setattr(compiler, "_SHORT", compiler._SHORT._replace(steps=2))
-    monkeypatch.setattr(Blocks, "send", noted)
+    monkeypatch.setattr(Feed, "send", noted)
     monkeypatch.setattr(Looped, "take", blocking)
     assert train(tmp_path / "run") == expected

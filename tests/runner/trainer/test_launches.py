@@ -16,7 +16,7 @@ from gossip_jax._base import axis, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer import batches, capacity, evaluation, loop, resident
+from gossip_jax.runner.trainer import capacity, evaluation, loop, order, resident
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
@@ -53,7 +53,7 @@ def launches(monkeypatch):
 
 
 def is_resident(setup):
-    return setup.resident.get(setup.shards) is not None
+    return setup.resident.get(setup.batches) is not None
 
 
 @pytest.mark.slow_but_one
@@ -72,14 +72,14 @@ def test_many_steps_on_resident_data_equal_the_librarys_epoch(number, name, laun
 
 @pytest.mark.slow
 def test_that_comparison_notices_one_wrong_index(monkeypatch):
-    indices = batches.Batches.indices
+    indices = order.Order.places
 
     def planted(self, worker, steps):
         found = indices(self, worker, steps).copy()
         found[-1, 0] = found[0, 0] if worker == 2 else found[-1, 0]
         return found
 
-    monkeypatch.setattr(batches.Batches, "indices", planted)
+    monkeypatch.setattr(order.Order, "places", planted)
     setup = set_up()
     with pytest.raises(AssertionError, match="Not equal"):
         assert_close(trained(setup).progress.state, by_the_library(setup)[0])
@@ -187,7 +187,7 @@ def test_resident_images_of_any_shards_equal_those_that_are_sent(settings):
         setups = [set_up(task, **given, seed=seed, steps_per_launch=steps) for seed in seeds]
         *_, last = loop.epochs(setups, [*map(initial_progress, setups)])
         found.append([(progress.state, metrics.scores) for progress, metrics in last])
-        assert (setups[0].resident.get(*(one.shards for one in setups)) is None) == (steps == 1)
+        assert (setups[0].resident.get(*(one.batches for one in setups)) is None) == (steps == 1)
     assert_close(*found)
 
 

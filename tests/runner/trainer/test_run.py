@@ -29,7 +29,7 @@ from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.fabricated import accuracy_of
-from tests.support.trainer import set_up
+from tests.support.trainer import set_up, shards_of
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
 pytestmark = pytest.mark.usefixtures("compiled_once", "shallow_mlp")
@@ -261,9 +261,9 @@ def test_augmentation_applies_to_training_and_not_to_evaluation(augment, digits)
 def test_training_on_a_subset_uses_the_given_number_of_examples(digits):
     setup = set_up(dataclasses.replace(SMALL, train_examples=256), digits)
     whole = set_up(SMALL, digits)
-    assert setup.shards.image.shape[:2] == (4, 64)
+    assert shards_of(setup).image.shape[:2] == (4, 64)
     np.testing.assert_array_equal(
-        setup.shards.label.reshape(-1), np.asarray(whole.shards.label).reshape(-1)[:256]
+        shards_of(setup).label.reshape(-1), np.asarray(shards_of(whole).label).reshape(-1)[:256]
     )
     with pytest.raises(ValueError, match="1200 examples to train on; got --train-examples 1204"):
         set_up(dataclasses.replace(SMALL, train_examples=1204), digits)
@@ -279,7 +279,7 @@ def test_validation_runs_at_its_interval_and_after_the_last_epoch(digits):
 
 def test_a_remainder_of_fewer_examples_than_workers_is_dropped(digits):
     setup = set_up(SMALL.replace(workers=7, batch_size=7), digits)
-    assert setup.shards.label.shape == (7, 1200 // 7)
+    assert shards_of(setup).label.shape == (7, 1200 // 7)
 
 
 @pytest.mark.slow

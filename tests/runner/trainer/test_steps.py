@@ -17,7 +17,6 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.trainer import evaluation, loop, scoring
-from gossip_jax.runner.trainer.batches import _spilled
 from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.optimizer import make_optimizer
@@ -27,6 +26,7 @@ from gossip_jax.runner.trainer.steps.workload import Workload
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import hlo
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
+from tests.support.trainer import shards_of
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def by_the_library(setup):
     epoch = training.train_epoch(loss, optimizer, 2)
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
     mapped = setup.program.placement.map(epoch, (0, 0, None, None))
-    return mapped(initial_progress(setup).state, setup.shards, rounds, setup.key)
+    return mapped(initial_progress(setup).state, shards_of(setup), rounds, setup.key)
 
 
 CASES = {name: at_frequency(name, 1 / 4) for name in ("elastic_gossip", *SPECS)}
@@ -229,29 +229,6 @@ def test_an_export_that_cannot_be_written_is_refused_before_training(path, tmp_p
     assert [one.name for one in tmp_path.iterdir()] == ["notes"]
 
 
-@dataclasses.dataclass
-class Stream:
-    is_divisible: bool
-    longest: int = 0
-
-    def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
-        self.longest = max(self.longest, num_steps)
-        start = first_step * (batch_size if self.is_divisible else 7) + worker
-        return X[(start + np.arange(num_steps * batch_size).reshape(num_steps, -1)) % len(X)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("is_divisible", "longest"), [(True, 3), (False, 10)])
-def test_a_large_interval_waits_in_a_file_in_the_same_order(is_divisible, longest, monkeypatch):
-    stream = Stream(is_divisible)
-    setup = set_up(dataclasses.replace(TASK, data=Dataset(stream, X[:4])), steps=20, eval_every=10)
-    with monkeypatch.context() as patched:
-        patched.setattr("gossip_jax.runner.trainer.batches._IN_MEMORY", 3 * X[:2].nbytes)
-        spilled = trained(setup).progress.state
-    assert stream.longest == longest
-    assert_close(spilled, trained(setup).progress.state, 0)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("period", "backend", "passes"), [(4, "vmap", 1), (4, "pmap", 1), (5, "vmap", 5)]
@@ -289,11 +266,6 @@ def test_heavy_steps_keep_empty_arrays_and_keys(backend, workers, monkeypatch):
     monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
     heavy = trained(set_up(task, **settings))
     assert_close(heavy.progress.state.params, light.progress.state.params)
-
-
-def test_pieces_of_a_stream_with_other_shapes_are_not_joined():
-    assert _spilled(X[:2], [X[2:4, :3]]) is None
-    np.testing.assert_array_equal(_spilled(X[:2], [X[2:4]])[np.array([3, 0])], X[[3, 0]])
 
 
 @pytest.mark.slow

@@ -19,15 +19,14 @@ from jaxtyping import PyTree
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.storage.migrations import fingerprint
 from gossip_jax.runner.storage.provenance import identity
-from gossip_jax.runner.tasks import hashing, loading, registry
+from gossip_jax.runner.tasks import hashing, loading, registry, sketches
 from gossip_jax.runner.util import strict_json
 
 _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 _CORNER = 32  # the values along each axis of a frozen array that were summed
 _TOLERANCE = 1e-5
-_ONLY_SOURCE = "its digest differs, and a release before 0.9.0 did not record what it computes"
+_ONLY_SOURCE = "a release before 0.9.0 did not record what it computes"
 
 
 def upgrade_config(stored: Any, saved: Iterable[Mapping[str, Any]]) -> Any:
@@ -71,17 +70,22 @@ def changes(
     last = starts[-1]
     is_own = not registry.is_built_in(config.data.task)
     has_other_frozen = is_own and "frozen" in last and not has_frozen(last, frozen())
-    now = {name: _code(name, config, frozen) for name in last.get("code", {})}
+    now = {name: _code(name, config) for name in last.get("code", {})}
     return ("frozen parameters",) * has_other_frozen, (
         *((name, _ONLY_SOURCE) for name in edited([last, {"code": now}])),
     )
 
 
 def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
-    """Compares frozen parameters: by hash, or else by names, shapes and two sums over each corner."""
+    """Compares frozen parameters: by hash or sketch, or else by shapes and sums over each corner."""
     if "identity" in start:
         hashes = {one["parts"].get("frozen parameters") for one in start["identity"]}
-        return None in hashes or hashing.of_arrays(frozen) in hashes  # a built-in task checks its own
+        if None in hashes or hashing.of_arrays(frozen) in hashes:  # a built-in task checks its own
+            return True
+        stored = {one.get("sketches", {}).get("frozen parameters") for one in start["identity"]} - {
+            None
+        }
+        return any(sketches.are_close(sketches.from_text(one), sketches.of(frozen)) for one in stored)
     shapes, total, magnitude, stored = hashlib.sha256(), 0.0, 0.0, start["frozen"]
     for name, leaf in leaves.by_name(frozen).items():
         local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
@@ -102,15 +106,13 @@ def with_checksum(stored: Mapping[str, Any], now: Mapping[str, Any]) -> Mapping[
     return now if identity(stored) == identity(plain) else stored
 
 
-def _code(name: str, config: Resolved, frozen: Callable[[], PyTree]) -> str:
+def _code(name: str, config: Resolved) -> str:
+    """Returns the digest of a graph or a source file. That of an object is no longer made."""
     value, directory = config[name], config.data.task_dir
     if name == "graph":
         return f"{hash(own.graph(value, directory, config['workers'])):08x}"
-    if name == "task" and config.data.task_object is not None:
-        with loading.user_code("the task"):
-            return fingerprint.of_task(config, config.data.task_object, frozen())
-    if isinstance(value, own.Given):
-        return fingerprint.of(value.value)
+    if isinstance(value, own.Given) or (name == "task" and config.data.task_object is not None):
+        return ""
     own.find(name, value, directory, object)
     return loading.digest_of(value, directory) or ""
 

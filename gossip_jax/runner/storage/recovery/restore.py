@@ -209,11 +209,13 @@ class _Survey:
             },
         )
 
-    def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> str:
+    def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
         """Raises ValueError if the code or the data have changed, unless the user accepts that."""
         setup, group, checkpoints = self._setup, self._group, self._journal.checkpoints
         start_over = checkpoints.how_to_start_over
-        own = changes.since(notes["provenance"], setup.identity, setup.local_workers)
+        is_survivor = any(part.name is None for part in self.own(self.parts))
+        starts = changes.starts_in(notes)
+        own = changes.since(starts, setup.identity, setup.local_workers, replays=not is_survivor)
         if group.has_restarted or any(part.name is None for part in chosen.parts):
             own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
         every = group.gather((own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes")
@@ -231,7 +233,7 @@ class _Survey:
             log.warning(f"{found}; the run continues, and records that")
         elif is_outdated(setup.config.settings(), notes["provenance"]):
             log.warning(f"{setup.config.spec.name} was changed since this run began; {start_over}")
-        return str(found)
+        return found
 
     def _decide(self, processes: Collection[int]) -> State | OtherRuns | Undecided:
         return history.choose(

@@ -1,0 +1,310 @@
+"""The trainer's input: puts the batches of consecutive steps on the devices, a block at a time."""
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from typing import NamedTuple, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import PyTree
+
+from gossip_jax.runner.tasks import data, sources
+from gossip_jax.runner.tasks.data import number_of
+from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.shards import sizes_of
+from gossip_jax.runner.trainer import capacity, layout, plan, resident
+from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer.capacity import num_bytes
+from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.read_ahead import Key, ReadAhead
+from gossip_jax.runner.trainer.readings import Reading, Readings
+from gossip_jax.runner.trainer.resident import Indexed, Rows
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Progress, Shares
+from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
+from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
+from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.spelling import flag
+
+T = TypeVar("T")
+
+_BLOCKS_AHEAD = 3  # that are read, with the present one
+_FIRST_STEPS = 8  # of the first block that has to be read
+
+
+class Form(NamedTuple):
+    """What blocks are like."""
+
+    steps: int  # at most
+    size: int  # the most bytes that are sent for one worker, unless a single step needs more
+    is_resident: bool = False  # whether the examples stay on the devices
+
+
+class Feed:
+    """The inputs of runs that differ only in their seed. Call `seek` and `use` first.
+
+    Attributes:
+      plans: of each run, for the present epoch.
+      batch: the shapes of that epoch's batches.
+    """
+
+    def __init__(self, setups: Sequence[Setup]):
+        self._setups, self._setup = setups, setups[0]
+        setup, program, traced = setups[0], setups[0].program, setups[0].traced
+        self.plans, self.batch = list[plan.Plan](), setup.batches.batch
+        self._batches = [one.batches for one in setups]
+        is_read = not setup.batches.is_in_memory
+        self._ahead = ReadAhead(self._batches, setup.identity.data.needs_readings) if is_read else None
+        self._local = np.array(setup.rows(setup.local_workers))
+        self._is_sampled = setup.config.communication.participation < 1
+        self._length, self._rows = 0, None
+        self._first_step: int | None = None
+        self._block: Block | None = None
+        self._next: Future[Block] | None = None
+        self._sender: tuple[Executor, int] | None = None  # with the step at which it stops
+        self._shares: Shares | None = None
+        workers = setup.workers if program.stepping is program.placement else setup.local_workers
+        if len(workers) < setup.config.training.workers:
+            traced[WORKERS] = np.array(workers, np.int32)
+        if FROZEN in traced:
+            traced[FROZEN] = layout.view(
+                program.frozen, program.placement, program.stepping, is_stacked=False
+            )
+        self._constants = program.stepping.share((stack([one.key for one in setups]), traced))
+
+    def seek(self, plans: Sequence[plan.Plan], runs: Sequence[Progress]) -> None:
+        """Prepares the steps after a pause. Raises ValueError if the task's source or stream fails."""
+        step, shares = self._setup.steps_done(runs[0]), runs[0].shares
+        self.plans, self._block, self._next = [*plans], None, None
+        self._first_step = step if self._first_step is None else self._first_step
+        done = self._steps_done(step, shares)
+        if self._ahead is None:
+            for batches in self._batches:
+                epochs = {worker: batches.order.epoch_of(own + 1) for worker, own in done.items()}
+                for epoch in {*epochs.values()}:
+                    batches.order.shuffle((one for one in epochs if epochs[one] == epoch), epoch)
+            return
+        self._ahead.readings = [progress.readings for progress in runs]
+        self._read_ahead(step, shares)
+        first = [*self._pieces(step, step + 1, shares)]
+        pieces = [*map(self._ahead.get, first)]
+        if pieces and self._batches[0].is_streamed:  # its shapes may change with the epoch
+            self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
+
+    def serve(
+        self,
+        take_steps: Callable[[], T],
+        end: int,
+        stopped: threading.Event,
+        must_stop: Callable[[], bool],
+    ) -> T:
+        """Returns the result of `take_steps`, and meanwhile prepares the blocks up to the step `end`.
+
+        See `ReadAhead.serve`. Sending takes a thread too, since a GPU runs a compiled loop in the
+        thread that launches it.
+        """
+        with ThreadPoolExecutor(1) as sender:
+            self._sender = sender, end
+            try:
+                return (
+                    self._ahead.serve(take_steps, stopped, must_stop) if self._ahead else take_steps()
+                )
+            finally:
+                self._sender = None
+
+    def readings(self, carry: Carry) -> list[Readings]:
+        """Returns each run's digests of what all workers have read. All processes must call it."""
+        if self._ahead is None or not self._setup.identity.is_own:
+            return [{} for _ in self._setups]
+        self._read_ahead(carry.step, carry.shares)
+        local, group = self._setup.local_workers, self._setup.group
+        found = [dict(of_run) for of_run in self._ahead.readings]  # a lost worker keeps its own
+        for of_run in found:
+            own = [(worker, of_run[worker]) for worker in local if worker in of_run]
+            for of_process in group.gather(own, list[tuple[int, Reading]], "the digests of the data"):
+                of_run.update(of_process)
+        return [*found]
+
+    def use(self, form: Form) -> bool:
+        """Gives the next blocks a form. Returns False if the examples cannot stay on the devices."""
+        self._rows, self._block = self._resident_rows() if form.is_resident else None, None
+        each = 4 * number_of(self.batch) if form.is_resident else num_bytes(self.batch)
+        self._length = min(form.steps, self._setup.updates_per_epoch, form.size // each or 1)
+        return form.is_resident == (self._rows is not None)
+
+    def release(self) -> None:
+        """Frees all examples on the devices."""
+        self._rows = self._block = None
+        self._setup.resident.drop(*self._batches)
+
+    def next(self, carry: Carry) -> Block:
+        """Returns the block that holds the next step, and starts to prepare the block after it."""
+        if self._block is None or carry.step not in self._block.steps or carry.shares != self._shares:
+            self._shares, self._block, sent, self._next = carry.shares, None, self._next, None
+            block = sent and sent.result()
+            self._read_ahead(carry.step, carry.shares)
+            self._block = block or self._from(carry.step)
+        # With shares, it is not known yet what the next block holds.
+        if self._sender and self._next is None and self._shares is None:
+            sender, end = self._sender
+            if self._block.steps.stop < end:
+                self._next = sender.submit(xla.as_here(self._from), self._block.steps.stop)
+        return self._block
+
+    def _steps_done(self, step: int, shares: Shares | None) -> dict[int, int]:
+        """Returns the own steps of this process's workers."""
+        (done,) = plan.own_steps(self._setup, shares, np.array([step]))[:, self._local].tolist()
+        return dict(zip(self._setup.local_workers, done, strict=True))
+
+    def _read_ahead(self, step: int, shares: Shares | None) -> None:
+        if self._ahead is not None:
+            stop = step + _BLOCKS_AHEAD * max(self._length, 1)
+            self._ahead.advance(self._steps_done(step, shares), self._pieces(step, stop, shares))
+
+    def _pieces(self, start: int, stop: int, shares: Shares | None) -> Iterator[Key]:
+        """Yields the pieces that the steps from `start` to `stop` read, in the order of those steps."""
+        setup, workers = self._setup, self._setup.local_workers
+        steps = np.arange(start, min(stop, setup.batches.num_steps) + 1)
+        own = plan.own_steps(setup, shares, steps)[:, self._local]
+        reads = np.diff(own, axis=0) > 0
+        if self._is_sampled:
+            reads &= sampled(setup.config, setup.workers, steps[1:])[:, [*workers]]
+        rows, count = np.nonzero(reads)[1], len(workers)
+        found = list[tuple[int, Key]]()
+        for seed, batches in enumerate(self._batches):
+            named, firsts = np.unique(
+                batches.piece_of(own[1:][reads]) * count + rows, return_index=True
+            )
+            keys = (Key(seed, workers[one % count], one // count) for one in named.tolist())
+            found += zip(firsts.tolist(), keys, strict=True)
+        return (key for _, key in sorted(found))
+
+    def _from(self, step: int) -> Block:
+        steps, part = range(step, self._end(step)), slice(1 + step - self.plans[0].first_step, None)
+        communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
+        trains = plan.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
+        trains, rows = trains.max(axis=0)[:, self._local], np.arange(len(self._local))
+        inputs = None if self._is_sampled else self.send(steps, rows, trains)
+        return Block(steps, communicates, trains, inputs)
+
+    def _end(self, step: int) -> int:
+        setup = self._setup
+        end = min(step + self._length, self.plans[0].last_step)
+        if self._ahead is not None:  # blocks grow, so that the first steps need not wait for a long one
+            end = min(end, step + max(step - (self._first_step or 0), _FIRST_STEPS))
+        if self._is_sampled:  # the next period has other cohorts
+            end = min(end, (step // setup.config.sync_period + 1) * setup.config.sync_period)
+        # A block ends before a slow worker's next epoch, which has another order.
+        own_steps = plan.own_steps(setup, self._shares, np.arange(step, end + 1))
+        epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
+        return step + int((own_steps[1:] <= epoch_ends).all(axis=1).sum())
+
+    def send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
+        """Puts the inputs of some of this process's workers on the devices. See `Block`."""
+        setup, program, (key, traced) = self._setup, self._setup.program, self._constants
+        numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)
+        at = numbers - self.plans[0].first_step
+        planned = [(one.rounds, one.absent, one.alpha) for one in self.plans]
+        rounds, absent, alpha = stack(jax.tree.map(lambda leaf: leaf[at], planned))
+        reads = np.zeros((self._length, len(rows)), bool)
+        reads[: len(steps)] = True
+        if self._shares is not None or self._is_sampled:  # one seed, and a program for these workers
+            reads[: len(steps)] = trains
+            absent = ~reads
+        workers = np.array(setup.local_workers, np.int32)[rows]
+        own_steps = plan.own_steps(setup, self._shares, numbers)[:, self._local[rows]]
+        batches = self._gather(workers, own_steps, reads)
+        if self._is_sampled:
+            batches = program.cohorts.placement.scatter(batches)
+            traced = traced | {WORKERS: program.stepping.share(workers)}
+        else:
+            batches = self._scatter(batches)
+        batches = batches if self._rows is None else Indexed(self._rows, batches)
+        rounds, absent, alpha = program.stepping.share((rounds, absent, alpha))
+        return Inputs(batches, Shared(rounds, absent, key, traced, alpha))
+
+    def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
+        """Returns the batches, or their indices, of the workers' own steps [K, workers]."""
+        like = self.batch if self._rows is None else np.empty(number_of(self.batch), np.int32)
+        (like, structure), seeds = jax.tree.flatten(like), len(self._batches)
+        leaves = [np.zeros((len(workers), seeds, len(steps), *one.shape), one.dtype) for one in like]
+        for row, worker in enumerate(workers.tolist()):
+            at = np.flatnonzero(reads[:, row])
+            for seed, batches in enumerate(self._batches if len(at) else ()):
+                if self._rows is not None:
+                    leaves[0][row, seed, at] = batches.order.places(worker, steps[at, row])
+                    continue
+                for chosen, found in self._read(seed, worker, steps[at, row]):
+                    for leaf, values in zip(leaves, jax.tree.leaves(found), strict=True):
+                        leaf[row, seed, at[chosen]] = values
+        return structure.unflatten(leaves if seeds > 1 else [leaf[:, 0] for leaf in leaves])
+
+    def _read(
+        self, seed: int, worker: int, steps: np.ndarray
+    ) -> Iterator[tuple[np.ndarray | slice, PyTree]]:
+        """Yields a worker's batches in parts, each with its places among the steps."""
+        batches = self._batches[seed]
+        if self._ahead is None:
+            yield slice(None), batches.read(worker, steps)
+            return
+        pieces = batches.piece_of(steps)
+        for piece in np.unique(pieces).tolist():
+            found, chosen = self._ahead.get(Key(seed, worker, piece)), pieces == piece
+            _require_like(self.batch, found)
+            yield chosen, data.take(found, steps[chosen] - batches.steps_of(piece).start)
+
+    def _scatter(self, own: PyTree) -> PyTree:
+        program = self._setup.program
+        return layout.view(program.local.scatter(own), program.local, program.stepping)
+
+    def _resident_rows(self) -> Rows | None:
+        """Returns the shards of this process's workers on the devices, if they can stay there."""
+        setup, local = self._setup, self._setup.program.local
+        if (rows := setup.resident.get(*self._batches)) is not None:
+            return rows
+        if self._ahead or self._is_sampled or setup.config.training.devices_per_worker > 1:
+            return None
+        length = max(int(sizes_of(one.shards).max()) for one in self._batches)
+        count = len(self._batches) * local.workers_per_device
+        used = 2 * count * num_bytes(setup.worker_state) + num_bytes(setup.program.frozen)
+        size = count * length * num_bytes(self.batch) // number_of(self.batch)
+        if not resident.fits(size, capacity.free(local, setup.host, used)):
+            return None
+
+        def of_run(batches: Batches) -> PyTree:
+            assert batches.shards is not None
+            padded = [np.resize(batches.shards[worker], length) for worker in setup.local_workers]
+            return data.take(batches.train, np.stack(padded))
+
+        shards = stack([*map(of_run, self._batches)], axis=1)
+        rows = self._scatter(Rows.of(shards, 2 + (len(self._batches) > 1)))
+        setup.resident.put(rows, *self._batches)
+        return rows
+
+
+def _require_like(batch: PyTree, batches: PyTree) -> None:
+    """Raises ValueError unless the batches of several steps can be put into a block of such a batch."""
+    expected, found = jax.tree.leaves(batch), jax.tree.leaves(batches)
+    if jax.tree.structure(batch) != jax.tree.structure(batches) or not all(
+        one.shape == other.shape[1:]
+        and (one.dtype == other.dtype or sources.holds(one.dtype, other.dtype))
+        for one, other in zip(expected, found, strict=True)
+    ):
+        first = ", ".join(f"{one.dtype}{[*one.shape]}" for one in expected)
+        later = ", ".join(f"{one.dtype}{[*one.shape[1:]]}" for one in found)
+        raise UserCodeError(
+            f"the task's stream gives batches of the shapes {first} and {later}: pad them to one shape "
+            f"for all workers and all steps between two validations, and with {flag('balance', True)} "
+            f"or {flag('shares')} for the whole run"
+        )
+
+
+def stack(trees: Sequence[PyTree], axis: int = 0) -> PyTree:
+    """Stacks the values of several seeds along a new axis. A single seed's stay as they are."""
+
+    def of_leaves(*leaves: PyTree) -> PyTree:
+        return (np if isinstance(leaves[0], np.ndarray) else jnp).stack(leaves, axis)
+
+    return trees[0] if len(trees) == 1 else jax.tree.map(of_leaves, *trees)

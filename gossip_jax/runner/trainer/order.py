@@ -1,0 +1,91 @@
+"""The order in which each worker reads the examples of its shard."""
+
+from collections.abc import Iterable
+
+import numpy as np
+from jax import Array
+
+from gossip_jax._base.keys import Purpose
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.tasks.shards import EQUAL
+from gossip_jax.runner.util.shuffling import permutations
+
+_ASYNCHRONOUS_STEPS = 32  # of an interval, for workers whose epochs are not known in advance
+
+
+class Order:
+    """Gives each step of a worker its examples. Steps are the worker's own, and count from 1.
+
+    With equal shards and `--epochs`, each epoch is a new permutation of the shard. Otherwise a worker
+    cycles through its shard and shuffles each pass, so the order does not depend on the validations.
+
+    Attributes:
+      interval: the steps of an epoch.
+    """
+
+    def __init__(self, config: Resolved, key: Array, sizes: np.ndarray | None, updates_per_epoch: int):
+        """`sizes` are the lengths of the shards, or None for a stream, which has its own order."""
+        self._settings, self._key, self._sizes = config.training, key, sizes
+        self._is_asynchronous = config.asynchrony.asynchronous
+        self.interval = _ASYNCHRONOUS_STEPS if self._is_asynchronous else updates_per_epoch
+        has_epochs = config.data.shards in EQUAL and self._settings.eval_every is None
+        self._cycles = self._is_asynchronous or not has_epochs
+        self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
+        self._epochs: dict[int, tuple[int, np.ndarray]] = {}  # each worker's latest, and its places
+        self._passes: dict[int, tuple[int, np.ndarray]] = {}  # likewise
+
+    def epoch_of(self, step: int) -> int:
+        """Returns the epoch of a step, counted from 1."""
+        return int(step - 1) // self.interval + 1
+
+    def steps_of(self, epoch: int) -> range:
+        """Returns the steps of an epoch. The last epoch of a run may be shorter."""
+        end = epoch * self.interval
+        last = end if self._is_asynchronous else min(end, self._settings.steps or end)
+        return range(end - self.interval + 1, last + 1)
+
+    def places(self, worker: int, steps: np.ndarray) -> np.ndarray:
+        """Returns int [steps, B]: places in the worker's shard, for ascending steps of one epoch.
+
+        For a stream, the places are among the examples that the stream gives in that epoch.
+        """
+        if not self._shuffles_epochs:
+            return self._in_turn(worker, range(steps[0], steps[-1] + 1))[steps - steps[0]]
+        self.shuffle([worker], self.epoch_of(steps[0]))
+        return self._epochs[worker][1][(steps - 1) % self.interval]
+
+    def shuffle(self, workers: Iterable[int], epoch: int) -> None:
+        """Draws the order of an epoch. That is faster for several workers than for each in turn."""
+        workers = [one for one in workers if self._epochs.get(one, (0,))[0] != epoch]
+        if not (workers and self._shuffles_epochs):
+            return
+        steps, size = self.steps_of(epoch), self._settings.local_batch
+        count = len(steps) * size
+        indices = np.array([(steps.start, worker) for worker in workers])  # as in `train_epoch`
+        if self._is_asynchronous:
+            seeds = ([self._settings.seed, worker, steps.start] for worker in workers)
+            orders = [np.random.default_rng(seed).permutation(count) for seed in seeds]
+        else:
+            length = count if self._cycles or self._sizes is None else int(self._sizes[0])
+            orders = permutations(self._key, Purpose.SHUFFLE, indices, length)
+        for worker, order in zip(workers, orders, strict=True):
+            places = self._in_turn(worker, steps).ravel()[order] if self._cycles else order[:count]
+            self._epochs[worker] = epoch, places.reshape(len(steps), size)
+
+    def _in_turn(self, worker: int, steps: range) -> np.ndarray:
+        """Returns the places of a worker that cycles through its shard."""
+        size = self._settings.local_batch
+        start, count = (steps.start - 1) * size, len(steps) * size
+        if self._sizes is None:
+            return start % (self.interval * size) + np.arange(count).reshape(-1, size)
+        length = int(self._sizes[worker])
+        numbers = range(start // length, (start + count - 1) // length + 1)
+        passes = [self._pass(worker, number, length) for number in numbers]
+        passes[0] = passes[0][start % length :][:count]
+        return np.concatenate(passes)[:count].reshape(-1, size)
+
+    def _pass(self, worker: int, number: int, length: int) -> np.ndarray:
+        if self._passes.get(worker, (-1,))[0] != number:
+            random = np.random.default_rng([self._settings.seed, worker, number])
+            self._passes[worker] = number, random.permutation(length)
+        return self._passes[worker][1]

@@ -1,0 +1,139 @@
+"""Reads a source or a stream a few blocks ahead of the steps, and digests what the steps have used.
+
+The user's code may be bound to the thread that made it, as a database connection is. So that thread
+reads, and it is the steps that get a new one.
+"""
+
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from typing import NamedTuple, TypeVar
+
+from jaxtyping import PyTree
+
+from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.trainer import readings
+from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer.readings import Reading, Readings
+from gossip_jax.runner.util import xla
+
+T = TypeVar("T")
+
+
+class Key(NamedTuple):
+    """Names a piece. See `Batches`."""
+
+    seed: int  # the place of the run among those that train together
+    worker: int
+    piece: int
+
+
+class _Piece(NamedTuple):
+    batches: PyTree = None
+    sketch: Sketch | None = None
+    error: ValueError | None = None  # which is raised only if the steps get this far
+
+
+class ReadAhead:
+    """Holds the pieces that the next steps need.
+
+    Args:
+      batches: those of each run.
+      is_digested: whether to record what the workers read.
+
+    Attributes:
+      readings: of each run, up to the steps of the last call of `advance`.
+    """
+
+    def __init__(self, batches: Sequence[Batches], is_digested: bool):
+        self._batches, self._is_digested = batches, is_digested
+        self.readings: list[Readings] = [{} for _ in batches]
+        self._pieces: dict[Key, _Piece] = {}
+        self._wanted: list[Key] = []  # in the order of their steps
+        self._needed: list[Key] = []  # by a thread that waits for them
+        self._changed, self._is_serving = threading.Condition(), False
+        self._reader = threading.current_thread()
+
+    def advance(self, steps_done: Mapping[int, int], wanted: Iterable[Key]) -> None:
+        """Digests the pieces that each worker has begun, and replaces those held by the wanted ones."""
+        with self._changed:
+            for key in sorted(self._pieces) if self._is_digested else ():
+                (seed, worker, number), piece = key, self._pieces[key]
+                batches, before = self._batches[seed], self.readings[seed]
+                if piece.error is None and batches.steps_of(number).start <= steps_done[worker]:
+                    reading = before.get(worker, Reading()).with_piece(batches, number, piece.sketch)
+                    self.readings[seed] = {**before, worker: reading}
+            wanted = [*wanted]
+            self._pieces = {key: self._pieces[key] for key in wanted if key in self._pieces}
+            self._wanted = [key for key in reversed(wanted) if key not in self._pieces]
+            self._changed.notify_all()
+
+    def get(self, key: Key) -> PyTree:
+        """Returns the batches of a piece, and waits for them if necessary.
+
+        Raises:
+          ValueError: the task's source or stream failed.
+        """
+        if threading.current_thread() is self._reader:
+            self._read(key)
+        with self._changed:
+            while key not in self._pieces:
+                if not self._is_serving:
+                    raise CancelledError
+                self._needed.append(key)
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: key not in self._needed or not self._is_serving)
+            piece = self._pieces[key]
+        if piece.error is not None:
+            raise piece.error
+        return piece.batches
+
+    def serve(
+        self, take_steps: Callable[[], T], stopped: threading.Event, must_stop: Callable[[], bool]
+    ) -> T:
+        """Calls `take_steps` in a new thread, reads until it has ended, and returns its result.
+
+        Once the steps have `stopped` or `must_stop`, only the pieces that they wait for are read. An
+        error in this thread sets `stopped`.
+        """
+        self._is_serving = True
+        with ThreadPoolExecutor(1) as thread:
+            steps = thread.submit(xla.as_here(take_steps))
+            steps.add_done_callback(lambda _: self._stop_serving())
+            try:
+                while key := self._next(lambda: stopped.is_set() or must_stop()):
+                    self._read(key)
+            except BaseException:
+                stopped.set()
+                self._stop_serving()
+                raise
+            return steps.result()
+
+    def _stop_serving(self) -> None:
+        with self._changed:
+            self._is_serving, self._needed = False, []
+            self._changed.notify_all()
+
+    def _next(self, is_stopping: Callable[[], bool]) -> Key | None:
+        """Waits for a piece to read. Returns None when the steps have ended."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: not self._is_serving or self._needed or (self._wanted and not is_stopping())
+            )
+            if not self._is_serving:
+                return None
+            return self._needed[0] if self._needed else self._wanted.pop()
+
+    def _read(self, key: Key) -> None:
+        if (piece := self._pieces.get(key)) is None:
+            batches = self._batches[key.seed]
+            try:
+                found = batches.read_piece(key.worker, key.piece)
+                sketch = readings.sampled(batches, key.piece, found) if self._is_digested else None
+                piece = _Piece(found, sketch)
+            except ValueError as error:
+                piece = _Piece(error=error)
+        with self._changed:
+            self._pieces[key] = piece
+            self._needed = [one for one in self._needed if one != key]
+            self._changed.notify_all()
