@@ -324,7 +324,7 @@ def _progress_of(
     state, start = program.of_all(carry.state), setups[0].steps_done(runs[0])
     taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
-    is_complete = carry.step == plans[0].last_step
+    is_complete = carry.step == setups[0].steps_after(plans[0].epoch)
     if watch is not None:
         found = program.placement.gather(program.of_all(carry.tally.first_nonfinite))
         earlier = found if watch.first_nonfinite is None else watch.first_nonfinite

@@ -27,13 +27,16 @@ _DRAWN_AT_ONCE, _MOST_DRAWN = 128, 512  # steps; one length for a run, so that i
 
 
 class Plan(NamedTuple):
-    """The T steps of an epoch, on the host, after the last one of the epoch before at index 0."""
+    """The T steps of an epoch, on the host, after the last one of the epoch before at index 0.
+
+    With a controller, it holds only the steps from the run's present one to the next decision.
+    """
 
     rounds: gj.Round  # [1 + T], without lost and skipping workers
     absent: np.ndarray | None  # bool [1 + T, W]: who skips which step; None if nobody can
     communicates: np.ndarray  # bool [1 + T]: whether the protocol acts
     epoch: int
-    last_step: int  # a shorter last epoch ends before the arrays do
+    last_step: int  # the arrays may hold more steps
     active: np.ndarray  # the workers that are present, and were not isolated before this epoch
     alpha: np.ndarray | None  # float32 [1 + T], if it varies
 
@@ -51,7 +54,7 @@ class Plan(NamedTuple):
         return bool(self.communicates[step - self.first_step])
 
     def next_round(self, step: int) -> int:
-        """Returns the first later step at which it does, or else the epoch's last step."""
+        """Returns the first later step at which it does, or else the plan's last step."""
         later = self.communicates[1 + step - self.first_step :]
         return step + 1 + int(later.argmax()) if later.any() else self.last_step
 
@@ -113,7 +116,12 @@ def of_next_epoch(
     workers, config, plans = setups[0].workers, setups[0].config, list[Plan]()
     isolated = [progress.isolated.keys() & workers for progress in runs]  # the lost have no rows
     for setup, progress in zip(setups, runs, strict=True):
-        rounds, absent = draw(setup, setup.steps_after(progress.epoch), 1 + setup.steps_after(1)), None
+        epoch, began = progress.epoch + 1, setup.steps_after(progress.epoch)
+        first, length, last = began, setup.steps_after(1), setup.steps_after(epoch)
+        if config.is_controlled:  # the p of later steps is not decided yet
+            first, length = setup.steps_done(progress), min(length, config["control_every"])
+            last = int(min(last, setup.control.next_decision(first)))
+        rounds, absent = draw(setup, first, 1 + length), None
         if muted is not None:
             is_muted = np.isin(np.arange(rounds.num_workers), [*muted.workers])[None]
             rounds = mask_workers(rounds, is_muted & (rounds.step == muted.step)[:, None])
@@ -129,10 +137,9 @@ def of_next_epoch(
             away = tuple(setup.rows(sorted(isolated[0])))
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, away))
         rounds = jax.device_get(rounds)
-        epoch, began = progress.epoch + 1, setup.steps_after(progress.epoch)
         active = np.array([one for one in workers if progress.isolated.get(one, math.inf) > began])
         acts, alpha = communicates(setup, rounds), setup.control.at("alpha", np.asarray(rounds.step))
-        plans.append(Plan(rounds, absent, acts, epoch, setup.steps_after(epoch), active, alpha))
+        plans.append(Plan(rounds, absent, acts, epoch, last, active, alpha))
     return plans
 
 

@@ -270,6 +270,13 @@ def test_a_schedule_may_miss_its_end_by_rounding(value, right):
     assert made.at("p", np.array([1, 2])).tolist() == [right, right]
 
 
+def test_a_controlled_plan_ends_at_the_next_decision():
+    settings = SETTINGS | {"steps": 10_000, "eval_every": 10_000, "control_every": 5}
+    setup = set_up(Config(**settings, target_distance=1.0, task=TASK.name, task_object=TASK))
+    (planned,) = plan.of_next_epoch([setup], [initial_progress(setup)._replace(offset=7)])
+    assert (planned.first_step, planned.last_step, len(planned.communicates)) == (7, 10, 6)
+
+
 @pytest.mark.parametrize("p", ["1e999999999,0@3", "1,0@1e999999999%"])
 def test_a_huge_exponent_is_refused_without_being_computed(p):
     with pytest.raises(ValueError, match="must be a number"):
