@@ -134,6 +134,9 @@ class Difference(Requirement):
         self, runs: dict[str, RowRuns], links: Sequence[LinkRecord], confidence: float
     ) -> Finding:
         for label, row in runs.items():
+            if row.diverged_seeds:
+                seeds = ", ".join(map(str, row.diverged_seeds))
+                return Finding(Verdict.UNDECIDED, f"diverged: {label} seed {seeds}")
             if row.missing_seeds:  # they may have diverged, which would bias the others
                 seeds = ", ".join(map(str, row.missing_seeds))
                 return Finding(Verdict.UNDECIDED, f"missing: {label} seed {seeds}")

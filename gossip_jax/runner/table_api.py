@@ -20,6 +20,7 @@ from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.run import caller
 from gossip_jax.runner.run.display import cell_of
 from gossip_jax.runner.sweep import command, table_file
+from gossip_jax.runner.sweep.defaults import require_equal_defaults
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.planned_run import model_path
@@ -169,7 +170,7 @@ def _plan(source: Source, options: TableOptions) -> Plan:
     runs = functools.partial(options.runs, table, rows, options.named_seeds)
     paths = {run.record_path(options.out) for run in runs()}  # refuses settings that are out of range
     Results(options.out, [table])  # a table that contradicts a record must not replace its copy
-    warnings = [*options.warnings(rows), *matcher.warnings]
+    warnings = [*require_equal_defaults(table, options.out), *options.warnings(rows), *matcher.warnings]
     lacking = [path for path in paths if path.exists() and not model_path(path).exists()]
     if options.keep_models and lacking:
         warnings.append(

@@ -47,6 +47,7 @@ def write_run(
     train_examples: int | None = None,
     provenance: dict[str, Any] | None = None,
     worker_step: float = 0.0001,
+    diverged: bool = False,
 ) -> Path:
     """Writes a run in which worker 0 has the score `rank0`. Other values follow by simple rules."""
     name = table.metric.name
@@ -74,6 +75,7 @@ def write_run(
             exchanges=int(400 * epoch * share),
             bytes_sent_per_worker=1e7 * 400 * epoch * share,
             seconds=8.0 * epoch,
+            diverged=diverged and epoch == measured[-1],
         )
         for epoch in measured
     )

@@ -4,6 +4,7 @@ Checksums identify a model or a dataset, so the settings that say where it is ma
 """
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import UnionType
@@ -15,6 +16,7 @@ from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.validation import BUILT_IN
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.registry import TASKS, arguments_of
+from gossip_jax.runner.util import keywords
 
 KINDS = {
     str: "a string",
@@ -26,6 +28,7 @@ KINDS = {
 }
 """The names of value types in error messages."""
 
+_RATE = re.compile(r"\d[\d.,/@%~ ]*")
 _TYPES = {name: kind for group in GROUPS.values() for name, kind in get_type_hints(group).items()}
 STORED = [name for name, one in FIELDS.items() if "not_stored" not in one.metadata]
 
@@ -118,6 +121,22 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(found[name], str) and not is_schedule:
             found[name] = Path(found[name]).name
     found["task_args"] = [one.partition("=")[0] for one in found["task_args"]]
-    pairs = (one.partition("=") for one in found["protocol_args"])
-    found["protocol_args"] = [f"{name}={Path(text).name}" for name, _, text in pairs]
+    for setting in ("optimizer_args", "protocol_args"):
+        texts = keywords.by_name(found[setting]).items()
+        found[setting] = [f"{name}={public_text(text)}" for name, text in texts]
     return found
+
+
+def public_text(text: str) -> str:
+    """Returns the text of an argument without the folders of any paths in it."""
+    return str(without_folders(keywords.parse_value(text))) if "/" in text else text
+
+
+def without_folders(value: Any) -> Any:
+    """Cuts each path in an argument's value to its last part. A fraction such as 1/32 is no path."""
+    if isinstance(value, dict):
+        return {without_folders(key): without_folders(one) for key, one in value.items()}
+    if isinstance(value, list | tuple | set):
+        return type(value)(map(without_folders, value))
+    is_path = isinstance(value, str) and "/" in value and not _RATE.fullmatch(value)
+    return Path(value).name if is_path else value

@@ -55,7 +55,7 @@ def default_command(table: Table, results: Path) -> list[str]:
     return ["gossip-jax", "table", table.file, "--out", str(out)] * bool(table.file)
 
 
-@np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
+@np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
 def build(
     results: Results, extensions: Sequence[Extension] = (), command: Command = default_command
 ) -> Document:
@@ -132,7 +132,9 @@ def _add_table(
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
     """Returns the commands that make exactly these runs: one for the rows with the same seeds."""
     found, table = [], rows[0].table
-    for seeds, some in grouped(rows, lambda runs: (*runs.seeds,)).items() if start else ():
+    for seeds, some in (
+        grouped(rows, lambda runs: (*sorted([*runs.seeds, *runs.stopped]),)).items() if start else ()
+    ):
         own = [runs.row.label for runs in some]
         words = [*start, "--rows", *own] if len(own) < len(table.rows) else [*start]
         named = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)
@@ -184,13 +186,31 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
 
 
 def _headline(rows: Sequence[RowRuns]) -> str:
+    """Returns the verdict on the rows of which no seed diverged, and names the others."""
+    names = dict(zip(map(id, rows), labels.legend_names([[runs] for runs in rows]), strict=True))
+    healthy = [runs for runs in rows if not runs.diverged_seeds]
+    text = _verdict(healthy, names) if healthy else "No row has trained with all its seeds."
+    diverged = [
+        f"{names[id(runs)]} ({len(runs.diverged_seeds)} of {runs.num_runs})"
+        for runs in rows
+        if runs.diverged_seeds
+    ]
+    if diverged:
+        text += f" Not ranked, since seeds diverged: {_listed(diverged)}."
+    return escaping.markdown(text + comparison.optimizer_warning(rows))
+
+
+def _listed(names: Sequence[str]) -> str:
+    return "; ".join(names) if len(names) <= 3 else f"{len(names)} other rows"
+
+
+def _verdict(rows: Sequence[RowRuns], names: Mapping[int, str]) -> str:
     """Calls the leading row the best only if its paired intervals against all others exclude 0."""
     metric, of = rows[0].table.metric, rows[0].main_score
     first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
     if not np.isfinite(first.scores(of)).all():
-        return escaping.markdown(f"No row has a finite test {metric.label} with all its seeds.")
-    names = dict(zip(map(id, rows), labels.legend_names([[runs] for runs in rows]), strict=True))
-    name, close = names.pop(id(first)), list[str]()
+        return f"No row has a finite test {metric.label} with all its seeds."
+    name, close = names[id(first)], list[str]()
     for runs in (runs for runs in rows if runs is not first):
         lead = comparison.paired(first, runs, of)
         if not (lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0):
@@ -201,11 +221,12 @@ def _headline(rows: Sequence[RowRuns]) -> str:
     basis = f"{SCORES[of]}, n = {len(first.records)}"
     text = f"{name} has a test {metric.label} of {score} after {first.length} ({basis}). {cost}"
     if close:
-        others = "; ".join(close) if len(close) <= 3 else f"{len(close)} other rows"
-        text += f" No row has a better mean, but these runs do not separate it from {others}."
+        text += f" No row has a better mean, but these runs do not separate it from {_listed(close)}."
+    elif rows[1:] and first.missing_seeds:  # earlier releases left no note of a diverged seed
+        text += " No row has a better mean, but some of its seeds are missing."
     elif rows[1:]:
         text += " It is the best: its paired 95% interval against each other row excludes 0."
-    return escaping.markdown(text)
+    return text
 
 
 def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[str, Page]) -> list[str]:
@@ -231,7 +252,7 @@ def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[st
 
 def provenance_page(results: Results) -> Page:
     """Returns the page on when and on which hardware and software the runs were made."""
-    paths = (f"runs/{path.parts[-3]}/{results.folder_of(path)}/{path.name}" for path in results.unused)
+    paths = (f"runs/{results.public_path(path)}" for path in results.unused)
     unused = ", ".join(map(escaping.code_span, paths))
     named = grouped(results.of(*results.tables), lambda runs: runs.table.name)
     by_table = {name: [one for runs in rows for one in runs.trials] for name, rows in named.items()}

@@ -1,13 +1,14 @@
 """Tables of scores: beside published ones, in detail, against a baseline, and by choice."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from rich.console import Console
 
 from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.stored import without_folders
 from gossip_jax.runner.report.results import (
     SCORES,
     SYMBOLS,
@@ -16,6 +17,7 @@ from gossip_jax.runner.report.results import (
     grouped,
     half_interval,
     is_number,
+    score_of,
     shown_settings,
     volumes,
     worker_scores,
@@ -23,17 +25,20 @@ from gossip_jax.runner.report.results import (
 from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
+from gossip_jax.runner.sweep.defaults import unequal_defaults
 from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
 
-_PROVISIONAL, _AT_EDGE, _MAY_HAVE_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
+_PROVISIONAL, _AT_EDGE, _SOME_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
+_SEED_MISSING = "#"
 _MARKS = {
-    _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a diverged "
+    _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a non-finite "
     "worker was handled otherwise than the table says.",
     _AT_EDGE: "at an edge of the grid: a better value may lie beyond.",
-    _MAY_HAVE_DIVERGED: "a worker was NaN or infinite at the end of a run, or a seed is missing, whose "
-    "run may have diverged.",
+    _SOME_DIVERGED: "the other seeds diverged: a worker became NaN or infinite. Means are over the "
+    "survivors alone, which flatters the row.",
+    _SEED_MISSING: "a seed is missing: its run has not finished, or diverged in an earlier release.",
     _EDITED: "the code or the data was changed within a run or between runs, or a change could not be "
     "ruled out, so they may not be comparable.",
     _OTHER_IMAGES: "a run did not have the dataset's standard images and labels, so it is not "
@@ -48,14 +53,20 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     """Returns the mean `difference` of two rows over the `n` seeds of both, and its 95% interval.
 
     A seed gives all rows the same data, shards and initial parameters. The interval, from `low` to
-    `high`, is Student's. It is infinite if the differences do not vary, as with one seed.
+    `high`, is Student's. It is infinite if the differences do not vary, as with one seed. `diverged`
+    counts the seeds that are left out, since they diverged in either row.
     """
-    own, theirs = (dict(zip(one.seeds, one.scores(of), strict=True)) for one in (runs, other))
+    own, theirs = (
+        {run.settings["seed"]: score_of(run, one.table.metric, of) for run in one.survivors}
+        for one in (runs, other)
+    )
+    common = {*runs.seeds, *runs.stopped} & {*other.seeds, *other.stopped}
     found = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
     mean, half = found.mean() if len(found) else math.nan, math.inf
     if len(found) and np.ptp(found) > _ROUNDING:
         half = float(half_interval(found))
-    return {"n": len(found), "difference": mean, "low": mean - half, "high": mean + half}
+    interval = {"low": mean - half, "high": mean + half}
+    return {"n": len(found), "diverged": len(common) - len(found), "difference": mean, **interval}
 
 
 def with_baselines(rows: Sequence[RowRuns]) -> list[tuple[RowRuns, RowRuns]]:
@@ -76,10 +87,24 @@ def show(console: Console, results: Results) -> None:
             console.print(grid.rich(console.width))
 
 
-@np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
+@np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
 def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
     """Returns a summary of each of `Results.parts`. That of full length has the published scores."""
-    return {length: _summary(rows, length) for length, rows in results.parts(table).items()}
+    return {
+        length: _summary(rows, length, _all_stopped(results, rows, length))
+        for length, rows in results.parts(table).items()
+    }
+
+
+def _all_stopped(results: Results, rows: Sequence[RowRuns], length: Length | None) -> dict[str, int]:
+    """Returns the number of diverged seeds of each row that has no record to show, by its label."""
+    table, shown = rows[0].table, {runs.row.label for runs in rows}
+    seeds = {
+        row.label: {one["seed"] for one in results.stopped(table, row, length or Length.of(row.config))}
+        for row in table.rows
+        if row.label not in shown
+    }
+    return {label: len(some) for label, some in seeds.items() if some}
 
 
 def not_run(results: Results, table: Table) -> Grid:
@@ -94,7 +119,7 @@ def not_run(results: Results, table: Table) -> Grid:
     return Grid("", header, lines).without_empty_columns()
 
 
-def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
+def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mapping[str, int]) -> Grid:
     table, metric = rows[0].table, rows[0].table.metric
     counts, changed = volumes(rows), _with_edited_code(rows)
     compared = () if length else SCORES  # published scores are of the full length
@@ -113,13 +138,13 @@ def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
             yield "length", f"{runs.length}{provisional}"
         else:
             yield min(units), f"{steps or epochs}{f' × {examples:,}' if examples else ''}{provisional}"
-        marks = _MAY_HAVE_DIVERGED * bool(runs.has_diverged or runs.missing_seeds)
+        marks = _SEED_MISSING * bool(runs.missing_seeds)
         marks += _OTHER_IMAGES * (not runs.has_standard_data) + _EDITED * (runs.row.label in changed)
-        yield "n", f"{len(runs.records)}{marks}"
+        yield "n", _count(len(runs.survivors), len(runs.diverged_seeds)) + marks
         for of, name in SCORES.items():
             ours, theirs = runs.scores(of), getattr(runs.row.published, of)
             if of in published:
-                is_comparable = theirs is not None and runs.is_full
+                is_comparable = theirs is not None and runs.is_full and not runs.diverged_seeds
                 yield f"{name}: {source}", _published(table, runs.row, of)
                 yield "ours", spread(metric, ours)
                 yield "difference", metric.difference(ours.mean() - theirs) if is_comparable else ""
@@ -128,15 +153,22 @@ def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
         for one in counts:
             yield f"bytes {one.word}" if counts[1:] else "bytes", percent(one.share(runs))
 
+    header = tuple(heading for heading, _ in cells(rows[0]))
     lines = tuple((*(text for _, text in cells(runs)),) for runs in rows)
+    for label, count in all_stopped.items():
+        texts = {"row": label, "n": _count(0, count)} | dict.fromkeys(
+            ("ours", *SCORES.values()), _DIVERGED
+        )
+        lines += (tuple(texts.get(heading, "") for heading in header),)
     return Grid(
         f"{table.title}; {length}" if length else table.title,
-        (*(heading for heading, _ in cells(rows[0])),),
+        header,
         lines,
         f"Test {_with_unit(metric)} after the last step: mean ± standard deviation over n seeds; "
         f"{'differences in percentage points; ' * bool(published and metric.is_share)}"
         f"bytes{' sent' * (len(counts) == 1)} as a share of All-reduce's."
         + _VOLUMES * (len(counts) > 1)
+        + optimizer_warning(rows)
         + _footnotes(lines),
     ).without_empty_columns()
 
@@ -147,15 +179,20 @@ def details(rows: Sequence[RowRuns]) -> Grid:
     scores = ("rank0", "aggregate", "mean", "worst")
 
     def cells(runs: RowRuns) -> dict[str, str]:
-        workers = np.hstack([worker_scores(one, metric) for one in runs.records])
-        worst, best = metric.worst_and_best(workers)
-        distance, exchanges = (runs.values(name).mean() for name in ("consensus_distance", "exchanges"))
+        span = distance = _DIVERGED
+        if survivors := runs.survivors:
+            workers = np.hstack([worker_scores(one, metric) for one in survivors])
+            span = " – ".join(map(metric.in_report, metric.worst_and_best(workers)))
+            distance = significant(
+                float(np.mean([one.result.consensus_distance for one in survivors])), 3
+            )
+        exchanges, marks = runs.values("exchanges").mean(), _OTHER_IMAGES * (not runs.has_standard_data)
         return {
             "row": runs.row.label,
-            "n": f"{len(runs.records)}{_OTHER_IMAGES * (not runs.has_standard_data)}",
+            "n": _count(len(survivors), len(runs.diverged_seeds)) + marks,
             **{SCORES[of]: spread(metric, runs.scores(of)) for of in scores},
-            "range": f"{metric.in_report(worst)} – {metric.in_report(best)}",
-            "distance": significant(distance, 3) if np.isfinite(distance) else _DIVERGED,
+            "range": span,
+            "distance": distance,
             "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
             **{f"MB {one.word}": megabytes(one.size(runs)) for one in counts},
             "steps/s": f"{runs.values('updates_per_second').mean():.1f}",
@@ -170,8 +207,6 @@ def details(rows: Sequence[RowRuns]) -> Grid:
         "Mean worker: the average of their scores. Range: over all workers of all runs. Distance: the "
         "consensus distance √(mean ‖θ_i − θ̄‖²) at the end. MB sent: by a worker, on average. Steps/s "
         "depend on the machine and its load, so they do not compare rows."
-        + f" {_DIVERGED}: a worker became NaN or infinite{', which counts as 0%' * metric.is_share}."
-        * any(_DIVERGED in line[1:] for line in lines)
         + _VOLUMES * (len(counts) > 1)
         + f" Warning: {_MARKS[_EDITED]}" * bool(_with_edited_code(rows))
         + _data_warnings(rows)
@@ -187,8 +222,8 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
         for one in found:
             text = {key: table.metric.difference(value) for key, value in one.items()}
             interval = f"{text['low']} to {text['high']}" if math.isfinite(one["low"]) else ""
-            cells += [text["difference"], interval]
-        lines.append((runs.row.label, str(found[0]["n"]), *cells))
+            cells += [text["difference"] if one["n"] else _DIVERGED, interval]
+        lines.append((runs.row.label, _count(int(found[0]["n"]), int(found[0]["diverged"])), *cells))
     return Grid(
         f"{table.title}; against {table.baseline}",
         ("row", "n", *(one for of in shown for one in (SCORES[of], "95% interval"))),
@@ -196,7 +231,9 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
         f"Test {table.metric.label}: the difference from {table.baseline}"
         f"{' in percentage points' * table.metric.is_share}, paired by seed, with the confidence "
         f"interval of its mean (Student's t). A difference is significant if its interval excludes 0. "
-        f"The intervals are not corrected for multiple comparisons.",
+        f"The intervals are not corrected for multiple comparisons."
+        + optimizer_warning(rows)
+        + _footnotes(lines),
     ).without_empty_columns()
 
 
@@ -209,12 +246,16 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
     def place(runs: RowRuns, choice: Choice) -> tuple[str, float | None]:
         values = runs.row.tuned_values(choice)
         rate = values.pop("learning_rate", None)
-        return ", ".join([runs.row.label, *(f"{name} {one}" for name, one in values.items())]), rate
+        return ", ".join(
+            [runs.row.label, *(f"{name} {without_folders(one)}" for name, one in values.items())]
+        ), rate
 
     for runs in rows:
         for choice, score in runs.tried.items():
             line, rate = place(runs, choice)
-            cells.setdefault(line, {})[rate] = metric.in_report(score)
+            cells.setdefault(line, {})[rate] = (
+                _DIVERGED if math.isnan(score) else metric.in_report(score)
+            )
         line, rate = place(runs, runs.choice)
         grid, is_at_edge = [*map(runs.row.tuned_values, runs.row.choices)], False
         for name, value in runs.row.tuned_values(runs.choice).items():
@@ -231,17 +272,27 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
         ("row", *("validation" if rate is None else f"{rate:g}" for rate in rates), "chosen"),
         lines,
         f"Final validation {_with_unit(metric)}, {CHOSEN_BY[table.chosen_by]}, with seed {TUNING_SEED} "
-        f"at each learning rate. The other seeds were run with the best choice."
-        f"{' A worker that became NaN or infinite counts as 0%.' * metric.is_share}"
-        + _footnotes(lines),
+        f"at each learning rate. The other seeds were run with the best choice." + _footnotes(lines),
     )
 
 
 def spread(metric: Metric, scores: np.ndarray) -> str:
-    """Formats the mean of scores and, if there are several, their standard deviation."""
+    """Formats the mean of `RowRuns.scores` and, if there are several, their standard deviation."""
+    if not len(scores):
+        return _DIVERGED
     mean = scores.mean()
     deviation = f" ± {metric.in_report(scores.std(ddof=1), like=mean)}" if len(scores) > 1 else ""
     return f"{metric.in_report(mean)}{deviation}"
+
+
+def optimizer_warning(rows: Sequence[RowRuns]) -> str:
+    """Returns a sentence if an earlier release gave the rows different optimizers by default."""
+    unequal = unequal_defaults([(runs.row, runs.records[0].settings) for runs in rows])
+    return f" Warning: {unequal}." if unequal else ""
+
+
+def _count(survivors: int, diverged: int) -> str:
+    return f"{survivors} of {survivors + diverged}{_SOME_DIVERGED}" if diverged else str(survivors)
 
 
 def _footnotes(lines: Sequence[tuple[str, ...]]) -> str:

@@ -103,9 +103,22 @@ def short_frequency(config: Resolved) -> str:
 
 
 def number_of_seeds(rows: Iterable[RowRuns]) -> str:
-    """Returns the number of runs of the rows, such as "3" or "1 to 5"."""
-    seeds = sorted({len(runs.records) for runs in rows})
+    """Returns the number of runs that the rows' means are over, such as "3" or "1 to 5"."""
+    seeds = sorted({len(runs.survivors or runs.records) for runs in rows})
     return f"{seeds[0]}" + (f" to {seeds[-1]}" if len(seeds) > 1 else "")
+
+
+def incidents(rows: Sequence[RowRuns]) -> str:
+    """Returns an addition to a legend's entry, if some runs of its rows diverged or ended early."""
+    counts = {
+        "diverged": sum(len(runs.diverged_seeds) for runs in rows),
+        "ended early": sum(runs.num_ended_early for runs in rows),
+    }
+    total = sum(runs.num_runs for runs in rows)
+    found = [
+        f"{count} of {total} {what}" if total > 1 else what for what, count in counts.items() if count
+    ]
+    return f" ({', '.join(found)})" if found else ""
 
 
 def abbreviations(table: Table) -> dict[str, str]:

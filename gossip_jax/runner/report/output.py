@@ -78,9 +78,11 @@ def export(document: Document, results: Results, directory: Path) -> None:
     """Writes each figure as PDF, and the `lines` as `runs.csv`, `curves.csv` and so on."""
     for name, figure in document.figures.items():
         static_charts.write_pdf(figure, directory / f"{name}.pdf")
-    for kind in (lines.runs, lines.curves, lines.trials, lines.differences):
-        found, text = kind(results), io.StringIO()
+    of_runs = (lines.runs, lines.curves, lines.trials)
+    files = {kind.__name__: kind(results, is_public=True) for kind in of_runs}
+    for name, found in (files | {"differences": lines.differences(results)}).items():
+        text = io.StringIO()
         columns, writer = lines.columns(found), csv.writer(text, lineterminator="\n")
         for cells in (columns, *(map(line.get, columns) for line in found)):
             writer.writerow(map(escaping.csv_cell, cells))
-        ownership.write(directory / f"{kind.__name__}.csv", text.getvalue().encode())
+        ownership.write(directory / f"{name}.csv", text.getvalue().encode())

@@ -44,7 +44,7 @@ class _Curve(NamedTuple):
     published: float  # NaN if there is no comparable score
 
 
-@np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
+@np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
 def plot(
     rows: Sequence[RowRuns],
     x: str = "steps",
@@ -89,6 +89,10 @@ def plot(
         remarks.append("Only the bytes that the protocol's contacts need are counted")
     if is_tuned and any(runs.row.grid[1:] for runs in rows):
         remarks.append("Other tuned settings have the values that were chosen")
+    if any(runs.survivors and runs.diverged_seeds for runs in shown):
+        remarks.append("Seeds that diverged are left out of the means")
+    if not is_points and any(0 < runs.num_ended_early < len(runs.records) for runs in shown):
+        remarks.append("After a seed has ended early, its curve is the mean of the others")
     if not all(runs.has_standard_data for runs in rows):
         remarks.append("These are not the standard images")
     what = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {axis.label}"
@@ -193,33 +197,58 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:
     return axis, lambda runs, _: one if is_number(one := value(runs)) else None
 
 
+_Point = list[tuple[Record, dict[str, Any]]]
+"""The runs that one point of a curve averages, each with its values there."""
+
+
 def _curve(
     runs: RowRuns, place: _Place, is_log: bool, quantity: _Quantity, band: Band | None, is_point: bool
 ) -> _Curve:
-    """Reduces a row over its seeds: at their ends, or at the steps at which all were measured."""
-    is_of_mean = quantity.of == "aggregate" or quantity.label.startswith("consensus distance")
-    measured = [
-        {one.updates for one in run.metrics if not (is_of_mean and one.mean_age)}
-        for run in runs.records
-    ]
-    steps, x, found = () if is_point else set.intersection(*measured), [], []
-    for run in runs.records:
-        last = _at_end(run) if quantity.is_final else run.metrics[-1].flat()
-        entries = [one.flat() for one in run.metrics if one.updates in steps] or [last]
-        x.append([place(runs, values) for values in entries])
-        found.append([quantity.read(run, values) for values in entries])
-    seeds, y = np.array(found)[..., 0], np.mean(found, axis=0).T
-    if band != "workers":
-        half = math.nan
-        if band and len(seeds) > 1:
-            half = results.half_interval(seeds) if band == "interval" else seeds.std(axis=0, ddof=1)
-        y[1:] = y[0] - half, y[0] + half
-    is_level = x[0][0] is None or (is_log and not np.any(x))
+    """Reduces a row over the seeds that did not diverge. If all did, it is drawn up to there."""
+    records = runs.survivors or runs.records
+    ends = [(run, _at_end(run) if quantity.is_final else run.metrics[-1].flat()) for run in records]
+    points = ([] if is_point else _validations(records, quantity)) or [ends]
+    x = [[place(runs, values) for _, values in point] for point in points]
+    y = np.array([_reduced(point, quantity, band) for point in points]).T
+    is_level = x[0][0] is None or (is_log and not any(map(any, x)))
     metric = runs.table.metric
     is_comparable = quantity.is_final and quantity.metric == metric and runs.is_full and not is_level
     published = getattr(runs.row.published, quantity.of) if is_comparable else None
-    places = np.empty(0) if is_level else np.mean(x, axis=0)
+    places = np.array([] if is_level else [np.array(one, float).mean() for one in x])
     return _Curve(runs, places, y, math.nan if published is None else metric.scale * published)
+
+
+def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]:
+    """Returns a point for each step at which all runs that had not ended measured the quantity."""
+    is_of_mean = (
+        quantity.of == "aggregate"
+        or quantity.label.endswith(" aggregate")
+        or quantity.label.startswith("consensus distance")
+    )
+    by_step: dict[int, _Point] = {}
+    for run in records:
+        for one in run.metrics:
+            if not (is_of_mean and one.mean_age):
+                by_step.setdefault(one.updates, []).append((run, one.flat()))
+    ends = [run.metrics[-1].updates for run in records]
+    return [
+        by_step[step]
+        for step in sorted(by_step)
+        if len(by_step[step]) == sum(step <= end for end in ends)
+    ]
+
+
+def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[float]:
+    """Returns the mean over a point's runs, and the edges of its band; NaN if one has diverged."""
+    if any(values["diverged"] for _, values in point):
+        return [math.nan] * 3
+    found = np.array([quantity.read(run, values) for run, values in point])
+    if band == "workers":
+        return found.mean(axis=0)
+    seeds, half = found[:, 0], math.nan
+    if band and len(seeds) > 1:
+        half = results.half_interval(seeds) if band == "interval" else seeds.std(ddof=1)
+    return [seeds.mean(), seeds.mean() - half, seeds.mean() + half]
 
 
 def _panels(curves: Sequence[_Curve], omit: Collection[str]) -> list[tuple[str, list[_Curve]]]:
@@ -256,16 +285,17 @@ def _series(
     rows = [[*{one.runs.row.label: one.runs for one in line}.values()] for line in lines]
     for line, own, name in zip(lines, rows, labels.legend_names(rows, omit), strict=True):
         style = labels.styles(table, free * (len(own) > 1), in_panels)[own[0].row.label]
+        incidents = labels.incidents([one.runs for one in line])
         x, (y, low, high) = np.hstack([one.x for one in line]), np.hstack([one.y for one in line])
         if not len(x):
             taken = [one.dash for one in series if not len(one.x)]  # it has no markers to tell it by
             dash = min((style.dash, *DASHES), key=taken.count)
-            name += " (sends nothing)" * (not setting)
+            name += " (sends nothing)" * (not setting) + incidents
             series.append(Series(name, (), y[-1:], style.color, dash, band=(low[-1:], high[-1:])))
             continue
         notes = [labels.short_frequency(one.runs.config) for one in line if is_points and not setting]
         style = style._replace(dash=style.dash * (len(x) > 1))
-        series.append(Series(name, x, y, *style, (low, high), is_points, notes))
+        series.append(Series(name + incidents, x, y, *style, (low, high), is_points, notes))
         if np.isfinite(scores := [one.published for one in line]).any():
             name += ": thesis" if table.is_from_thesis else ": published"
             theirs = style._replace(dash=":" * (len(x) > 1), is_hollow=not style.is_hollow)

@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip_jax.runner.config import Resolved, names_of, public
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.migrations.settings import from_stored
+from gossip_jax.runner.storage.migrations.settings import from_stored, upgrade
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import table_file
@@ -50,7 +50,7 @@ _T = TypeVar("_T")
 
 @dataclasses.dataclass(frozen=True)
 class RowRuns:
-    """The runs of a row at one length, in the order of their seeds."""
+    """The runs of a row at one length, in the order of their seeds. Only `survivors` have scores."""
 
     table: Table
     row: Row
@@ -60,6 +60,8 @@ class RowRuns:
     """The validation score of each choice that was run. `row` and `records` are of the best one."""
     trials: tuple[Record, ...] = ()
     """The runs of all choices."""
+    stopped: tuple[int, ...] = ()
+    """The seeds that diverged and were stopped, so that they have no record."""
 
     @property
     def config(self) -> Resolved:
@@ -81,7 +83,7 @@ class RowRuns:
         """Returns the runs of one choice from the grid."""
         found = [one for one in self.trials if self.row.choice_of(one.settings) == choice]
         found.sort(key=lambda record: record.settings["seed"])
-        return dataclasses.replace(self, row=self.row.at(choice), records=tuple(found))
+        return dataclasses.replace(self, row=self.row.at(choice), records=tuple(found), stopped=())
 
     def trials_along(self, name: str) -> list["RowRuns"]:
         """Returns the tuning run of each value of a tuned setting, at the others' best values."""
@@ -107,10 +109,17 @@ class RowRuns:
     def is_as_planned(self) -> bool:
         """Whether the whole grid was tried, no run ended early, and `on_nan` was the table's."""
         allowed = ("stop", self.config.faults.on_nan)  # a run that did not diverge records "stop"
+        is_handled_as_told = all(run.settings["on_nan"] in allowed for run in self.records)
+        return (
+            len(self.tried) >= len(self.row.choices) and is_handled_as_told and not self.num_ended_early
+        )
+
+    @property
+    def num_ended_early(self) -> int:
+        """The number of runs that a callback has ended before their last step."""
         epochs, _, steps = self.length
-        return len(self.tried) >= len(self.row.choices) and all(
-            run.settings["on_nan"] in allowed
-            and (run.result.updates >= steps if steps else run.metrics[-1].epoch == epochs)
+        return sum(
+            run.result.updates < steps if steps else run.metrics[-1].epoch != epochs
             for run in self.records
         )
 
@@ -132,22 +141,33 @@ class RowRuns:
 
     @property
     def missing_seeds(self) -> list[int]:
-        """The table's seeds below the highest one that have no record. They may have diverged."""
-        planned = self.table.seeds or range(max(self.seeds))
-        return [seed for seed in planned if seed < max(self.seeds) and seed not in self.seeds]
+        """The table's seeds below the highest one of whose runs nothing is known."""
+        known = {*self.seeds, *self.stopped}
+        planned = self.table.seeds or range(max(known))
+        return [seed for seed in planned if seed < max(known) and seed not in known]
 
     @property
-    def has_diverged(self) -> bool:
-        """Whether a worker was NaN or infinite at the end of a run."""
-        return not np.isfinite(self.values("consensus_distance")).all()
+    def survivors(self) -> tuple[Record, ...]:
+        """The runs that did not diverge."""
+        return tuple(record for record in self.records if not record.diverged)
+
+    @property
+    def diverged_seeds(self) -> list[int]:
+        """The seeds that diverged, whether or not their runs went on."""
+        return sorted([*self.stopped, *(one.settings["seed"] for one in self.records if one.diverged)])
+
+    @property
+    def num_runs(self) -> int:
+        """The number of seeds that have finished or diverged."""
+        return len(self.records) + len(self.stopped)
 
     def values(self, name: str) -> np.ndarray:
         """Returns a field of each run's result, or NaN where it was not counted: float64 [n, ...]."""
         return np.array([run.result.flat().get(name, np.nan) for run in self.records], np.float64)
 
     def scores(self, of: str) -> np.ndarray:
-        """Returns the test score of each run, for a key of `SCORES`: float64 [n]."""
-        return np.array([score_of(record, self.table.metric, of) for record in self.records], float)
+        """Returns the test score of each of the `survivors`, for a key of `SCORES`: float64 [n]."""
+        return np.array([score_of(record, self.table.metric, of) for record in self.survivors], float)
 
 
 def worker_scores(record: Record, metric: Metric) -> np.ndarray:
@@ -271,6 +291,11 @@ class Results:
                 self._match(path)
         for group in dict.fromkeys(_group(path) for path in paths if _group(path) not in groups):
             self._infer_tables(group)
+        self._stopped: dict[tuple[str, str, str, Length], list[dict[str, Any]]] = {}
+        for group in groups:
+            for note in sorted((directory / "runs" / group).glob(f"*/seed-*{records.DIVERGED}")):
+                if note.with_suffix(".json") not in self.records:
+                    self._match_divergence(note)
 
     @classmethod
     def of_folder(cls, directory: Path, tables: Sequence[Table] = ()) -> "Results":
@@ -313,10 +338,12 @@ class Results:
         """Makes one table of records, by their files. Raises ValueError if their metrics differ."""
         folders = grouped(found, lambda path: os.path.abspath(path.parent))
         common = os.path.commonpath([*map(os.path.dirname, folders)])
-        rows = [
-            Row(os.path.relpath(one, common), from_stored(found[files[0]].settings))
-            for one, files in folders.items()
-        ]
+        rows = list[Row]()
+        for folder, (first, *_) in folders.items():
+            parts = (
+                _public_folder(one, found[first]) for one in Path(folder).relative_to(common).parts
+            )
+            rows.append(Row("/".join(parts) or ".", from_stored(found[first].settings)))
         metrics = dict.fromkeys(row.config.task.metric.label for row in rows)
         if len(metrics) > 1:
             raise ValueError(f"runs are compared by one metric; these have {' and '.join(metrics)}")
@@ -335,8 +362,21 @@ class Results:
         for length, some in self._by_row.get((table.group, table.name, row.label), {}).items():
             first = [one for one in some if one.settings["seed"] == TUNING_SEED] or some[:1]
             every = RowRuns(table, row, length, (), table.validation_scores(row, first), tuple(some))
-            found.append(every.of_choice(best_choice(table.metric, every.tried)))
+            best = every.of_choice(choice := best_choice(table.metric, every.tried))
+            only_tunes = bool(row.grid and table.seeds) and TUNING_SEED not in table.seeds
+            shown = [
+                one for one in best.records if not (only_tunes and one.settings["seed"] == TUNING_SEED)
+            ]
+            stopped = (
+                one["seed"] for one in self.stopped(table, row, length) if row.choice_of(one) == choice
+            )
+            if shown:
+                found.append(dataclasses.replace(best, records=(*shown,), stopped=(*stopped,)))
         return sorted(found, key=lambda runs: (runs.has_full_length, *_size(runs.length)), reverse=True)
+
+    def stopped(self, table: Table, row: Row, length: Length) -> list[dict[str, Any]]:
+        """Returns the settings of a row's runs that diverged and were stopped, without a record."""
+        return self._stopped.get((table.group, table.name, row.label, length), [])
 
     def of(self, *tables: Table) -> list[RowRuns]:
         """Returns the runs of all rows of these tables, in their order."""
@@ -356,14 +396,10 @@ class Results:
         """Returns the lengths of a table's runs, from the longest down."""
         return sorted({runs.length for runs in self.of(table)}, key=_size, reverse=True)
 
-    def folder_of(self, path: Path) -> str:
-        """Returns the name of a record's folder, abridged if it may spell out a private setting."""
-        settings, name = self.records[path].settings, path.parent.name
-        private = [key for key, value in public(settings).items() if value != settings[key]]
-        if not any(f"-{key}" in name for key in private):
-            return name
-        stem = LENGTH_IN_NAME.sub("", name)
-        return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
+    def public_path(self, path: Path) -> str:
+        """Names a record for others: by its group if it has one, its `_public_folder`, and its file."""
+        name = f"{_public_folder(path.parent.name, self.records[path])}/{path.name}"
+        return name if self.has_single_runs else f"{_group(path)}/{name}"
 
     def _folders(self, group: str) -> dict[str, dict[str, Any]]:
         """Returns the settings of a run in each folder of a group."""
@@ -393,7 +429,7 @@ class Results:
             if name != path.parent.name and path.parents[1] / name / path.name in self.records:
                 continue  # a later release trained this run again, under its present name
             try:
-                expected = expected_settings(config.with_seed(settings["seed"]), record)
+                expected = expected_settings(config.with_seed(settings["seed"]), settings)
                 records.require_equal(path, settings, expected | of_jax)
                 records.require_scored(path, record, table.metric)
             except ValueError as error:
@@ -405,6 +441,16 @@ class Results:
             raise errors[0]
         if not is_used:
             self.unused.append(path)
+
+    def _match_divergence(self, note: Path) -> None:
+        """Adds a stopped run to each row that still has its settings."""
+        settings, name = records.read_divergence(note), note.parent.name
+        by_name = self._candidates(_group(note), name.partition("-")[0], length := Length.of(settings))
+        for table, row, config, _ in by_name.get(name, []):
+            if upgrade(expected_settings(config.with_seed(settings["seed"]), settings)) == settings:
+                self._stopped.setdefault((table.group, table.name, row.label, length), []).append(
+                    settings
+                )
 
     def _candidates_of(
         self, group: str, protocol: str, length: Length
@@ -429,11 +475,21 @@ class Results:
         for number, paths in enumerate(by_metric.values()):
             longest = max((settings[path] for path in paths), key=lambda one: _size(Length.of(one)))
             length = {name: longest[name] for name in Length._fields}
-            by_row = grouped(paths, lambda path: LENGTH_IN_NAME.sub("", self.folder_of(path)))
+            names = {path: _public_folder(path.parent.name, self.records[path]) for path in paths}
+            by_row = grouped(paths, lambda path, names=names: LENGTH_IN_NAME.sub("", names[path]))
             configs = (from_stored(settings[own[-1]] | length) for own in by_row.values())
             rows = tuple(map(Row, by_row, configs))
             name = f"{group}-{number + 1}" if number else group
             self._add_table(Table(slug(name), name, group, 1_000, rows), by_row.values())
+
+
+def _public_folder(name: str, record: Record) -> str:
+    """Returns the name of a record's folder, abridged if it may spell out a private setting."""
+    private = [key for key, value in public(record.settings).items() if value != record.settings[key]]
+    if not any(f"-{key}" in name for key in private):
+        return name
+    stem = LENGTH_IN_NAME.sub("", name)
+    return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
 
 
 def _size(length: Length) -> tuple[float, int, int]:

@@ -58,7 +58,8 @@ class TableResults:
     def runs(self) -> "pandas.DataFrame":
         """A line for each run, with its settings and test scores, as in `runs.csv`.
 
-        Group it by `table`, `row` and `length`. Of a tuned row, it has only the best choice.
+        Group it by `table`, `row` and `length`. Of a tuned row, it has only the best choice. The
+        scores of a run that `diverged` are NaN.
         """
         return _frame(lines.runs(self._results))
 
@@ -71,7 +72,7 @@ class TableResults:
     def trials(self) -> "pandas.DataFrame":
         """A line for each run of every choice, with its last validation scores, as in `trials.csv`.
 
-        `chosen` marks those that are in `runs`. Test scores are left out, since they must not choose.
+        `chosen` marks those of the best choice. Test scores are left out, since they must not choose.
         """
         return _frame(lines.trials(self._results))
 

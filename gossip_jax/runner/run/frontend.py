@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import json
-import math
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -348,6 +347,6 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
         log.info(
             f"sent by each worker: {protocol} by the protocol and {beside} beside it, {total} in all"
         )
-    if not math.isfinite(result.consensus_distance):
-        log.info("training diverged: a replica holds NaN or infinity")
+    if record.diverged:
+        log.info("training diverged: a replica holds NaN or infinity, so the scores mean nothing")
     log.info(f"{result.updates} steps, {format_rate(result.updates_per_second)} a second; see {out}")

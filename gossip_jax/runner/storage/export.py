@@ -214,6 +214,8 @@ def metadata(model: TrainedModel) -> dict[str, str]:
     }
     if model.accepted:
         values["accepted_changes"] = model.accepted
+    if model.validation is not None and model.validation.diverged:
+        values["diverged"] = True
     if "preprocessing" in model.provenance:
         values["preprocessing"] = model.provenance["preprocessing"]
     values |= {f"test_{name}": score for name, score in model.test_scores.items()}

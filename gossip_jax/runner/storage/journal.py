@@ -222,7 +222,8 @@ class Journal:
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
         typed["readings"] = msgspec.convert(notes["readings"], dict[int, Reading], str_keys=True)
-        return upgrade_progress(setup, progress._replace(**typed), notes)
+        progress = progress._replace(diverged=bool(last and last.diverged), **typed)
+        return upgrade_progress(setup, progress, notes)
 
     def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
         """Returns the notes of the checkpoint at `path`, after checking them.
@@ -329,11 +330,11 @@ class Ranking:
     metric: Metric
 
     def best(self, epochs: Iterable[int], held_out: HeldOut | None = None) -> int | None:
-        """Returns the first of the best of some epochs; None if none has a score.
+        """Returns the first of the best of some epochs; None if all lack a score or have diverged.
 
         Only those compete that were validated on `held_out`; by default, on what the latest was.
         """
-        by_epoch = {one.epoch: one for one in self.metrics}
+        by_epoch = {one.epoch: one for one in self.metrics if not one.diverged}
         if not (epochs := [epoch for epoch in epochs if epoch in by_epoch]):
             return None
         held_out = held_out or self.held_out(max(epochs))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from gossip_jax.runner.storage.migrations.metrics import upgrade_metrics
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
@@ -15,6 +16,9 @@ from gossip_jax.runner.util.files import brief, write_atomically
 
 FORMAT = 1
 """Increase it whenever the content of a record changes its meaning."""
+
+DIVERGED = ".diverged"
+"""The suffix of the note that a table's run leaves in place of a record, if `--on-nan` stops it."""
 
 _REMEDY = "move it elsewhere to have it run again"
 
@@ -34,6 +38,11 @@ class Record:
     result: Result
     metrics: tuple[EpochMetrics, ...]
     provenance: list[dict[str, Any]]
+
+    @property
+    def diverged(self) -> bool:
+        """Whether an active worker held NaN or infinity at the end. Its scores then mean nothing."""
+        return bool(self.metrics) and self.metrics[-1].diverged
 
     @property
     def gone(self) -> list[int]:
@@ -57,6 +66,19 @@ def write(path: Path, record: Record) -> None:
         "provenance": record.provenance,
     }
     write_atomically(path, strict_json.dumps(with_checksum(content), indent=1) + "\n")
+
+
+def write_divergence(record: Path, settings: dict[str, Any]) -> None:
+    """Notes that the run with these settings was stopped because it diverged. May raise OSError."""
+    write_atomically(record.with_suffix(DIVERGED), strict_json.dumps(settings, indent=1) + "\n")
+
+
+def read_divergence(note: Path) -> dict[str, Any]:
+    """Returns the settings in such a note. Raises ValueError if it is damaged, or else OSError."""
+    try:
+        return upgrade(strict_json.read(note))
+    except (KeyError, TypeError, ValueError) as error:
+        raise ValueError(f"{note} is damaged; {_REMEDY}") from error
 
 
 def with_checksum(content: dict[str, Any]) -> dict[str, Any]:
@@ -117,7 +139,7 @@ def require_scored(path: Path, record: Record, metric: Metric) -> None:
 
 def metrics_from(stored: dict[str, Any]) -> EpochMetrics:
     """Converts an epoch's metrics from JSON."""
-    return EpochMetrics.of(_with_nan(stored))
+    return EpochMetrics.of(_with_nan(upgrade_metrics(stored)))
 
 
 def _digest(content: dict[str, Any]) -> str:

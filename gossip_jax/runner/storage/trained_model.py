@@ -206,7 +206,9 @@ class TrainedModel:
         self.warnings += notes.get("gaps", ())
         ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
         if (best := ranking.best(saved)) is None:
-            raise ValueError(f"no checkpoint of {self._directory.path} has a validation score")
+            raise ValueError(
+                f"no checkpoint of {self._directory.path} has a validation score, or all have diverged"
+            )
         held_out = ranking.held_out(best)
         overall = ranking.best([best, *(one.epoch for one in ranking.metrics)], held_out)
         if overall is not None and overall not in saved:

@@ -35,7 +35,7 @@ class SweepOptions:
 
     seeds: Annotated[int | str, tyro.conf.arg(metavar="N|LIST")] = 1
     """Number of runs of each row, with the seeds 0, 1, ... Or the seeds themselves, as 2,4 or 5-9. A
-    single one is 4-4. A tuned row also trains and reports seed 0."""
+    single one is 4-4. A tuned row also trains seed 0, but reports it only if it is among these."""
 
     epochs: int | None = None
     """Train for this many epochs instead of the table's. Such runs are stored and reported separately.
@@ -56,7 +56,7 @@ class SweepOptions:
     many as have the devices and the memory for the largest run."""
 
     on_nan: OnNan | None = None
-    """What to do when a worker diverges, as in gossip-jax train. A run that stops gets no record, and
+    """What to do when a worker diverges, as in gossip-jax train. A run that stops has no scores, and
     the other runs continue. isolate and restart are ignored for protocols that need all workers.
     Default: the table's on_nan; else continue if the table has a grid, else stop."""
 
@@ -202,11 +202,6 @@ class SweepOptions:
     def warnings(self, rows: Sequence[Row]) -> list[str]:
         """Describes the flags and the table's settings that do not take effect in these rows."""
         found, tasks = [one for row in rows for one in row.warnings], [row.config.task for row in rows]
-        if TUNING_SEED not in self.named_seeds and any(row.grid for row in rows):
-            found.append(
-                f"tuned rows also train seed {TUNING_SEED}, to choose their values, and their results "
-                f"include that run beside those of {flag('seeds')}"
-            )
         if self.data_dir and not any(task.uses_data_dir for task in tasks):
             found.append(f"without an effect on these rows: {flag('data_dir')}")
         if self.download and not any("download" in task.reads for task in tasks):

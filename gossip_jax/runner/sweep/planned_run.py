@@ -1,7 +1,7 @@
 """`PlannedRun`: one run of a table, with the places of its record and checkpoints."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -70,7 +70,7 @@ class PlannedRun(NamedTuple):
         if not exists(path := self.record_path(results)):
             return None
         record = records.read(path)
-        expected = expected_settings(self.config, record) | numerics.unusual()
+        expected = expected_settings(self.config, record.settings) | numerics.unusual()
         records.require_equal(path, record.settings, expected)
         arguments.require_same(self.config, record.settings, path)
         return record
@@ -81,19 +81,19 @@ def model_path(record: Path) -> Path:
     return record.parents[3].joinpath("models", *record.parts[-3:-1], record.stem)
 
 
-def expected_settings(config: Resolved, record: Record) -> dict[str, Any]:
-    """Returns the settings that a record must have to count as a run of `config`.
+def expected_settings(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings that a `stored` run must have to count as a run of `config`.
 
     It may differ in `on_nan`, which the report marks, in settings that the run does not read, and in
     those that only a user's code can compare. A stored run may have its `kept_defaults`.
     """
     free = ("on_nan", *config.left_to_factories)
-    expected = config.settings() | {name: record.settings[name] for name in free}
-    kept = kept_defaults(config, record.settings) | outer.derived_earlier(config, record.settings)
+    expected = config.settings() | {name: stored[name] for name in free}
+    kept = kept_defaults(config, stored) | outer.derived_earlier(config, stored)
     expected |= kept
-    different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
+    different = {name for name, value in stored.items() if expected.get(name, value) != value}
     unread = different and different & resolve(config.replace(**kept)).unused
-    return expected | {name: record.settings[name] for name in unread}
+    return expected | {name: stored[name] for name in unread}
 
 
 def distinct(runs: Iterable[PlannedRun]) -> list[PlannedRun]:

@@ -198,6 +198,9 @@ class Sweep:
                 is_finished = self._train({run: held[run] for run in batch}, must_stop)
             except Diverged as error:
                 (diverged,) = (run for run in batch if run.seed == error.seed)
+                with contextlib.suppress(OSError):  # the divergence is the failure to report
+                    path = diverged.record_path(self._results)
+                    records.write_divergence(path, diverged.config.settings())
                 again = either("run the same command", "repeat the same call")
                 remedy = f"{again} with {flag('on_nan', 'continue')} to finish it"
                 held[diverged].fail(cause := f"diverged, and has no record; {remedy}")
@@ -256,6 +259,7 @@ class Sweep:
             records.write(run.record_path(results), record)
             backlog.drop([run])
             with contextlib.suppress(OSError):  # the next command deletes what is left
+                run.record_path(results).with_suffix(records.DIVERGED).unlink(missing_ok=True)
                 saved.delete()
             held[run].finish()
         self._report(Note(f"{label}, took {watch}"))

@@ -30,7 +30,7 @@ Values = tuple[tuple[str, Any], ...]
 """Values by name: that of a setting, or of an entry such as "optimizer_args.b2", which holds text."""
 
 TUNING_SEED = 0
-"""The seed of the tuning runs. The other seeds are run with the best choice only."""
+"""The seed of the tuning runs. It counts in a tuned row's results only if it was asked for."""
 
 CHOSEN_BY = {"mean": "the mean over workers", "aggregate": "of the mean replica"}
 """The validation scores by which a table can choose from a grid."""
@@ -228,7 +228,7 @@ class Table:
         return None
 
     def validation_scores(self, row: Row, records: Iterable[Record]) -> dict[Choice, float]:
-        """Returns the last validation score of each choice that has a record.
+        """Returns the last validation score of each choice that has a record; NaN if it diverged.
 
         Raises:
           ValueError: a record lacks the score that the table is `chosen_by`.
@@ -242,7 +242,8 @@ class Table:
                     f"{name} to choose by: move its record elsewhere to run it again, or give the "
                     f"table another group"
                 )
-            found[choice] = self.metric.or_worst(last.get(name, math.nan))
+            score = self.metric.or_worst(last.get(name, math.nan))
+            found[choice] = math.nan if record.diverged else score
         return found
 
     def select(self, labels: Iterable[str] | None) -> tuple[Row, ...]:
@@ -263,9 +264,13 @@ class Table:
 
 
 def best_choice(metric: Metric, scores: Mapping[Choice, float]) -> Choice:
-    """Returns the choice with the best score; in a tie, the one with the lowest values."""
+    """Returns the choice with the best of `Table.validation_scores`; in a tie, with the lowest values.
+
+    A choice that diverged is returned only if all did.
+    """
     ordered = sorted(scores, key=lambda choice: [(isinstance(one, str), one) for one in choice])
-    return metric.best(ordered, key=lambda choice: scores[choice])
+    healthy = [choice for choice in ordered if not math.isnan(scores[choice])]
+    return metric.best(healthy, key=scores.__getitem__, default=ordered[0])
 
 
 def value_of(settings: Resolved | Mapping[str, Any], name: str) -> Any:

@@ -71,16 +71,15 @@ def test_a_lost_or_isolated_worker_is_left_out_but_a_diverged_one_counts(gone, t
     assert found == (("92.00", "90.00", "90.00 – 94.00") if gone else ("nan", "nan", "nan – 94.00"))
 
 
-def test_a_row_that_may_have_diverged_is_marked(tmp_path):
+def test_a_missing_and_a_diverged_seed_are_marked(tmp_path):
     with_gap, diverged = MNIST.select(["EG-4-0.031", "AR-4"])
     for seed in (0, 2):
         write_run(tmp_path, MNIST, with_gap, 0.9, seed)
-    record = records.read(path := write_run(tmp_path, MNIST, diverged, 0.9))
-    result = record.result._replace(consensus_distance=math.nan)
-    records.write(path, dataclasses.replace(record, result=result))
+    write_run(tmp_path, MNIST, diverged, 0.9, diverged=True)
     grid = comparison.summaries(read(tmp_path), MNIST)[None]
-    assert [line_of(grid, row.label)["n"] for row in (with_gap, diverged)] == ["2§", "1§"]
+    assert [line_of(grid, row.label)["n"] for row in (with_gap, diverged)] == ["2#", "0 of 1§"]
     assert "§" in grid.note
+    assert "#" in grid.note
 
 
 def test_rows_are_compared_with_their_baseline_seed_by_seed(tmp_path):

@@ -306,12 +306,6 @@ def test_the_spelling_of_a_schedule_is_tuned_beside_a_number(tmp_path):
     assert best_choice(LOSS, dict.fromkeys(table.rows[0].choices, 1.0)) == (0.25,)
 
 
-def test_named_seeds_get_a_warning_if_tuning_adds_another():
-    assert not SweepOptions(seeds="0,2").warnings(IMAGES.rows)
-    (warning,) = SweepOptions(seeds="1-2").warnings(IMAGES.rows)
-    assert "also train seed 0" in warning
-
-
 def test_tables_show_what_was_chosen(tmp_path):
     table = table_file.parse(
         "own",

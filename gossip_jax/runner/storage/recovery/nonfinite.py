@@ -57,7 +57,8 @@ class Fault(NamedTuple):
 def recover(journals: Sequence[Journal], began: Position, after: list[Progress]) -> list[Progress]:
     """Returns each run; if workers diverged since `began`, as it turns out without them.
 
-    The runs train together, and their `journals` record the faults.
+    The runs train together, and their `journals` record the faults. With --on-nan continue, such
+    workers stay. `Progress.diverged` then says so, and each validation records it.
 
     Raises:
       Diverged: --on-nan is stop, or all workers of a run diverged.
@@ -72,13 +73,14 @@ def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
     diverged = _nonfinite_workers(setup, after)
     if diverged and setup.config.faults.on_nan != "continue":
         layout.release(after.state)  # the replay needs its memory
-        return _Replay(journal, *_before(journal, began, after.shares), step).run(diverged)
+        replay = _Replay(journal, *_before(journal, began, after.shares), step)
+        return replay.run(diverged)._replace(diverged=False)
     known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
     for worker in sorted(set(diverged) - known):
         # There is no replay to find the step, so the last one is recorded.
         journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
         log.info(f"worker {worker} is NaN or infinite since epoch {epoch}")
-    return after
+    return after._replace(diverged=bool(diverged))
 
 
 def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
