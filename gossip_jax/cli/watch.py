@@ -159,10 +159,7 @@ def _read_status(run: RunDirectory) -> Status:
 
 def _consensus(last: EpochMetrics) -> str:
     """Across hosts, not every validation measures the distance."""
-    distance, step = f"{last.consensus_distance:.3g}", last.updates - last.mean_age
-    if not last.mean_age:
-        return distance
-    return f"{distance} at step {step}" if step else "not measured"
+    return "not measured" if last.mean_age else f"{last.consensus_distance:.3g}"
 
 
 def _progress(config: Resolved, epoch: int, step: int) -> str:

@@ -66,8 +66,8 @@ def test_a_run_with_steps_is_shown_in_steps(watched):
     assert "runs/a step 20/25 0.5000 0.5000-0.5000 0.25 2 1.0 0:00:05 left" in watched()[1]
 
 
-@pytest.mark.parametrize(("step", "cell"), [(0, "not measured"), (10, "0.25 at step 10"), (20, "0.25")])
-def test_an_earlier_consensus_distance_is_marked(step, cell, watched):
+@pytest.mark.parametrize(("step", "cell"), [(0, "not measured"), (10, "not measured"), (20, "0.25")])
+def test_an_earlier_consensus_distance_is_not_shown(step, cell, watched):
     make_run(line(2, mean_updates=step))
     assert f"0.5000-0.5000 {cell} 2 " in watched()[1]
 

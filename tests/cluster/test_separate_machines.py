@@ -64,7 +64,7 @@ def test_each_machine_keeps_its_parts_resumes_from_them_and_exports_the_mean(for
     replica = num_bytes(runner.load_model(first))
     for line in lines[:-1]:
         assert line["other_bytes_sent_per_worker"] <= 0.1 * line["bytes_sent_per_worker"]
-    assert (lines[0]["mean_updates"], lines[0]["consensus_distance"]) == (0, 0)
+    assert (lines[0]["mean_updates"], lines[0]["consensus_distance"]) == (0, None)
     assert lines[-1]["mean_updates"] == lines[-1]["updates"]
     collected = result["other_bytes_sent_per_worker"] - lines[-1]["other_bytes_sent_per_worker"]
     assert collected in (replica / 2, replica)  # worker 1's final model, and maybe its best
@@ -77,7 +77,10 @@ def test_each_machine_keeps_its_parts_resumes_from_them_and_exports_the_mean(for
     later = [line for line in lines if line["mean_updates"] in by_step]
     assert len({line["mean_updates"] for line in later}) in range(2, len(later))
     for line in later:
-        assert line["consensus_distance"] == pytest.approx(by_step[line["mean_updates"]], rel=1e-5)
+        if line["mean_updates"] == line["updates"]:
+            assert line["consensus_distance"] == pytest.approx(by_step[line["updates"]], rel=1e-5)
+        else:
+            assert line["consensus_distance"] is line["validation_accuracy_aggregate"] is None
 
 
 def test_equal_replicas_cost_nothing_to_evaluate_or_to_collect(fork, tmp_path):

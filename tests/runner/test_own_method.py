@@ -158,7 +158,6 @@ def test_the_guide_runs_as_written():
         ({}, {"workers": 16, "routes": "matchings"}, "--peers pairing --p 1 --period 16"),
         ({}, {"optimizer": "muon"}, "Adam"),
         ({}, {"protocol": "dpsgd", "graph": [(0, 1), (2, 3)]}, "(0 1) and (2 3) never learn"),
-        ({"score": lambda w, x: {"loss": 0.0, "f1": 0.0}}, {}, "f1 is not recorded"),
         (
             {"groups": lambda x: np.arange(403).clip(0, 3)},
             {"shards": "by_group", "epochs": 1},

@@ -157,26 +157,44 @@ DROPOUT = changed(
 )
 
 
-@pytest.mark.parametrize("task", [BATCH_NORM, DROPOUT], ids=["batch norm", "dropout"])
-def test_a_loss_in_training_mode_is_the_score_only_on_request_or_in_a_stored_run(task):
-    with pytest.raises(ValueError, match=r"has no score.*does in training"):
+@pytest.mark.parametrize(
+    "task",
+    [
+        BATCH_NORM,
+        DROPOUT,
+        with_state(lambda w, batch, state: (w.sum() - state, state + batch.mean())),
+        changed(loss=lambda w, batch, key: w @ (jax.random.uniform(key, (64,)) > 0.5).astype(float)),
+        changed(
+            loss=lambda w, batch, key: (w.sum(), {"noise": jax.random.normal(key)}),
+            metrics=[runner.Metric(name="loss"), runner.Metric(name="noise")],
+        ),
+    ],
+    ids=["batch norm", "dropout", "changing state", "uniform", "random metric"],
+)
+def test_a_random_or_stateful_loss_is_the_score_only_on_request_or_in_a_stored_run(task):
+    with pytest.raises(ValueError, match=r"has no score.*score=loss"):
         set_up(task)
     assert not set_up(dataclasses.replace(task, score=task.loss)).warnings
-    assert "has no score" in set_up(task, plain_task=False).warnings[0]
+    assert "has no score" in set_up(task, strict_task=False).warnings[0]
 
 
 @pytest.mark.parametrize(
-    ("task", "warnings"),
+    "task",
     [
-        (with_state(lambda w, batch, state: (w.sum() - state, state + batch.mean())), 1),
-        (changed(loss=lambda w, batch, key: w @ jax.random.normal(key, (64,))), 1),
-        (with_state(lambda w, batch, state: (w.sum() - state, state)), 0),
-        (changed(loss=lambda w, batch, key: w.sum()), 0),
+        with_state(lambda w, batch, state: (w.sum() - state, state)),
+        with_state(lambda w, batch, state: jax.checkpoint(lambda w, s: (w.sum() - s, s))(w, state)),
+        changed(loss=lambda w, batch, key: w.sum()),
+        changed(loss=lambda w, batch, key: (w.sum(), {"noise": jax.random.normal(key)})),
     ],
-    ids=["changing state", "noise", "constant state", "unused key"],
+    ids=[
+        "constant state",
+        "state that is passed through",
+        "unused key",
+        "random value that is no score",
+    ],
 )
-def test_a_loss_that_may_have_a_training_mode_gets_a_warning(task, warnings):
-    assert len(set_up(task).warnings) == warnings
+def test_a_loss_without_such_effects_is_the_default_score(task):
+    assert not set_up(task).warnings
 
 
 @pytest.mark.slow

@@ -136,16 +136,17 @@ def _evaluate(
     loss = EpochLoss(
         losses, sum(one.loss_count for one in present), dict(zip(names, measured, strict=True)) or None
     )
-    return evaluation.measure(setup, progress, loss, _reported_scores(setup, reports))
+    return evaluation.measure(setup, progress, loss, _reported_scores(reports, epoch))
 
 
-def _reported_scores(setup: Setup, reports: list[Report]) -> evaluation.Scores | None:
-    """Returns the scores of workers that have scored themselves; those of the others are NaN."""
+def _reported_scores(reports: list[Report], epoch: int) -> evaluation.Scores | None:
+    """Returns the scores of workers that have scored themselves since an epoch; the others' are NaN."""
     if not any(report.validation for report in reports):
         return None
     found = [report.validation or ({}, 0.0) for report in reports]
-    names = [metric.name for metric in setup.config.task.metrics]
-    by_metric = {name: np.array([scores.get(name, np.nan) for scores, _ in found]) for name in names}
+    by_metric = evaluation.by_name([scores for scores, _ in found])
+    for values in by_metric.values():
+        values[[report.epoch < epoch for report in reports]] = np.nan
     return evaluation.Scores(by_metric, np.array([count for _, count in found]))
 
 

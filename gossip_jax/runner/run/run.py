@@ -187,9 +187,9 @@ class Run:
                         shown.update(after)
                     for seed, writer in enumerate(writers):
                         writer([after[seed]])
-                    if after[0].metrics is not None and len(self.journals[0].metrics) == 1:
-                        for warning in evaluation.batching_warnings(self.setup, self.progress[0]):
-                            log.warning(warning)
+                    if after[0].metrics is not None:
+                        count = len(self.journals[0].metrics)
+                        evaluation.check_grouping(self.setup, self.progress[0], count)
                     if _ends_run(callback, after[0].metrics) or self.saver.is_stopped:
                         break
                     if self.epoch < config.training.epochs:  # steps need the mean's memory

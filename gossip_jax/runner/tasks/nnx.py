@@ -4,8 +4,9 @@ All three are NNX's pure dicts. Random streams are in none of them: each call re
 its key, so they differ between workers, steps and micro-batches, and a checkpoint needs none.
 """
 
+import dataclasses
 import importlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,9 +16,12 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import PyTree
 
+from gossip_jax.runner.tasks import draws
 from gossip_jax.runner.util import keywords, retracing
 
 _MODES = ("deterministic", "use_running_average")  # the attributes that `Module.eval` sets
+
+_Path = tuple[str | int, ...]
 
 
 class _Split(NamedTuple):
@@ -28,6 +32,29 @@ class _Split(NamedTuple):
     params: PyTree
     frozen: PyTree
     state: PyTree
+
+
+@dataclasses.dataclass(frozen=True)
+class LossAsScore:
+    """The score of a task that has no other: its loss, after `model.eval()`.
+
+    Attributes:
+      loss: `(params, batch, state, frozen, key) -> (loss, state, values)` in evaluation mode. From its
+        trace, the trainer finds whether it is random or stateful all the same.
+      names: those of the task's metrics. Further values of the loss with these names are scores.
+      is_declared: whether the user gave `score=loss`.
+    """
+
+    loss: Callable[..., tuple[Array, PyTree, dict[str, Array]]]
+    names: Collection[object]
+    is_declared: bool
+
+    def __call__(
+        self, params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree
+    ) -> dict[str, Array]:
+        """Returns the scores of a batch."""
+        value, _, values = self.loss(params, batch, state, frozen, jax.random.key(1))
+        return {"loss": value} | {name: one for name, one in values.items() if name in self.names}
 
 
 def parts(
@@ -60,58 +87,95 @@ def parts(
             raise ValueError(f"make_model must return an nnx.Module; got {type(model).__name__}")
         return model
 
-    @retracing.once_per_call  # not before it is needed, since using JAX fixes the number of CPU devices
-    def shapes() -> _Split:
+    def first_model() -> Any:
         # Not traced: NNX would take a plain array for a static attribute, and keep its tracer.
         with jax.core.eval_context():  # ensure_compile_time_eval would also fold within JAX's lowering
-            split = _Split(*nnx.split(make(0), nnx.RngState, trained, nnx.Param, ...))
+            return make(0)
+
+    @retracing.once_per_call  # not before it is needed, since using JAX fixes the number of CPU devices
+    def shapes() -> _Split:
+        split = _Split(*nnx.split(first_model(), nnx.RngState, trained, nnx.Param, ...))
         if not split.params:
             raise ValueError(f"the model has no variable to train: none matches wrt={trained!r}")
         return jax.eval_shape(lambda: split)
 
-    def merge(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> tuple[Any, Array]:
-        """Returns the model, and a key that is independent of its streams."""
+    def merge(
+        params: PyTree, state: PyTree, frozen: PyTree, key: Array, trains: bool
+    ) -> tuple[Any, Array]:
+        """Returns the model in the given mode, and a key that is independent of its streams."""
         like = shapes()
         streams, spare = _reseeded(like.streams, key)
         states = map(_filled, (like.params, like.state, like.frozen), (params, state, frozen))
-        return nnx.merge(like.graph, streams, *states), spare
-
-    def evaluated(params: PyTree, state: PyTree, frozen: PyTree, key: Array | None = None) -> Any:
-        model, _ = merge(params, state, frozen, jax.random.key(0) if key is None else key)
-        model.eval()
-        return model
-
-    def init(key: Array) -> tuple[PyTree, PyTree]:
-        model = make(key)
-        return _read(model, shapes().params), _read(model, shapes().state)
-
-    def load_frozen() -> PyTree:
-        return _read(make(0), shapes().frozen) if shapes().frozen else None
-
-    def train(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
-        model, key = merge(params, state, frozen, key)
+        model = nnx.merge(like.graph, streams, *states)
+        if not trains:
+            model.eval()
         # Not `model.train()`: the parts that make_model has put in evaluation mode stay in it.
         for module, name in _modes(model):
             if getattr(module, name) is None:
                 setattr(module, name, False)
-        result = keywords.call(loss, model, batch, key=key)
+        return model, spare
+
+    def evaluated(params: PyTree, state: PyTree, frozen: PyTree, key: Array | None = None) -> Any:
+        return merge(params, state, frozen, jax.random.key(0) if key is None else key, trains=False)[0]
+
+    def initial(model: Any) -> tuple[PyTree, ...]:
+        return tuple(_read(model, like) for like in (shapes().params, shapes().state, shapes().frozen))
+
+    def init(key: Array) -> tuple[PyTree, ...]:
+        if not shapes().frozen:
+            return initial(make(key))[:2]
+        # The frozen values are the first model's. So are their copies, or the parts would not fit.
+        traced, like = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
+        leaves = jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key)
+        frozen = {*range(len(jax.tree.leaves(like[:2])), len(leaves))}
+        if related := draws.related(traced.jaxpr, frozen):
+            first = jax.tree.leaves(initial(first_model()))
+            leaves = [first[index] if index in related else one for index, one in enumerate(leaves)]
+        return jax.tree.unflatten(jax.tree.structure(like), leaves)[:2]
+
+    def load_frozen() -> PyTree:
+        return _read(make(0), shapes().frozen) if shapes().frozen else None
+
+    def run(
+        function: Callable[..., Any],
+        params: PyTree,
+        batch: PyTree,
+        state: PyTree,
+        frozen: PyTree,
+        key: Array,
+        trains: bool,
+    ) -> tuple[Any, PyTree]:
+        """Calls the loss or the score with the model, and returns its result and the new state."""
+        model, spare = merge(params, state, frozen, key, trains)
+        result = keywords.call(function, model, batch, key=spare)
+        # If make_model has called the model, the state holds sown values, which the function must not
+        # see. Only a call tells them from other state, so the call is repeated without them.
+        if sown := _sown(model, shapes().state):
+            model, spare = merge(params, state, frozen, key, trains)
+            nnx.pop(model, lambda path, _: path in sown)
+            result = keywords.call(function, model, batch, key=spare)
+        kept = {
+            path: variable
+            for path, variable in nnx.to_flat_state(_filled(shapes().state, state))
+            if path in sown or (isinstance(variable, nnx.Intermediate) and not trains)
+        }
+        return result, _read(model, shapes().state, kept)
+
+    def train(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
+        result, state = run(loss, params, batch, state, frozen, key, trains=True)
         value, *further = result if isinstance(result, tuple) else (result,)
-        return value, _read(model, shapes().state), *further
+        return value, state, *further
+
+    def evaluate(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
+        result, state = run(loss, params, batch, state, frozen, key, trains=False)
+        value, values = result if isinstance(result, tuple) else (result, {})
+        return value, state, values
 
     def score(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree) -> Any:
-        model = evaluated(params, state, frozen)
-        if own["score"] not in (None, loss):
+        def without_key(model: Any, batch: PyTree) -> Any:
             return given["score"](model, batch)
-        before = _trace_of_training(model)
-        result = keywords.call(loss, model, batch, key=jax.random.key(1))
-        if any(old is not new for old, new in zip(before, _trace_of_training(model), strict=False)):
-            raise ValueError(
-                "the loss runs the model in training mode even after model.eval(), so it cannot be the "
-                "score: leave the mode to Task.from_nnx, or give it a score function"
-            )
-        value, values = result if isinstance(result, tuple) else (result, {})
-        listed = {metric.name for metric in given.get("metrics", ())}
-        return {"loss": value} | {name: one for name, one in values.items() if name in listed}
+
+        return run(without_key, params, batch, state, frozen, jax.random.key(0), trains=False)[0]
 
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
@@ -120,7 +184,14 @@ def parts(
     def export(params: PyTree, folder: Path, state: PyTree, frozen: PyTree) -> None:
         given["export"](evaluated(params, state, frozen), folder)
 
-    made = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
+    made: dict[str, Any] = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
+    if own["score"] in (None, loss):
+        if given.get("finish") is not None:
+            raise ValueError(
+                "Task.from_nnx: finish needs a score function, which returns the sums to finish"
+            )
+        names = {getattr(metric, "name", None) for metric in given.get("metrics", ())}
+        made["score"] = LossAsScore(evaluate, names, is_declared=own["score"] is not None)
     optional = {"sample": sample, "export": export}
     return given | made | {name: one for name, one in optional.items() if own[name] is not None}
 
@@ -153,21 +224,25 @@ def _filled(like: PyTree, values: PyTree) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(like), map(jnp.asarray, jax.tree.leaves(values)))
 
 
-def _read(model: Any, like: PyTree) -> PyTree:
-    """Returns a pure dict of a model's values at the paths of an `nnx.State`."""
+def _read(model: Any, like: PyTree, kept: Mapping[_Path, Any] | None = None) -> PyTree:
+    """Returns a pure dict of a model's values at the paths of an `nnx.State`, or of the `kept` ones."""
     nnx = _import_nnx()
-    nodes = dict(nnx.iter_graph(model))
+    nodes = dict(nnx.iter_graph(model)) | dict(kept or {})
     return nnx.to_pure_dict(nnx.map_state(lambda path, _: nodes[path], like))
+
+
+def _sown(model: Any, before: PyTree) -> set[_Path]:
+    """Returns the paths in an `nnx.State` of the variables that a call has grown or popped."""
+    nnx = _import_nnx()
+    nodes, found = dict(nnx.iter_graph(model)), set[_Path]()
+    for path, variable in nnx.to_flat_state(before):
+        old, new = ([*map(jnp.shape, jax.tree.leaves(one))] for one in (variable, nodes.get(path)))
+        if len(old) != len(new) or (old != new and isinstance(variable, nnx.Intermediate)):
+            found.add(path)
+    return found
 
 
 def _modes(model: Any) -> Iterator[tuple[Any, str]]:
     """Yields each module that has a training mode, with the name of that attribute."""
     for _, module in _import_nnx().iter_modules(model):
         yield from ((module, name) for name in _MODES if hasattr(module, name))
-
-
-def _trace_of_training(model: Any) -> list[Any]:
-    """Returns the objects that are replaced if a model enters training mode, or runs in it."""
-    nnx = _import_nnx()
-    statistics = jax.tree.leaves(nnx.state(model, nnx.BatchStat))
-    return [*(getattr(module, name) for module, name in _modes(model)), *statistics]

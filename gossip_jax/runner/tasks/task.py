@@ -43,8 +43,9 @@ class Task:
 
     - `key` (`loss`, `sample`): a random key that differs between workers and steps;
     - `frozen`: the frozen parameters;
-    - `state`: the model's state, such as batch statistics, which is saved but never exchanged. If
-      `loss` names it, `init` returns `(params, state)` and `loss` returns `(loss, new_state)`;
+    - `state`: the model's state, such as batch statistics. All-reduce averages the part that training
+      reads. If `loss` names it, `init` returns `(params, state)` and `loss` returns
+      `(loss, new_state)`;
     - `data_dir`, `text_file`, `text_encoding`, `text_field` (`data`): the values of these settings;
     - `memory_limit` (`frozen`): the bytes of host memory that this process may use, so that the
       function can raise ValueError before it loads too much.
@@ -54,15 +55,15 @@ class Task:
       init: `key -> params`, any pytree of arrays.
       loss: `(params, batch) -> scalar`, the mean loss of a batch. It may return `(loss, values)`, or
         `(loss, new_state, values)`, with a dict of scalars that are recorded as `training_NAME`.
-      score: `(params, batch) -> {name: scalar}`, each metric's mean over a batch. Default: the loss,
-        unless that runs in training mode. `score=loss` says that it is the right score in any case.
+      score: `(params, batch) -> {name: scalar}`, means over a batch, which are all recorded. Default:
+        the loss, unless that is random or stateful. `score=loss` says that it is right in any case.
       finish: `totals -> {name: scalar}`, for metrics that are no means, such as F1. `score` then
         returns any pytree of sums over its batch, and `finish` gets their totals as NumPy arrays.
       count: `batch -> scalar`, the number of units, such as unmasked tokens, that `loss` and `score`
         average over. It weights micro-batches, evaluation batches, and workers that average their
         gradients. A batch with a count of 0 has loss and gradient 0, even if `loss` divides by it.
         Default: the number of examples.
-      metrics: describes the results of `score` or `finish`; the first is the main one.
+      metrics: describes some or all results of `score` or `finish`; the first is the main one.
       frozen: `() -> pytree`. These parameters are held once a device, and never trained, exchanged or
         saved.
       labels: `examples -> int [n]`, the classes by which `--shards` makes non-IID shards.
@@ -144,7 +145,7 @@ class Task:
             `nnx.Param`.
           **parts: further arguments of `Task`, except `init` and `frozen`. `score`, `sample` and
             `export` get the model, in evaluation mode, in place of the parameters. The default score
-            is the loss in that mode.
+            is the loss in that mode, unless it is still random or stateful there.
         """
         return cls(data=data, **nnx.parts(make_model, loss, wrt, **parts))
 

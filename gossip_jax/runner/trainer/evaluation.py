@@ -10,7 +10,7 @@ it reads the same memory and compiles nothing. Several processes compare checksu
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -26,9 +26,18 @@ from gossip_jax._training import metrics
 from gossip_jax._training.absence import restrict_to
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import own
-from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import capacity, layout, measurements, plan, resident
+from gossip_jax.runner.tasks import data, registry
+from gossip_jax.runner.trainer import (
+    capacity,
+    grouping,
+    inspection,
+    layout,
+    measurements,
+    plan,
+    resident,
+)
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.scoring import Model
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, init_arguments
 from gossip_jax.runner.trainer.state import (
     Epoch,
@@ -38,10 +47,11 @@ from gossip_jax.runner.trainer.state import (
     Scores,
     bytes_of_mean,
 )
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.packing import digest
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 
-_ROUNDING = 0.01  # relative; a mean in bfloat16 may be off by half of that
 _PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
 
 
@@ -77,18 +87,21 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
         average = active.mean() if counts is None else np.average(active, weights=counts[rows])
         for reduction, value in (("mean", average), ("min", active.min()), ("max", active.max())):
             found[f"validation_{name}_{reduction}"] = float(value)
-    of_mean, distance, measured_at = _latest_mean(setup, mean, scored, progress.metrics, steps)
+    of_mean = scored.of_mean or dict.fromkeys(by_metric, math.nan)
+    found |= {f"validation_{name}_aggregate": score for name, score in of_mean.items()}
+    last = progress.metrics
+    last_mean_at = 0 if last is None else last.updates - last.mean_age
     measured = EpochMetrics(
         epoch=progress.epoch,
         updates=steps,
         training_loss=loss.mean,
-        scores=found | of_mean,
-        consensus_distance=distance,
+        scores=found,
+        consensus_distance=math.nan if mean is None else mean.distance,
         exchanges=_exchanges(progress),
         bytes_sent_per_worker=float(progress.traffic.bytes_sent.mean()),
         seconds=progress.seconds,
         other_bytes_sent_per_worker=setup.bill.per_worker,
-        mean_age=steps - measured_at,
+        mean_age=steps - last_mean_at if mean is None else 0,
         bytes_needed_per_worker=_bytes_needed(progress),
         worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
         measurements=(loss.means | _of_state(setup, progress, mean is not None)) or None,
@@ -117,7 +130,7 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
     return found
 
 
-def _of_all_workers(setup: Setup, scores: np.ndarray) -> list[float]:
+def _of_all_workers(setup: Setup, scores: np.ndarray | float) -> list[float]:
     every = np.full(setup.config.training.workers, np.nan)  # a lost worker has no score
     every[list(setup.workers)] = scores
     return every.tolist()
@@ -131,19 +144,6 @@ def _exchanges(progress: Progress) -> float:
 def _bytes_needed(progress: Progress) -> float | None:
     needed = float(progress.traffic.bytes_needed.mean())
     return None if np.isnan(needed) else needed
-
-
-def _latest_mean(
-    setup: Setup, mean: MeanReplica | None, scored: Scores, last: EpochMetrics | None, step: int
-) -> tuple[dict[str, float], float, int]:
-    """Returns the latest scores of a mean replica, the consensus distance, and the step of both."""
-    names = {one.name: f"validation_{one.name}_aggregate" for one in setup.config.task.metrics}
-    if mean is None and last is not None and {*names.values()} <= last.scores.keys():
-        kept = {key: last.scores[key] for key in names.values()}
-        return kept, last.consensus_distance, last.updates - last.mean_age
-    found = scored.of_mean or _of_initial_model(setup, setup.validation)
-    distance, step = (0.0, 0) if mean is None else (mean.distance, step)
-    return {key: found[name] for name, key in names.items()}, distance, step
 
 
 def controlled(setup: Setup, progress: Progress) -> Progress:
@@ -192,12 +192,13 @@ def result(setup: Setup, progress: Progress) -> Result:
     """Evaluates a finished run on the test set. All processes must call it."""
     num_workers = setup.config.training.workers
     mean, scored = mean_replica(setup, progress), progress.scores
+    _require_means(setup, lambda: mean[:2], seed=0)
     if scored is None or scored.of_mean is None or setup.test is not setup.validation:
         scored = _score(setup, progress.state, mean, setup.test)
     assert scored.of_mean is not None
     found: dict[str, Any] = {}
     for name, of_mean in scored.of_mean.items():
-        every = _of_all_workers(setup, scored.by_metric[name])
+        every = _of_all_workers(setup, scored.by_metric.get(name, np.nan))
         found[f"rank0_{name}"] = every[0]
         found[f"aggregate_{name}"] = of_mean
         found[f"worker_{name}"] = every
@@ -233,29 +234,56 @@ def sample(setup: Setup, progress: Progress) -> bytes | None:
     return text.encode(errors="replace") if isinstance(text, str) else np.asarray(text).tobytes()
 
 
-def batching_warnings(setup: Setup, progress: Progress) -> list[str]:
-    """Scores two batches in two groupings, and names the metrics that are no means over examples."""
-    config, program = setup.config, setup.program
-    if config.data.task is None or progress.state is None:
-        return []
-    task = config.task.own()
-    examples = max(setup.validation, setup.test, key=data.number_of)
-    total, size = data.number_of(examples), task.eval_batch_size
-    if task.finish or task.score in (None, task.loss) or total <= size:
-        return []
-    chosen = np.linspace(0, total - 1, min(total, 2 * size)).astype(int)
-    model = _row_of(setup, program.to_local((progress.state.params, progress.state.model_state)), 0)
-    one, other = (
-        program.scorer.finished(program.scorer.of_one(model, data.take(examples, order)), None)
-        for order in (chosen, np.concatenate([chosen[::2], chosen[1::2]]))
+def check_grouping(setup: Setup, progress: Progress, count: int) -> None:
+    """Checks the task's scores after the validations 1, 2, 4, 8 and so on. All processes must call it.
+
+    A model may reveal only late that a score is no mean: its F1 is 0 in any grouping until it predicts
+    a positive. `result` checks the final model.
+
+    Args:
+      setup: the run.
+      progress: its state, which the caller must save if this raises.
+      count: the number of validations so far.
+
+    Raises:
+      ValueError: a score depends on how examples are grouped into batches.
+    """
+    if (
+        count.bit_count() > 1
+        or progress.state is None
+        or progress.epoch == setup.config.training.epochs
+    ):
+        return
+    models = progress.state.params, progress.state.model_state
+    _require_means(setup, lambda: _row_of(setup, setup.program.to_local(models), 0), seed=count)
+
+
+def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
+    """Raises ValueError in all processes if one finds that a score is no mean over examples."""
+    config, found = setup.config, list[str]()
+    if registry.is_built_in(config.data.task):
+        return
+    task, examples = config.task.own(), max(setup.validation, setup.test, key=data.number_of)
+    is_batched = data.number_of(examples) > task.eval_batch_size > 1
+    if is_batched and not (task.finish or inspection.is_loss_declared_score(task)):
+        found = grouping.dependent_scores(setup.program, model(), examples, seed)
+    every = setup.group.barrier("the check of the scores", found)
+    if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
+        return
+    text = (
+        f"the task's score {names} depends on how examples are grouped into batches, so its mean over "
+        f"batches is not its value on the whole set: let score return sums, and compute it from their "
+        f"totals in Task(finish=...). A mean over tokens or unmasked entries needs Task(count=...)"
     )
-    return [
-        f"the task's score {name} depends on how examples are grouped into batches ({one[name]:.3g} or "
-        f"{other[name]:.3g}), so its mean over batches is not its value on the whole set: let score "
-        f"return sums, and compute it from their totals in Task(finish=...)"
-        for name in one
-        if abs(one[name] - other[name]) > _ROUNDING * abs(one[name]) + 1e-6
-    ]
+    if inspection.is_loss_default_score(task):
+        text += ". If the loss's mean over batches is the right score, give score=loss"
+    if config["strict_task"]:
+        raise ValueError(
+            f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "
+            f"checkpoint"
+        )
+    if seed == 0:
+        log.warning(text)
 
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
@@ -290,10 +318,14 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
         total = sums[setup.rows(equals)[0]]
     finish = functools.partial(_finished, setup)
     of_workers = [*map(finish, sums)]
-    names = [one.name for one in setup.config.task.metrics]
-    by_metric = {name: np.array([row[name] for row in of_workers]) for name in names}
     counts = np.array([row[-1] for row in sums]) if has_own_data else None
-    return Scores(by_metric, counts, mean and finish(np.asarray(total)))
+    return Scores(by_name(of_workers), counts, mean and finish(np.asarray(total)))
+
+
+def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:
+    """Returns each score of several workers as an array, with NaN for the workers that lack it."""
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
 
 
 def _finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:

@@ -10,13 +10,17 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.nnx import LossAsScore
+from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import randomness, scoring
+from gossip_jax.runner.trainer.effects import Effects, TracedLoss
 from gossip_jax.runner.trainer.program import Program
-from gossip_jax.runner.trainer.traces import Trace, equations, signature
+from gossip_jax.runner.trainer.traces import Trace, signature
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
@@ -30,19 +34,10 @@ class Findings(NamedTuple):
     params: PyTree  # their shapes
     loss: jax.ShapeDtypeStruct
     values: tuple[str, ...]  # the names of the loss's further values, sorted
-    sums: PyTree  # the shapes of the result of `score`, if the task has `finish`
+    sums: PyTree  # the shapes of the result of `score`
     streams: frozenset[str]  # the paths in the model's state of the keys from which the loss draws
+    shared: tuple[int, ...]  # see `Step`
     warnings: tuple[str, ...]
-
-
-class _Effects(NamedTuple):
-    """What a loss does beside computing its value."""
-
-    changes_state: bool = False  # that its value reads
-    collects_statistics: bool = False  # it updates floating-point state that its value does not read
-    is_random: bool = False
-    has_dropout: bool = False
-    streams: frozenset[str] = frozenset()
 
 
 def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
@@ -60,30 +55,42 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     shapes = (data.batch_shapes(one, data.number_of(one)) for one in scored)
     by_shape = {signature(one): one for one in shapes}
     scores = [program.trace("score", *model, one).result for one in by_shape.values()]
-    names = set[str]().union(*scores) if task.finish is None else set[str]()
-    sums = None
-    if learner.finish is not None:
-        sums = scores[0]
-        if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
-            raise ValueError(
-                "the task has a finish function, so its score function must return sums over a batch, "
-                "whose shapes do not depend on the number of examples"
-            )
-        names.update(learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums)))
-    effects = _Effects()
-    if task.score is None or randomness.paths_of_keys(model[1]):
-        effects = _effects(gradient, len(jax.tree.leaves((program.frozen, model[0]))), model[1])
-    warnings = [
-        f"the task's score {name} is not recorded: add Metric(name={name!r}) to its metrics"
-        for name in sorted(names - {metric.name for metric in task.metrics})
-    ]
-    warnings += _as_score(config, effects) if task.score is None else []
+    sums = scores[0]
+    if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
+        raise ValueError(
+            "the task has a finish function, so its score function must return sums over a batch, "
+            "whose shapes do not depend on the number of examples"
+            if task.finish
+            else "the task's score function must return the same names for batches of any size"
+        )
+    if learner.finish is not None:  # for its errors
+        learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums))
+    first = len(jax.tree.leaves((program.frozen, model[0])))
+    traced, listed = TracedLoss(gradient, first), {metric.name for metric in task.metrics}
+    streams = traced.effects(()).streams if randomness.paths_of_keys(model[1]) else frozenset[str]()
+    shared = traced.drifting(streams) if _shares_state(config, program) else ()
+    warnings = list[str]()
+    if is_loss_default_score(task):
+        if isinstance(task.score, LossAsScore):
+            arguments = program.frozen, *model, next(iter(by_shape.values())), keys.run_key(0)
+            traced = TracedLoss(_in_evaluation_mode(task.score, *arguments), first)
+        warnings += _as_score(config, traced.effects(listed))
     if config["optimizer"] == OWN and (task.stacked or task.outputs_first):
         warnings.append(
             "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
             "only to a named one, as in Task(defaults={'optimizer': 'lamb'})"
         )
-    return Findings(model[0], loss, (*sorted(values),), sums, effects.streams, (*warnings,))
+    return Findings(model[0], loss, (*sorted(values),), sums, streams, shared, (*warnings,))
+
+
+def is_loss_default_score(task: Task) -> bool:
+    """Returns whether the loss is scored because the user gave no score."""
+    return task.score is None or (isinstance(task.score, LossAsScore) and not task.score.is_declared)
+
+
+def is_loss_declared_score(task: Task) -> bool:
+    """Returns whether the user gave `score=loss`, and so accepts the loss as it is."""
+    return task.score == task.loss or (isinstance(task.score, LossAsScore) and task.score.is_declared)
 
 
 def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
@@ -102,48 +109,39 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     return frozenset(found)
 
 
-def _effects(gradient: Trace, first: int, state: PyTree) -> _Effects:
-    """The model's state begins at the argument `first` of the trace."""
-    of_value, is_read = gradient.part(((True, False), False))
-    (_, (places, _)), _ = gradient.is_argument()
-    leaves, is_read = jax.tree.leaves_with_path(state), is_read[first:]
-    is_changed = [place != old for old, place in enumerate(jax.tree.leaves(places), first)]
-    changed = [(leaf, is_read[i]) for i, (_, leaf) in enumerate(leaves) if is_changed[i]]
-    used = {str(one.params.get("name", one.primitive.name)) for one, _ in equations(of_value)}
-    # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.
-    has_counter = any(jnp.issubdtype(leaf.dtype, jnp.integer) for leaf, _ in changed)
-    streams = {
-        jax.tree_util.keystr(path)
-        for (path, leaf), advances in zip(leaves, is_changed, strict=True)
-        if randomness.is_typed_key(leaf) or (randomness.may_be_key(leaf) and "random_wrap" in used)
-        if advances or has_counter
-    }
-    return _Effects(
-        changes_state=any(read for _, read in changed),
-        collects_statistics=any(
-            jnp.issubdtype(leaf.dtype, jnp.floating) and not read for leaf, read in changed
-        ),
-        is_random=bool(used & {"random_bits", "random_gamma"}),
-        has_dropout="_bernoulli" in used,
-        streams=frozenset(streams),
-    )
+def _shares_state(config: Resolved, program: Program) -> bool:
+    """Returns whether the state that training reads is averaged wherever the gradients are."""
+    is_wanted = config["strict_task"] and config["share_statistics"] is not False
+    return is_wanted and program.step.averages_until > 0 and config["workers"] > 1
 
 
-def _as_score(config: Resolved, effects: _Effects) -> list[str]:
-    """Refuses a loss in training mode as the score. Returns a warning if it may be in that mode."""
+def _in_evaluation_mode(score: LossAsScore, *arguments: PyTree) -> Trace:
+    """Traces the loss of an NNX model as it is scored, in the form that `TracedLoss` takes."""
+
+    def loss(frozen: PyTree, params: PyTree, state: PyTree, batch: PyTree, key: Array) -> PyTree:
+        value, state, values = score.loss(params, batch, state, frozen, key)
+        return (value, (state, values)), None
+
+    return Trace(loss, *arguments)
+
+
+def _as_score(config: Resolved, effects: Effects) -> list[str]:
+    """Refuses a random or stateful loss as the score. An earlier release's run gets a warning."""
     if effects.collects_statistics:
         does = "collects statistics that it does not use, as batch norm does in training"
-    elif effects.has_dropout:
-        does = "draws a random mask, as dropout does in training"
-    elif effects.changes_state or effects.is_random:
-        does = "changes the model's state" if effects.changes_state else "draws random numbers"
+    elif effects.is_random:
+        does = "draws random numbers, as dropout does in training"
+    elif effects.changes_state:
+        does = "changes state that it reads"
     else:
         return []
+    if config.task.own().score is not None:
+        does += ", even after model.eval()"
     text = (
-        f"the task has no score, and its loss {does}: give Task(score=...) a function that runs the "
-        f"model in evaluation mode, or score=loss if the loss is the right score as it is"
+        f"the task has no score, and its loss {does}: give it score=, a function that runs the model "
+        f"in evaluation mode, or score=loss if the loss is the right score as it is"
     )
-    if (effects.collects_statistics or effects.has_dropout) and config["plain_task"]:
+    if config["strict_task"]:
         raise ValueError(text)
     return [text]
 

@@ -13,7 +13,7 @@ class EpochMetrics(NamedTuple):
     updates: int  # steps since the start; all counts are cumulative
     training_loss: float  # mean over workers and over the epoch's steps
     scores: dict[str, float]
-    """Validation scores for each metric: `validation_accuracy_mean` over workers,
+    """Validation scores for each value of the task's score: `validation_accuracy_mean` over workers,
     `validation_accuracy_min`, `validation_accuracy_max`, and `validation_accuracy_aggregate` of the
     mean replica if it was recorded."""
     consensus_distance: float
@@ -22,8 +22,9 @@ class EpochMetrics(NamedTuple):
     seconds: float
     other_bytes_sent_per_worker: float | None = None  # beside the protocol's; None on one host
     mean_age: int = 0
-    """Steps since the mean replica's scores and the consensus distance were measured. Across hosts,
-    the step at which they were is stored, as `mean_updates`."""
+    """Steps since the mean replica's scores and the consensus distance were last measured. Unless this
+    is 0, ignore them: they are NaN, or in old records the earlier values. Across hosts, the step of the
+    last measurement is stored, as `mean_updates`."""
     bytes_needed_per_worker: float | None = None  # see `Result`
     worker_scores: dict[str, list[float]] | None = None
     """Each worker's validation score by metric, NaN if it is lost; stored as
@@ -64,7 +65,7 @@ class Result(NamedTuple):
     """The result of a finished run."""
 
     scores: dict[str, Any]
-    """Test scores for each metric: `rank0_accuracy` of worker 0,
+    """Test scores for each value of the task's score: `rank0_accuracy` of worker 0,
     `aggregate_accuracy` of the mean replica, and `worker_accuracy`, the list of all."""
     consensus_distance: float
     exchanges: float  # NaN if unknown, like the bytes

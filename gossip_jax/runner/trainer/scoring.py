@@ -20,7 +20,7 @@ from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, layout
+from gossip_jax.runner.trainer import capacity, layout, rounding
 from gossip_jax.runner.trainer.resident import Rows
 from gossip_jax.runner.trainer.traces import Keep, Traces, compiled_once
 from gossip_jax.runner.util import xla
@@ -50,8 +50,14 @@ def batches_of(learner: Learner, examples: PyTree) -> list[PyTree]:
     return [data.take(examples, slice(start, start + size)) for start in range(0, total, size)]
 
 
+def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
+    """Returns a task's metrics, and then one for each further score, in alphabetical order."""
+    further = sorted({*names} - {metric.name for metric in metrics})
+    return [*metrics, *(Metric(name=name) for name in further)]
+
+
 def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.ndarray:
-    """Returns each metric's sum over all units, and then their number. Such sums can be added.
+    """Returns each `recorded` score's sum over all units, and then their number. Sums can be added.
 
     Without `metrics`, the scores are sums already, and their entries are laid end to end. No batch at
     all gives a single 0.
@@ -64,10 +70,10 @@ def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.n
         elif units > 0:
             sums = [
                 float(scores[one.name]) * (units / examples if one.is_mean else units)
-                for one in metrics
+                for one in recorded(metrics, scores)
             ]
         else:  # the scores may be NaN
-            sums = [0.0] * len(metrics)
+            sums = [0.0] * len(scores)
         total = total + np.hstack([*sums, units])
     return total
 
@@ -85,6 +91,9 @@ class Scorer:
     """Scores on this process's devices, each of which takes one replica and one batch at a time.
 
     A set of examples is either on the host, or the result of `place`.
+
+    Attributes:
+      metrics: those that the task lists.
     """
 
     def __init__(
@@ -98,7 +107,7 @@ class Scorer:
     ):
         """`local` holds this process's workers and `frozen`. `model` has the shapes of a replica."""
         self._traces, self._model, self._keep, learner = traces, model, keep, traces.learner
-        self._rows, self._frozen, self._metrics = local.workers_per_device, frozen, metrics
+        self._rows, self._frozen, self.metrics = local.workers_per_device, frozen, metrics
         self._learner = learner(frozen)
         self._devices = dataclasses.replace(local, num_workers=len(local.devices))
 
@@ -147,12 +156,12 @@ class Scorer:
         return np.stack(found, axis=1).reshape(count * self._rows, -1)
 
     def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
-        """Returns the metrics, given `sums_of` a whole set, and with `finish` the shapes of a score."""
-        names = [one.name for one in self._metrics]
+        """Returns all scores, given `sums_of` a whole set and the shapes of a user's score."""
         if self._learner.finish is None:
+            names = [one.name for one in recorded(self.metrics, like or ())]
             return dict(zip(names, (sums[:-1] / sums[-1]).tolist(), strict=True))
         scores = self._learner.finish(totals_of(sums, like))
-        return {name: float(scores[name]) for name in names}
+        return {one.name: float(scores[one.name]) for one in recorded(self.metrics, scores)}
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
         """Returns `sums_of` one model on a share of the batches, which the devices divide."""
@@ -166,6 +175,18 @@ class Scorer:
         else:
             copies = self._copy(layout.for_all_workers(self._devices, model))
         return self._sums(copies, examples, groups).sum(axis=0)
+
+    def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
+        """Like `of_one` on a batch, with a bound on the rounding error in place of each score."""
+        trace = self._traces("score", self._frozen, *self._model, batch)
+        errors = self._keep(
+            ("rounding", trace.code), lambda: jax.jit(functools.partial(rounding.errors, trace))
+        )
+        frozen, model = (layout.on_local_worker(self._devices, one) for one in (self._frozen, model))
+        size, count = data.number_of(batch), self._learner.count
+        return sums_of(
+            self.metrics, [Scored(errors(frozen, *model, batch), count(batch) if count else size, size)]
+        )
 
     def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
         """Compiles, and returns a device's memory for the first batch, and its length."""
@@ -210,7 +231,7 @@ class Scorer:
                 scored = jax.device_get(program(models, stacked, self._frozen))
                 for device in range(len(group)):
                     found[device].append(jax.tree.map(operator.itemgetter(device), scored))
-        metrics = None if self._learner.finish else self._metrics
+        metrics = None if self._learner.finish else self.metrics
         return np.array(np.broadcast_arrays(*(sums_of(metrics, of_device) for of_device in found)))
 
     def _program(self, models: Model, batches: PyTree, batch: PyTree) -> jax.stages.Compiled:

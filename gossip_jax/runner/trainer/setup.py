@@ -24,6 +24,7 @@ from gossip_jax.runner.trainer import (
     measurements,
     outer_defaults,
     randomness,
+    shared_state,
     statistics,
     usage,
 )
@@ -72,7 +73,7 @@ class Setup(NamedTuple):
     examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
     warnings: tuple[str, ...] = ()  # about the data and the task
     own_keys: frozenset[str] = frozenset()  # the paths of the keys that differ between workers' states
-    sums: PyTree = None  # the shapes of the result of a task's `score`, if it has `finish`
+    sums: PyTree = None  # the shapes of the result of a task's `score`
     scores_initial: bool = False  # see `Dataset`
     host: capacity.Host = capacity.UNSHARED
     local_bytes: int = 0  # of the states of this process's workers
@@ -301,7 +302,9 @@ def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     config, scored = setup.config, (setup.validation, setup.test)
     found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
     program = program_for(
-        usage.find(config, setup.updates_per_epoch, found.params, found.loss), found.values
+        usage.find(config, setup.updates_per_epoch, found.params, found.loss),
+        found.values,
+        found.shared,
     )
     return setup._replace(
         program=program,
@@ -345,6 +348,9 @@ def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     found = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
     if config["share_statistics"] and (turns := step.turns):
         found += statistics.count_traffic(turns, rounds, state.model_state)
+    if step.shared:
+        leaves = step.shared_leaves(state.model_state)
+        found += shared_state.count_traffic(rounds, steps <= step.averages_until, leaves)
     return found
 
 

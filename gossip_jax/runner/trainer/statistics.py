@@ -4,16 +4,19 @@ A protocol sees only the parameters. This mean follows each of its synchronisati
 `--overlap`, since a correction that is added later could make a variance negative.
 """
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array, lax
+from jax import Array
 from jaxtyping import Float32, PyTree
 
 import gossip_jax as gj
 from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.trainer import shared_state
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.traces import compiled_once
 from gossip_jax.runner.util.spelling import flag
@@ -39,9 +42,7 @@ def check(config: Resolved, turns: Turns | None) -> None:
 
 def count_traffic(turns: Turns, rounds: gj.Round, model_state: PyTree) -> traffic.Traffic:
     """Counts the bytes for one worker's model state. They belong to the protocol's exchanges."""
-    due = traffic.select_rounds(rounds, np.asarray(turns.is_due(rounds)))
-    sent = traffic.all_reduce(due, jax.eval_shape(_as_sent, _shared(model_state)))
-    return traffic.Traffic(0, sent.bytes_sent, sent.bytes_unneeded)
+    return shared_state.count_traffic(rounds, np.asarray(turns.is_due(rounds)), _shared(model_state))
 
 
 class Averager:
@@ -60,8 +61,7 @@ class Averager:
         """Returns the new model states. Workers with a weight of 0 only receive."""
         arguments = self._place.scatter(_shared(stacked)), self._place.share(weights)
         means = jax.block_until_ready(self._place.scatter(self._mean(*arguments)))
-        leaves, structure = jax.tree.flatten(stacked)
-        return structure.unflatten(means.get(i, leaf) for i, leaf in enumerate(leaves))
+        return shared_state.replaced(stacked, means)
 
 
 def has_any(model_state: PyTree) -> bool:
@@ -78,25 +78,8 @@ def _shared(model_state: PyTree) -> dict[int, Array]:
     }
 
 
-def _as_sent(leaves: dict[int, Array]) -> dict[int, Array]:
-    def widened(leaf: Array) -> Array:
-        dtype = jnp.float32 if jnp.issubdtype(leaf.dtype, jnp.floating) else jnp.int32
-        return leaf.astype(dtype) if leaf.dtype.itemsize < 4 else leaf
-
-    return jax.tree.map(widened, leaves)
-
-
 def _mean(leaves: dict[int, Array], weights: Array) -> dict[int, Array]:
-    workers, sent = axis.bound("workers"), _as_sent(leaves)
-    takes_part = weights[workers.worker()] > 0
-
-    def largest(leaf: Array) -> Array:
-        leaf = jnp.where(takes_part, leaf, np.array(jnp.iinfo(leaf.dtype).min, leaf.dtype))
-        leaf = axis.stack_replicas(leaf, workers).max(axis=0)
-        return lax.pmax(leaf, workers.devices) if workers.num_devices > 1 else leaf
-
-    counters = {i: leaf for i, leaf in sent.items() if jnp.issubdtype(leaf.dtype, jnp.integer)}
-    values = {i: jnp.where(takes_part, leaf, 0) for i, leaf in sent.items() if i not in counters}
-    found = exchange.mean(values, "workers", weights=jnp.maximum(weights, _NO_WEIGHT))
-    found |= jax.tree.map(largest, counters)
-    return {index: found[index].astype(leaf.dtype) for index, leaf in leaves.items()}
+    mean = functools.partial(
+        exchange.mean, axis_name="workers", weights=jnp.maximum(weights, _NO_WEIGHT)
+    )
+    return shared_state.combined(leaves, weights[axis.bound("workers").worker()] > 0, mean)

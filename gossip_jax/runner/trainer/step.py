@@ -25,7 +25,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.own_protocol import OwnSpec
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import accumulation, measurements, optimizer, usage
+from gossip_jax.runner.trainer import accumulation, measurements, optimizer, shared_state, usage
 from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.measurements import Infinite, is_healthy
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
@@ -140,6 +140,11 @@ class Step:
             params = usage.inside_wrapper(self.config, self._parts[0], params)
         further = self.usage.calls.count("grad_fn") * self.config.spec.averages_gradients
         return (params,) * (1 + further) if further else params
+
+    def shared_leaves(self, model_state: PyTree) -> shared_state.Leaves:
+        """Returns the arrays of a model state that are averaged with the gradients."""
+        leaves = jax.tree.leaves(model_state)
+        return {index: leaves[index] for index in self.shared}
 
     def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
         """Returns whether All-reduce sends at each step: behind it, `optax.MultiSteps` sums first."""
@@ -355,6 +360,8 @@ class Step:
         params, opt_state = trained_params(state), state.opt_state
         norms = self.gradient_norms(found.grads).values()
         found, weight = (found, None) if is_silent else self._pooled(found, round)
+        if self.shared and not is_silent:
+            found = found._replace(model_state=self._with_shared_mean(found.model_state, weight, round))
 
         def weighted(grads: PyTree) -> PyTree:
             grads = grads if weight is None else accumulation.scaled(grads, weight)
@@ -411,13 +418,29 @@ class Step:
         sums = exchange.varying(
             (units, accumulation.scaled((found.loss, found.values), units)), "workers"
         )
-        mean = functools.partial(exchange.mean, axis_name="workers")
-        if self.averages_until == math.inf:
-            mean_units, sums = mean(sums)
-        else:
-            mean_units, sums = exchange.when(round.step <= self.averages_until, mean, sums, "workers")
+        mean_units, sums = self._if_averaged(round, _mean, sums)
         (loss, values), weight = accumulation.ratio((sums, units), mean_units)
+        weight = jnp.where(mean_units > 0, weight, 1)  # also a step without units has a mean state
         return found._replace(loss=loss, values=values), weight if is_counted else None
+
+    def _with_shared_mean(self, model_state: PyTree, weight: Array | None, round: gj.Round) -> PyTree:
+        """Averages the `shared` leaves of a model state, with the weights of the workers' gradients."""
+        weight = jnp.float32(1) if weight is None else weight
+
+        def combined(leaves: shared_state.Leaves) -> shared_state.Leaves:
+            return shared_state.combined(
+                leaves, weight > 0, lambda values: _mean(accumulation.scaled(values, weight))
+            )
+
+        own = exchange.varying(self.shared_leaves(model_state), "workers")
+        means = exchange.varying(self._if_averaged(round, combined, own), "workers")
+        return shared_state.replaced(model_state, means)
+
+    def _if_averaged(self, round: gj.Round, change: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
+        """Returns `change(tree)` at a step at which gradients are averaged, and otherwise the tree."""
+        if self.averages_until == math.inf:
+            return change(tree)
+        return exchange.when(round.step <= self.averages_until, change, tree, "workers")
 
     def _optimizer(
         self, traced: Traced, key: Array | None, inputs: Inputs, join: optimizer.Join
@@ -425,6 +448,10 @@ class Step:
         return optimizer.make_optimizer(
             self.config, _settings(traced), self.updates_per_epoch, key, self.usage, inputs, join
         )
+
+
+def _mean(tree: PyTree) -> PyTree:
+    return exchange.mean(tree, "workers")
 
 
 def _settings(traced: Traced) -> Traced:

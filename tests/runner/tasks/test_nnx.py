@@ -15,6 +15,7 @@ from gossip_jax import runner
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer.identity import Identity
 from tests.support.commands import ROOT
+from tests.support.regression import set_up
 
 X = np.random.default_rng(0).normal(2, 1, size=(64, 4)).astype(np.float32)
 DATA = runner.Dataset(train=X, validation=X[:8], test=X[:16])
@@ -64,18 +65,98 @@ def test_the_default_score_is_the_loss_in_evaluation_mode():
     assert_close(call(from_nnx(), "score"), {"loss": loss(model, X)})
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     "trains",
-    [lambda model: model.train(), lambda model: model.layers[0].norm(X, use_running_average=False)],
-    ids=["by train", "by an argument"],
+    [
+        lambda model, x: model.layers[0].dropout(x, deterministic=False),
+        lambda model, x: model.layers[0].norm(x, use_running_average=False),
+        lambda model, x: model.train() or x,
+        lambda model, x: x + model.layers[0].dropout.rngs.normal(x.shape),
+    ],
+    ids=["dropout by an argument", "batch norm by an argument", "by train", "noise"],
 )
-def test_a_loss_that_insists_on_training_mode_is_no_score(trains):
+def test_a_loss_that_stays_random_or_stateful_is_the_score_only_on_request(trains):
     def insisting(model, batch):
-        trains(model)
-        return loss(model, batch)
+        return loss(model, trains(model, batch))
 
-    with pytest.raises(ValueError, match=r"training mode .* give it a score function"):
-        call(from_nnx(loss=insisting), "score")
+    def with_streams(rngs):
+        model = two_blocks(rngs)
+        model.layers[0].dropout.rngs = nnx.Rngs(rngs())
+        return model
+
+    with pytest.raises(ValueError, match=r"has no score.* even after model.eval\(\).*score=loss"):
+        set_up(from_nnx(with_streams, insisting))
+    assert not set_up(from_nnx(with_streams, insisting, score=insisting)).warnings
+
+
+def scanned(blocks, x):
+    return nnx.scan(lambda x, block: block(x), out_axes=nnx.Carry)(x, blocks)
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(
+    "apply",
+    [
+        nnx.remat(scanned),
+        nnx.jit(scanned),
+        lambda blocks, x: nnx.vmap(nnx.remat(lambda block: block(x)))(blocks).sum(axis=0),
+        lambda blocks, x: nnx.cond(x.sum() > 0, scanned, lambda _, x: x, blocks, x),
+    ],
+    ids=["remat", "jit", "vmap", "cond"],
+)
+def test_statistics_that_a_transformation_only_writes_back_are_no_training_mode(apply):
+    def stacked(rngs):
+        return nnx.vmap(lambda key: Block(nnx.Rngs(key)))(jax.random.split(rngs(), 2))
+
+    setup = set_up(from_nnx(stacked, lambda model, x: apply(model, x).mean()), protocol="all_reduce")
+    assert not setup.warnings
+    assert not setup.program.step.shared
+
+
+class Penalty(nnx.Variable):
+    pass
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.filterwarnings("ignore:.*sow")
+@pytest.mark.parametrize("pops", [False, True], ids=["read", "popped"])
+@pytest.mark.parametrize("kind", [nnx.Intermediate, Penalty])
+def test_values_that_make_model_has_sown_do_not_reach_the_loss(kind, pops):
+    class Sowing(nnx.Module):
+        def __init__(self, rngs):
+            self.weight = nnx.Param(jnp.ones(()))
+            self(jnp.full(3, 100.0))
+
+        def __call__(self, x):
+            self.sow(kind, "outputs", self.weight[...] * x)
+
+    def first_sown(model, batch):
+        model(batch)
+        return jax.tree.leaves((nnx.pop if pops else nnx.state)(model, kind))[0].mean()
+
+    task = from_nnx(Sowing, first_sown)
+    assert_close(call(task, "loss", key=KEY), (X.mean(), task.init(KEY)[1]))
+    assert_close(call(task, "score"), {"loss": X.mean()})
+    assert not set_up(task).warnings
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize("how", ["clone", "same key", "function"])
+def test_a_frozen_copy_fits_its_original_and_other_parts_follow_the_seed(how):
+    class WithReference(nnx.Module):
+        def __init__(self, rngs):
+            key, self.head = rngs(), nnx.Linear(4, 4, rngs=rngs)
+            self.policy = nnx.Linear(4, 4, rngs=nnx.Rngs(key))
+            is_new = how == "same key"
+            self.reference = nnx.Linear(4, 4, rngs=nnx.Rngs(key)) if is_new else nnx.clone(self.policy)
+            self.reference.kernel[...] *= factor
+
+    factor = 2 if how == "function" else 1
+    task = from_nnx(WithReference, wrt=nnx.All(nnx.Param, nnx.Not(nnx.PathContains("reference"))))
+    params, _ = jax.jit(task.init)(KEY)
+    assert (factor * params["policy"]["kernel"] == task.frozen()["reference"]["kernel"]).all()
+    assert_close(params["head"]["kernel"], WithReference(nnx.Rngs(KEY)).head.kernel[...])
 
 
 def test_stacked_layers_and_the_loss_get_keys_of_their_own():
