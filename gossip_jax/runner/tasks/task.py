@@ -29,7 +29,8 @@ class Stream(Protocol):
 
         The result is a pytree of arrays [num_steps, batch_size, ...]. It must depend on the arguments
         alone, which makes resuming bit-exact. The trainer takes the batches as they are, so a step's
-        batch should be the same however the steps are divided into calls.
+        batch should be the same however the steps are divided into calls. Otherwise the trainer asks
+        for all steps up to the next validation in one call, and holds them in memory.
         """
         ...
 
