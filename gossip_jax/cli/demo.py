@@ -106,8 +106,8 @@ def plot(records: Mapping[str, Record]) -> Figure:
     figure = Figure(figsize=(11, 4.5), layout="constrained")
     over_bytes, over_steps = figure.subplots(1, 2, sharey=True)
     final = []
-    for name, record in records.items():
-        color, epochs = SPECS[name].color, record.metrics
+    for number, (name, record) in enumerate(records.items()):
+        color, epochs = f"C{number}", record.metrics
         steps = [epoch.updates for epoch in epochs]
         megabytes = [epoch.bytes_sent_per_worker / 1e6 for epoch in epochs]
         mean, low, high = (

@@ -182,8 +182,6 @@ SPEC = Spec(
         "When the links of a fixed graph are slow, so that messages must be small. Tune γ: if it is"
         " too large, training diverges; if it is too small, the replicas drift apart."
     ),
-    color="magenta",
-    line="-",
     rounds="fixed graph",
     traffic=_traffic,
     options=(*COMPRESSION, Option("gamma", float, "Consensus step size.", 0.2, is_traced=True)),

@@ -289,8 +289,6 @@ SPEC = Spec(
         "For models that train with AdamW, when the network is so slow that workers should synchronise "
         "only about every hundred steps."
     ),
-    color="teal",
-    line="-",
     rounds="none",
     traffic=_traffic,
     options=(*OUTER, communication_period(100), *MESSAGE_OPTIONS),

@@ -83,8 +83,6 @@ SPEC = Spec(
         "On a fast mesh such as a TPU's, with a one-peer exponential graph. Each worker then sends one "
         "message per step; with `gj.training.by_route`, while it computes the gradient."
     ),
-    color="tab:purple",
-    line="-",
     rounds="graph",
     traffic=traffic.point_to_point,
     options=(

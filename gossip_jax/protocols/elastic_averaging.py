@@ -190,8 +190,6 @@ SPEC = Spec(
     label="EASGD",
     summary="all workers and a central model move towards each other, every τ steps",
     when="When you want one central model that changes slowly and can be evaluated at any time.",
-    color="tab:green",
-    line="-.",
     rounds="none",
     traffic=_traffic,
     # The authors use 0.9 / W, because W workers pull at the centre at once.

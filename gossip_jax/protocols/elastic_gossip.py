@@ -179,8 +179,6 @@ SPEC = Spec(
     label="Elastic Gossip",
     summary="two workers that communicate move towards each other",
     when="When the data is IID and the network is slow. Start with p = 1/32 and α = 0.5.",
-    color="tab:blue",
-    line="-",
     rounds="peers",
     traffic=_traffic,
     options=(moving_rate(0.5), WIRE_DTYPE, _WIRE_BITS),

@@ -128,8 +128,6 @@ SPEC = Spec(
         "For SGD on non-IID data, if the graph never changes. It sends half as much as "
         "gradient_tracking."
     ),
-    color="mediumturquoise",
-    line="--",
     rounds="fixed graph",
     is_of_every_update=True,
     traffic=lambda rounds, params: point_to_point(rounds, float32_shapes(params)),

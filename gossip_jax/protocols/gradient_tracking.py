@@ -150,8 +150,6 @@ SPEC = Spec(
         "For non-IID data: it reaches the global optimum at a constant step size. It sends two "
         "replicas to each neighbour."
     ),
-    color="navy",
-    line="-",
     rounds="graph",
     is_of_every_update=True,
     traffic=lambda rounds, params: point_to_point(rounds, (float32_shapes(params),) * 2),

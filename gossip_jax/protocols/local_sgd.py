@@ -95,8 +95,6 @@ SPEC = Spec(
         "When all workers can synchronise, but not at every step. It is the simplest protocol of this "
         "kind."
     ),
-    color="tab:brown",
-    line="-.",
     rounds="none",
     traffic=count_traffic,
     options=(communication_period(), WIRE_DTYPE),

@@ -44,8 +44,6 @@ SPEC = Spec(
     label="no communication",
     summary="every worker trains alone",
     when="To measure what communication gains, or to train the members of an ensemble.",
-    color="crimson",
-    line=":",
     rounds="none",
     traffic=lambda rounds, params: traffic.Traffic.zero(rounds.num_workers),
 )

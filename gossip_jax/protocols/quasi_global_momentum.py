@@ -128,8 +128,6 @@ SPEC = Spec(
         "For non-IID data on a changing graph, which exact_diffusion does not allow. It sends half as "
         "much as gradient_tracking, but is less accurate on very heterogeneous data."
     ),
-    color="darkorange",
-    line="-",
     rounds="graph",
     is_of_every_update=True,
     traffic=point_to_point,

@@ -136,8 +136,6 @@ SPEC = Spec(
         "When local_sgd lags behind All-reduce. Tune the slow momentum together with the local "
         "optimizer's momentum."
     ),
-    color="darkcyan",
-    line="--",
     rounds="none",
     traffic=local_sgd.count_traffic,
     options=(

@@ -84,8 +84,6 @@ class Spec:
         factory also gets a constant one, but neither if it has a default other than None.
       label: its name in plots.
       summary: a clause that says what workers do, for command-line help.
-      color: its matplotlib colour.
-      line: its matplotlib line style.
       rounds: what it needs from a round: only the step, peers, pairs, a graph, or a static graph.
       traffic: `(rounds, params, **options) -> Traffic` for stacked rounds. It gets the options that its
         signature names, and all others too if it takes `**options`. Default: unknown bytes.
@@ -120,8 +118,6 @@ class Spec:
     factory: Callable[..., optax.GradientTransformationExtraArgs]
     label: str = ""
     summary: str = ""
-    color: str = "crimson"
-    line: str = "-"
     rounds: Literal["none", "peers", "pairs", "graph", "fixed graph"] = "graph"
     traffic: Callable[..., Traffic] = dataclasses.field(default_factory=lambda: unknown_traffic)
     options: tuple[Option, ...] = ()

@@ -236,9 +236,8 @@ def sent(
     return found
 
 
-def test_protocols_have_distinct_plot_styles():
-    for name in ("label", "color"):
-        assert len({getattr(spec, name) for spec in gj.protocols.SPECS.values()}) == len(discovered())
+def test_protocols_have_distinct_labels():
+    assert len({spec.label for spec in gj.protocols.SPECS.values()}) == len(discovered())
 
 
 def test_a_spec_names_only_existing_arguments():

@@ -79,8 +79,6 @@ def test_a_protocol_with_a_static_period_is_compiled_for_each_period(programs, m
         factory=patient,
         label="Patient Gossip",
         summary="nothing yet",
-        color="red",
-        line="-",
         rounds="peers",
         traffic=lambda rounds, params, period: traffic.point_to_point(rounds, params),
         options=(moving_rate(0.5), communication_period()),
