@@ -152,7 +152,7 @@ def test_a_finished_run_is_read(version, stored):
     record = RunDirectory(directory).read_result()
     written = json.loads((directory / "result.json").read_text())
     assert record.result.flat() == written.get("result", written)
-    assert [metrics.flat() for metrics in record.metrics] == [last_metrics(directory)]
+    assert [one.flat() for one in record.metrics] == [last_metrics(directory) | {"diverged": False}]
     assert record.settings == RunDirectory(directory).read_config().settings()
     assert record.provenance[0]["versions"]["gossip_jax"] == version
 

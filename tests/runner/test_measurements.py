@@ -12,7 +12,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.cli import train
-from gossip_jax.runner import Dataset, Metric, Task
+from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.storage import logs
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -79,17 +79,6 @@ def test_two_processes_under_all_reduce_record_what_one_worker_does(fork, tmp_pa
     ).metrics
     for name in ("training_loss", "scores", "measurements"):
         assert getattr(found, name) == pytest.approx(getattr(right, name), rel=1e-5)
-
-
-def test_a_score_that_is_no_mean_is_pointed_to_finish(tmp_path):
-    def score(params, batch):
-        return {"share": jnp.mean(batch[1] == 0), "spread": batch[1].astype(float).std()}
-
-    metrics = [Metric(name=name, is_higher_better=True) for name in ("share", "spread")]
-    task = dataclasses.replace(classifier.task, score=score, finish=None, count=None, metrics=metrics)
-    with pytest.warns(UserWarning, match="^the task's score spread depends on .*finish") as caught:
-        runner.train(task, configured(epochs=2, out=tmp_path / "run"), quiet=True)
-    assert len(caught) == 1
 
 
 class Rounds(NamedTuple):

@@ -106,7 +106,7 @@ def warning(identity: Identity) -> str | None:
 def starts_in(notes: Mapping[str, Any]) -> list[Start]:
     """Returns the provenance in a checkpoint's notes, in the form that a record has."""
     *earlier, last = notes["provenance"]
-    return [*earlier, last | {name: notes[name] for name in ("decisions", "readings")}]
+    return [*earlier, last | {name: notes[name] for name in ("decisions", "readings") if name in notes}]
 
 
 def since(

@@ -221,7 +221,9 @@ class Journal:
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
-        typed["readings"] = msgspec.convert(notes["readings"], dict[int, Reading], str_keys=True)
+        typed["readings"] = msgspec.convert(
+            notes.get("readings", {}), dict[int, Reading], str_keys=True
+        )
         progress = progress._replace(diverged=bool(last and last.diverged), **typed)
         return upgrade_progress(setup, progress, notes)
 

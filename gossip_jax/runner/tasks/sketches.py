@@ -42,7 +42,7 @@ def of(tree: PyTree, place: object = 0) -> Sketch:
         if not (array.size and jnp.issubdtype(dtype, jnp.inexact)):
             exact.append(hashing.of_arrays(array))
             continue
-        for part in (array.real, array.imag) if np.iscomplexobj(array) else (array,):
+        for part in (np.real(array), np.imag(array)) if np.iscomplexobj(array) else (array,):
             exact.append((dtype.name, array.shape, floor := _floor(part)))
             shift = xxhash.xxh32_intdigest(repr((place, len(exact))).encode())
             sketch[1] += part.size

@@ -2,6 +2,7 @@
 
 import functools
 import math
+from typing import Any
 
 import jax
 import numpy as np
@@ -45,7 +46,7 @@ class Batches:
         self.updates_per_epoch, self.warnings = parts.updates_per_epoch, parts.warnings
         self.is_streamed = isinstance(dataset.train, Stream)
         self.is_in_memory = not (self.is_streamed or isinstance(dataset.train, LazyExamples))
-        self.train = dataset.train if self.is_streamed else data.without_strings(dataset.train)
+        self.train: Any = dataset.train if self.is_streamed else data.without_strings(dataset.train)
         sizes = None if self.shards is None else sizes_of(self.shards)
         self.order = Order(config, key, sizes, self.updates_per_epoch)
         if self.is_streamed:

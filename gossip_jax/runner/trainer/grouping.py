@@ -75,7 +75,8 @@ class _Probe:
             np.array([self._mean((row,) * count) for row in copied]) for count in (size, fewer)
         )
         is_proportional = np.isclose(part * size / fewer, full, rtol=_NEGLIGIBLE, atol=0).all(axis=0)
-        return is_proportional & ~np.isclose(part, full, rtol=100 * _NEGLIGIBLE, atol=0).all(axis=0)
+        is_equal = np.isclose(part, full, rtol=100 * _NEGLIGIBLE, atol=0).all(axis=0)
+        return np.asarray(is_proportional & ~is_equal)
 
     def _sums_of(self, rows: tuple[int, ...]) -> np.ndarray:
         """Returns `scoring.sums_of` a batch: each score times the batch's units, and then the units."""

@@ -6,12 +6,13 @@ Accuracy and Stability of Numerical Algorithms). Any other operation starts them
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 from jax import Array
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.typing import ArrayLike
 from jaxtyping import PyTree
 
 from gossip_jax.runner.trainer.traces import Trace
@@ -35,8 +36,8 @@ def errors(trace: Trace, *arguments: PyTree) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(trace.result), found)
 
 
-def _exact(value: Array) -> _Inexact:
-    return _Inexact(value, jnp.zeros(jnp.shape(value), jnp.float32))
+def _exact(value: ArrayLike) -> _Inexact:
+    return _Inexact(cast(Array, value), jnp.zeros(jnp.shape(value), jnp.float32))
 
 
 def _evaluate(jaxpr: Jaxpr, inputs: Sequence[_Inexact]) -> list[_Inexact]:

@@ -425,11 +425,11 @@ class Step:
 
     def _with_shared_mean(self, model_state: PyTree, weight: Array | None, round: gj.Round) -> PyTree:
         """Averages the `shared` leaves of a model state, with the weights of the workers' gradients."""
-        weight = jnp.float32(1) if weight is None else weight
+        factor = jnp.float32(1) if weight is None else weight
 
         def combined(leaves: shared_state.Leaves) -> shared_state.Leaves:
             return shared_state.combined(
-                leaves, weight > 0, lambda values: _mean(accumulation.scaled(values, weight))
+                leaves, factor > 0, lambda values: _mean(accumulation.scaled(values, factor))
             )
 
         own = exchange.varying(self.shared_leaves(model_state), "workers")

@@ -17,6 +17,7 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.trainer.setup import Setup
 from tests.support.trainer import set_up as set_up_run
+from tests.support.trainer import shards_of
 
 DIGITS = datasets.load("digits")
 KEY = keys.run_key(0)
@@ -47,7 +48,7 @@ def test_every_example_is_in_one_shard_and_all_shards_are_of_one_size(kind, num_
 
 
 def test_iid_shards_keep_the_order_of_the_examples():
-    found = set_up(seed=3).shards
+    found = shards_of(set_up(seed=3))
     content = np.asarray(found.image).tobytes() + np.asarray(found.label).tobytes()
     # As in the release that had only IID shards.
     before = "a5819ca887504345f2201bf26109789063232111d549d14e3448a4a43cabce35"

@@ -121,7 +121,7 @@ def test_settings_that_do_not_fit_are_refused(settings, message):
 
 def test_a_delay_that_is_too_long_for_the_outer_momentum_is_warned_of():
     def warns(**settings):
-        found = advice.warnings(set_up(TASK, protocol="diloco", period=8, **settings))
+        found = advice.warnings(set_up(TASK, protocol="diloco", period=8, steps=160, **settings))
         return any("--overlap 2" in warning for warning in found)
 
     assert warns(overlap=3)

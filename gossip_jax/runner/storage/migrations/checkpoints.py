@@ -58,7 +58,6 @@ def upgrade_notes(
     notes: dict[str, Any], number: int, previous: Callable[[], Position]
 ) -> dict[str, Any]:
     """Adds the notes that a format lacks. `previous` finds the checkpoint before this one."""
-    notes = {"readings": {}} | notes  # which 0.9.0 did not record
     if number <= 5:
         notes = {"decisions": [], "other_bytes": None, "bytes_unneeded": None} | notes
     if number > 4:
