@@ -167,7 +167,7 @@ def time_to_accuracy(records: Sequence[LinkRecord]) -> Chart:
         spec, (x, y, is_measured) = SPECS[protocol], np.array(points, float).T
         color, marker = COLORS[number % len(COLORS)], MARKERS[number % len(MARKERS)]
         legend = ", ".join(filter(None, (spec.label, settings)))
-        series.append(Series(legend, x, y, color, spec.line, marker))
+        series.append(Series(legend, x, y, color, "-", marker))
         if (rest := is_measured == 0).any():
             series.append(Series("", x[rest], y[rest], color, "", marker, is_hollow=True))
     ticks = tuple((x, rate if rate == UNLIMITED else f"{rate}/s") for x, rate in enumerate(rates))
