@@ -14,7 +14,7 @@ import jax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import finetuning, host, tables, thesis, tpu
+from experiments.bench import feed, finetuning, host, tables, thesis, tpu
 from experiments.bench.interfaces import library, ratios, trainer
 from experiments.bench.interfaces.ratios import Interface, Size, Timing
 from gossip_jax._base import checks
@@ -34,7 +34,7 @@ from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 from gossip_jax.runner.util.spelling import flag
 
-Section = Literal["interfaces", "thesis", "host", "finetune", "qlora", "tpu"]
+Section = Literal["interfaces", "thesis", "host", "feed", "finetune", "qlora", "tpu"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,6 +49,7 @@ class Bench:
     """What to measure. interfaces: each function, protocol, call and command, worst ratio first.
     thesis: the row EG-4-0.031 of both datasets on the CPU, as a whole command.
     host: what a step of the thesis's rows costs the host of an accelerator, beside a plain lax.scan.
+    feed: the time and the memory of sources, streams and repeated calls.
     finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
     qlora: the same with and without a 4-bit base, beside PEFT with bitsandbytes.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
@@ -140,6 +141,9 @@ def _measure(bench: Bench) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
         cases = itertools.product(host.MODELS, [n for n in bench.workers if n <= len(jax.devices())])
         rows = [host.measure(name, number, bench.repeats) for name, number in cases]
         yield "host", rows, tables.host(rows)
+    if "feed" in bench.sections:
+        rows = [*feed.measure(bench.repeats)]
+        yield "feed", rows, tables.feed(rows)
     for section in ("finetune", "qlora"):
         for context in bench.contexts if section in bench.sections else ():
             rows = finetuning.measure(bench.model, context, bench.repeats, in_4_bits=section == "qlora")

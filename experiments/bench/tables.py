@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from experiments.bench import finetuning
+from experiments.bench.feed import Row as FeedRow
 from experiments.bench.host import Row as HostRow
 from experiments.bench.thesis import Row
 from experiments.bench.tpu import Compiled
@@ -22,6 +23,16 @@ def thesis(rows: Sequence[Row]) -> Grid:
     ]
     header = "dataset", "step ms", "first start s", "later start s"
     return Grid("EG-4-0.031", header, tuple(lines), "The start is all but the steps.")
+
+
+def feed(rows: Sequence[FeedRow]) -> Grid:
+    """Each case of the feed beside its reference."""
+    lines = [
+        (case, f"{measured:.4g} {unit}", f"{reference:.4g} {unit}", f"{measured / reference:.2f}")
+        for case, unit, measured, reference in rows
+    ]
+    header = "case", "measured", "reference", "ratio"
+    return Grid("Sources, streams and repeated calls", header, tuple(lines))
 
 
 def host(rows: Sequence[HostRow]) -> Grid:

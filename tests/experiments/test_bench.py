@@ -8,7 +8,7 @@ import pytest
 
 import gossip_jax as gj
 from experiments.bench import __main__ as bench
-from experiments.bench import finetuning, host, processes
+from experiments.bench import feed, finetuning, host, processes
 from experiments.bench.gpu import arrays
 from experiments.bench.interfaces import library, ratios, trainer
 from tests.support import tiny_llama
@@ -57,6 +57,15 @@ def test_the_trainer_and_the_plain_script_make_the_same_calls(tmp_path):
         (tmp_path / "cache" / module).mkdir(parents=True)  # saves the warm-up
     cases = [timing.case for timing in trainer.of_runner("small", tmp_path)]
     assert cases == ["first call", "second call", "resume", "load_model"]
+
+
+@pytest.mark.slow
+def test_feed_measures_each_case_beside_its_reference(measured, monkeypatch):
+    for name, value in {"_STEPS": 2, "_ROWS": 2, "_CALLS": 5}.items():
+        monkeypatch.setattr(feed, name, value)
+    found, out = measured("--sections", "feed")
+    assert [row["unit"] for row in found["feed"]] == ["ms", "MB", "MB", "s", "MB"]
+    assert all(f"{row['measured'] / row['reference']:.2f}" in out for row in found["feed"])
 
 
 @pytest.mark.slow
