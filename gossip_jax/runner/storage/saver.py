@@ -64,20 +64,24 @@ class Saver:
         is_due = output.checkpoint_every is None and not is_early and self._is_time()
         return Wish.CHECKPOINT if is_due else Wish.NONE
 
-    def is_due(self, position: Position) -> bool:
-        """Returns whether the run is to be saved there. The first answer holds."""
+    def is_due(self, position: Position, insists: bool = False) -> bool:
+        """Returns whether the run is to be saved there, as it is if any process `insists`.
+
+        The first answer holds.
+        """
         if self._decision[0] != position:
             is_last = position.epoch == self._config.training.epochs
             received = 0 if self.interrupts is None or is_last else self.interrupts.received or 0
             stops = bool(received) or (not is_last and self.should_stop())
-            own = received, stops, bool(position.offset) or self._is_due(position.epoch, is_last)
+            vote = bool(position.offset) or self._is_due(position.epoch, is_last)
             # All stop after the same step, whichever got the signal; the slowest disk sets the pace.
-            signals, stopping, votes = zip(
-                *self._group.all_gather(own, f"whether {position} is saved"), strict=True
+            every = self._group.all_gather(
+                (received, stops, insists, vote), f"whether {position} is saved"
             )
+            signals, stopping, insisting, votes = zip(*every, strict=True)
             self.signal, self.is_stopped = max(signals), any(stopping)
             self._decided_at = time.monotonic()
-            self._decision = position, self.is_stopped or all(votes)
+            self._decision = position, self.is_stopped or any(insisting) or all(votes)
         return self._decision[1]
 
     def __call__(self, runs: Sequence[Progress]) -> None:
@@ -85,9 +89,12 @@ class Saver:
         position, is_first_save = runs[0].position, self._saved_at is None
         self._training_since = None
         faults = (fault for journal in self._journals for fault in journal.faults)
+        # Each process runs the task's `finish` itself, so they may differ on which epoch is the best.
+        is_best = self._is_best(runs[0])
+        is_due = self.is_due(position, insists=is_best and self._group.size > 1)
         # A replay cannot cross an epoch in which a worker was isolated or restarted.
-        is_due = self.is_due(position) or any(fault["epoch"] == position.epoch for fault in faults)
-        if self._is_best(runs[0]) and not is_due:
+        is_due |= any(fault["epoch"] == position.epoch for fault in faults)
+        if is_best and not is_due:
             is_due = not self._journals[0].hold(runs[0])
         if is_due and not self._is_needless(position):
             self._start_save(runs, self._decided_at)

@@ -119,6 +119,37 @@ def test_a_process_that_lacks_the_best_checkpoint_does_not_save_alone():
     assert not saved
 
 
+def test_an_epoch_that_only_another_process_finds_best_is_saved_by_all():
+    def saves(best, votes_of_other):
+        class Pair(ProcessGroup):
+            size = 2
+
+            def gather(self, value, kind, name):
+                return [value] * 2
+
+            def all_gather(self, value, name):
+                votes.append(value)
+                return [value, *votes_of_other]
+
+        config, saved, votes = Config(epochs=9, checkpoint_every=9), [], []
+        journal = SimpleNamespace(
+            setup=SimpleNamespace(config=config, group=Pair(), local_bytes=0),
+            checkpoints=SimpleNamespace(epochs=list, when_saved=id),
+            ranking=SimpleNamespace(worth_keeping=lambda epochs: {best}),
+            hold=lambda progress: False,
+            start_save=saved.append,
+            faults=[],
+            is_unsaved=False,
+        )
+        Saver([journal])([SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())])
+        return bool(saved), votes
+
+    has_saved, votes = saves(4, [])
+    assert has_saved
+    assert saves(1, votes)[0]
+    assert not saves(1, [])[0]
+
+
 @pytest.mark.slow
 def test_training_continues_during_the_first_save_and_does_not_change_it(tmp_path, monkeypatch):
     write, train, has_trained, waits = Checkpoints._write, Loop.train, threading.Event(), []
