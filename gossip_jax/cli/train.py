@@ -30,7 +30,7 @@ from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics
 from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
-from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.interrupts import STOP_BARRIER, Interrupted, Interrupts
 from gossip_jax.runner.util.messages import announce, log, redirected
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
@@ -202,9 +202,16 @@ def _train(config: Resolved, out: Path, group: ProcessGroup, flags: str, defers_
                 run = frontend.prepare(config, out, console, held, watch.enter, group, flags)
                 hint = resume.hint(out, config, flags)
                 signals = held.enter_context(Interrupts(console, hint))
-                group.set_interruptible(hint)
+                group.set_interruptible(hint, signals.request_stop)
             with reported(OSError, DisagreementError, UserCodeError, kept=out):
-                record = frontend.train(run, console, signals, watch.enter, flags, source=driver.epochs)
+                try:
+                    record = frontend.train(
+                        run, console, signals, watch.enter, flags, source=driver.epochs
+                    )
+                except Interrupted:
+                    # If only some processes leave, the coordinator restarts the others from here.
+                    group.barrier(STOP_BARRIER, signals.received or 0)
+                    raise
         frontend.show_result(config, record, out, console)
         watch.enter("saving")
         exports = export.is_writer(config.output.export, group)

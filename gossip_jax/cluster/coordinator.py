@@ -3,15 +3,20 @@
 It holds one connection to each supervisor and never calls JAX, so nothing in it can hang. A run is a
 sequence of generations. When one breaks, the coordinator has all trainers killed; once every supervisor
 is ready again, it starts the next generation with the processes that are connected then.
+
+A process that gets SIGTERM leaves. All trainers save the same step and stop, and the next generation
+continues from that step. A scheduler signals the processes of a job one after another, so the
+coordinator first waits for further signals. If all have one by then, the run ends with that checkpoint.
 """
 
 import dataclasses
 import enum
 import math
 import select
+import signal
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from gossip_jax.cluster import messages
@@ -21,12 +26,19 @@ from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, Abort, Cause, Hello,
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.address import UntrustedNetworkError, first_public
 from gossip_jax.runner.util.awake import Clock
+from gossip_jax.runner.util.interrupts import STOP_BARRIER
 from gossip_jax.runner.util.position import Position
 
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 _EXIT_TIMEOUT = 10.0  # seconds for the supervisors to disconnect after an abort
 _REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its report
+_SIGNAL_WINDOW = 4.0  # seconds after a SIGTERM in which further ones are awaited
+_MAX_LEAVE_DELAY = 10.0  # seconds, even if signals keep arriving; a preemption notice may give only 30
 _MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
+_ENDS_WITH_PARENT = (
+    "process {} got SIGTERM, and the coordinator ends with its machine, so the whole run stops. With a "
+    "standalone coordinator (gossip-jax launch --coordinator-only), the others would continue"
+)
 
 
 def serve(
@@ -34,6 +46,7 @@ def serve(
     secret: bytes,
     timeout: float = math.inf,
     trust_network: bool = False,
+    parent: int | None = None,
 ) -> None:
     """Coordinates one run, until its last process has disconnected.
 
@@ -46,10 +59,11 @@ def serve(
       timeout: seconds to wait for the first process. If it is infinite, processes that were refused
         before they began to train, for example for different settings, can try again.
       trust_network: whether processes may have public addresses. All of them must allow that too.
+      parent: the process that has started this coordinator, unless it is a standalone one.
     """
     authenticator = Authenticator(listeners, secret)
     while timeout:
-        timeout = _Coordinator(authenticator, trust_network).run(timeout)
+        timeout = _Coordinator(authenticator, trust_network, parent).run(timeout)
     authenticator.close()
 
 
@@ -72,6 +86,7 @@ class _Member:
     is_training: bool = False  # in the current generation
     is_done: bool = False  # its trainer has finished or failed, so it is about to disconnect
     is_on_probation: bool = False  # it joined late and has not begun an epoch: its failure ends nobody
+    leaving_since: float | None = None  # when it reported SIGTERM
 
 
 @dataclasses.dataclass
@@ -81,6 +96,7 @@ class _Barrier:
     first: messages.AtBarrier
     since: float  # the first arrival, or the last transfer after it
     values: dict[int, Any] = dataclasses.field(default_factory=dict)  # by process
+    mismatch: str | None = None  # describes a trainer that has reached another barrier in its place
 
 
 class _Failure(NamedTuple):
@@ -101,14 +117,16 @@ class _Generation:
     timeout: messages.Timeout | None = None  # from then to the next barrier
     failures: list[_Failure] = dataclasses.field(default_factory=list)
     is_finishing: bool = False  # a trainer has finished, so there will be no restart
-    defers_joins: bool = False  # until it has begun an epoch
+    has_begun: bool = False  # whether it has begun an epoch
+    defers_joins: bool = False  # until then
+    is_stopping: bool = False  # its trainers have been told to stop, so that processes can leave
 
 
 class _Coordinator:
     """The state machine behind `serve`."""
 
-    def __init__(self, authenticator: Authenticator, trust_network: bool):
-        self._authenticator, self._trust_network = authenticator, trust_network
+    def __init__(self, authenticator: Authenticator, trust_network: bool, parent: int | None):
+        self._authenticator, self._trust_network, self._parent = authenticator, trust_network, parent
         self._state = _State.GATHERING
         self._members: dict[int, _Member] = {}
         self._generation = _Generation()
@@ -124,6 +142,7 @@ class _Coordinator:
         self._num_missing = 0  # as last told to the user
         self._clock = Clock()
         self._last_arrival = 0.0
+        self._window_end = -math.inf  # until then, further processes may get SIGTERM
         self._last_heartbeat = 0.0  # in real time: heartbeats are also due after a suspension
 
     def run(self, timeout: float) -> float:
@@ -166,6 +185,9 @@ class _Coordinator:
                 self._send_inventory(connection, route, message)
             else:
                 self._admit(connection, route, message)
+        self._serve_leaving()
+        if self._state is _State.TRAINING:
+            self._pass_barriers()
         if self._state is _State.TRAINING:
             self._check_progress()
         elif self._state is _State.ENDING:
@@ -203,7 +225,7 @@ class _Coordinator:
     def _admit(self, connection: Connection, route: Route | None, hello: Hello) -> None:
         process = hello.process
         if process in self._members and self._members[process].hello.name == hello.name:
-            self._lose(process, "it reconnected")  # it noticed first that its connection had broken
+            self._lose(process, "is lost: it reconnected")  # it noticed the broken connection first
         if process in self._members:
             refusal = f"two processes have --process-id {process}: {hello.name} connected second"
         else:
@@ -237,7 +259,7 @@ class _Coordinator:
         except OSError as error:
             was_cut_off = isinstance(error, TimeoutError) or now - self._clock.resumed_at < timeout
             self._may_reconnect = was_cut_off and not member.is_done
-            self._lose(process, error.strerror or str(error))
+            self._lose(process, f"is lost: {error.strerror or error}")
 
     def _handle(self, process: int, message: messages.Message) -> None:
         member = self._members[process]
@@ -246,6 +268,8 @@ class _Coordinator:
                 pass
             case messages.Ready():
                 member.ready, member.is_training = message, False
+            case messages.Leaving():
+                self._note_signal(member)
             case messages.AtBarrier():
                 if self._state is _State.TRAINING and member.is_training:
                     self._arrive(process, message)
@@ -267,14 +291,81 @@ class _Coordinator:
                 raise messages.ProtocolError(f"it sent an unexpected {type(message).__name__}")
 
     def _lose(self, process: int, reason: str) -> None:
+        """Removes a member. The reason continues a sentence that begins with its name."""
         member = self._members.pop(process)
         member.connection.close()
         if member.is_training and not member.is_done:
-            self._fail(_Failure(Cause.LOST, process, f"{member.hello.name} is lost: {reason}"))
+            self._fail(_Failure(Cause.LOST, process, f"{member.hello.name} {reason}"))
+
+    def _dismiss(self, process: int, reason: str) -> None:
+        """Like `_lose`, for a member that is still connected, and so is told."""
+        member = self._members[process]
+        member.connection.try_send(Refused(f"{member.hello.name} {reason}"))
+        self._lose(process, reason)
 
     def _broadcast(self, message: messages.Message) -> None:
         for member in self._members.values():
             member.connection.try_send(message)
+
+    # Leaving
+
+    def _note_signal(self, member: _Member) -> None:
+        if member.leaving_since is None:
+            member.leaving_since = self._clock.now
+            self._window_end = self._clock.now + _SIGNAL_WINDOW
+
+    def _leaving(self) -> dict[int, float]:
+        """Returns the members that have reported SIGTERM, with the time of that."""
+        times = {process: member.leaving_since for process, member in self._members.items()}
+        return {process: since for process, since in times.items() if since is not None}
+
+    def _ends_with(self, processes: Collection[int]) -> bool:
+        """Returns whether the coordinator ends with these processes, while other machines need it."""
+        return self._parent in processes and any(one.hello.route for one in self._members.values())
+
+    def _serve_leaving(self) -> None:
+        """Has the trainers stop for processes that leave, or dismisses those that have no new work."""
+        leaving, generation = self._leaving(), self._generation
+        if not leaving or self._state is _State.ENDING or generation.is_finishing:
+            return
+        training = self._training() if self._state is _State.TRAINING and generation.has_begun else []
+        if idle := [process for process in leaving if process not in training]:
+            self._let_leave(idle)
+            return
+        is_due = self._clock.now > min(self._window_end, min(leaving.values()) + _MAX_LEAVE_DELAY)
+        ends_run = len(leaving) == len(training) or self._ends_with(leaving)
+        if (is_due or ends_run) and not generation.is_stopping:
+            generation.is_stopping = True
+            for process in leaving:
+                self._members[process].connection.try_send(messages.Stop())
+
+    def _let_leave(self, processes: Sequence[int]) -> None:
+        """Continues without some processes, or ends the run if it cannot do without them."""
+        name, ends_with_parent = self._members[processes[0]].hello.name, self._ends_with(processes)
+        for process in processes:
+            self._dismiss(process, "has left after SIGTERM")
+        holders = [one for one in self._members.values() if one.generation and not one.is_on_probation]
+        if ends_with_parent:
+            self._end(Abort(_ENDS_WITH_PARENT.format(self._parent)))
+        elif self._has_trained and self._members and not holders:
+            self._end(
+                Abort(f"{name} has left after SIGTERM, and no other process holds the run's state")
+            )
+
+    def _continues_after_stop(self, signals: dict[int, int]) -> bool:
+        """Lets processes leave a run that has been saved and stopped. False if the whole run ends."""
+        if self._options.on_lost == "stop" or {*signals.values()} - {0} != {signal.SIGTERM}:
+            return False
+        for process in filter(signals.get, signals):  # a scheduler may signal the trainers themselves
+            self._note_signal(self._members[process])
+        leaving = [process for process in self._leaving() if process in signals]
+        if len(leaving) == len(signals):
+            return False
+        if self._ends_with(leaving):
+            self._broadcast(messages.Notice(_ENDS_WITH_PARENT.format(self._parent)))
+            return False
+        self._let_leave(leaving)
+        return True
 
     # Ending a generation, or the run
 
@@ -398,28 +489,48 @@ class _Coordinator:
     # Barriers
 
     def _arrive(self, process: int, arrival: messages.AtBarrier) -> None:
-        generation, training = self._generation, self._training()
-        barrier = generation.barriers.setdefault(arrival.number, _Barrier(arrival, self._clock.now))
+        barrier = self._generation.barriers.setdefault(
+            arrival.number, _Barrier(arrival, self._clock.now)
+        )
+        barrier.values[process] = arrival.value
         if arrival.name != barrier.first.name:
             name = self._members[process].hello.name
-            self._end(Abort(f"{name} is at {arrival.name}, and others are at {barrier.first.name}"))
-            return
-        barrier.values[process] = arrival.value
-        if len(barrier.values) < len(training):
-            return
-        if arrival.is_epoch_start:
-            if len(training) < len(self._members) and not generation.defers_joins:
-                self._halt()  # to let the waiting processes join: all trainers have a fresh snapshot
+            barrier.mismatch = f"{name} is at {arrival.name}, and others are at {barrier.first.name}"
+
+    def _pass_barriers(self) -> None:
+        """Releases the barriers that all trainers have reached, unless the members change there."""
+        generation, training, now = self._generation, self._training(), self._clock.now
+        for number, barrier in list(generation.barriers.items()):
+            if barrier.mismatch:
+                self._resolve_mismatch(barrier.mismatch)
                 return
-            self._has_trained, generation.defers_joins = True, False
-            for member in self._members.values():
-                member.is_on_probation = False
-        del generation.barriers[arrival.number]
-        generation.last_barrier = arrival.name
-        generation.last_progress, generation.timeout = self._clock.now, arrival.next_timeout
-        self._broadcast(
-            messages.Released(arrival.number, [barrier.values[process] for process in training])
-        )
+            if len(barrier.values) < len(training):
+                return
+            if barrier.first.name == STOP_BARRIER and self._continues_after_stop(barrier.values):
+                return
+            if barrier.first.is_epoch_start:
+                if not generation.has_begun and now < self._window_end:
+                    generation.last_progress = now  # a step would leave the last checkpoint behind
+                    return
+                if len(training) < len(self._members) and not generation.defers_joins:
+                    self._halt()  # to let the waiting processes join: all have a fresh snapshot
+                    return
+                self._has_trained, generation.has_begun, generation.defers_joins = True, True, False
+                for member in self._members.values():
+                    member.is_on_probation = False
+            del generation.barriers[number]
+            generation.last_barrier = barrier.first.name
+            generation.last_progress, generation.timeout = now, barrier.first.next_timeout
+            self._broadcast(
+                messages.Released(number, [barrier.values[process] for process in training])
+            )
+
+    def _resolve_mismatch(self, mismatch: str) -> None:
+        """Ends the run, unless a newcomer may be why the trainers are at different barriers."""
+        if newcomers := [one for one, member in self._members.items() if member.is_on_probation]:
+            self._dismiss(newcomers[0], f"cannot join: {mismatch}")
+        else:
+            self._end(Abort(mismatch))
 
     def _training(self) -> list[int]:
         """Returns the connected processes of the current generation, in ascending order."""

@@ -105,8 +105,8 @@ class DistributedGroup(ProcessGroup):
         return sorted(devices, key=lambda device: self._rank_by_jax_index[device.process_index])
 
     @override
-    def set_interruptible(self, resume_hint: str) -> None:
-        self._client.set_interruptible(resume_hint)
+    def set_interruptible(self, resume_hint: str, on_stop: Callable[[], object]) -> None:
+        self._client.set_interruptible(resume_hint, on_stop)
 
     def _barrier_timeout(self) -> Timeout:
         options = self._options

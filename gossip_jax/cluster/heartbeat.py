@@ -37,10 +37,12 @@ class HeartbeatClient:
         self._supervisor, self._has_left = supervisor, threading.Event()
         self._released: dict[int, list[Any]] = {}  # the gathered values, by barrier
         self._on_release, self._num_barriers = threading.Condition(), 0
+        self._on_stop: Callable[[], object] = lambda: None
         threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
 
-    def set_interruptible(self, resume_hint: str) -> None:
-        """Tells the supervisor that signals now save the run, and how the user can resume it."""
+    def set_interruptible(self, resume_hint: str, on_stop: Callable[[], object]) -> None:
+        """Tells the supervisor that signals now save the run. See `ProcessGroup.set_interruptible`."""
+        self._on_stop = on_stop
         self._supervisor.try_send(messages.Interruptible(resume_hint))
 
     def leave(self, outcome: messages.Finished | messages.Failed | messages.Crashed) -> None:
@@ -89,6 +91,8 @@ class HeartbeatClient:
                         with self._on_release:
                             self._released[message.number] = message.values
                             self._on_release.notify_all()
+                    elif isinstance(message, messages.Stop):
+                        self._on_stop()
         except OSError:
             if not self._has_left.is_set():
                 os._exit(PEER_LOST)  # the main thread may be blocked in a collective

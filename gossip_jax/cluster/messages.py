@@ -9,6 +9,7 @@ Each is a line of at most 256 KiB. T is the trainer, S the supervisor, C the coo
 | always | `Heartbeat` between T, S and C; T: `Transferring`; C: `Notice` |
 | training | T: `Interruptible`; at each barrier, T: `AtBarrier`, C: `Released` |
 | restarting | T or S: `Crashed`, C: `Halt`, S: `Ready`, C: `Start` or `Refused` |
+| leaving | S: `Leaving`, C: `Stop`, T: `AtBarrier`; C: `Refused` to those that leave, and `Halt` |
 | ending | T: `Finished`; or T: `Failed`, C: `Abort` |
 """
 
@@ -123,6 +124,10 @@ class Ready(Message, frozen=True):
     port: _Port  # for the coordination service of `jax.distributed`
 
 
+class Leaving(Message, frozen=True):
+    """The process has received SIGTERM, and asks to leave the run. It replaces each heartbeat."""
+
+
 class Hello(Message, frozen=True, kw_only=True):
     """The first message after authentication. It holds all that a restarted coordinator needs."""
 
@@ -224,6 +229,10 @@ class Released(Message, frozen=True):
 
 class Halt(Message, frozen=True):
     """Kill the trainer and answer with `Ready`."""
+
+
+class Stop(Message, frozen=True):
+    """The answer to `Leaving`: the trainers save and stop. The supervisor forwards this."""
 
 
 class Notice(Message, frozen=True):

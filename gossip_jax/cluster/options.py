@@ -48,7 +48,8 @@ class ProcessOptions:
 
     on_lost: Literal["continue", "stop"] = "continue"
     """What to do when a process is lost: continue without its workers, from the end of the last epoch,
-    or stop. Protocols that need every worker always stop."""
+    or stop. With continue, SIGTERM makes only that process save and leave, and no work is lost.
+    Protocols that need every worker always stop."""
 
     peer_timeout: float = 20.0
     """Seconds without a heartbeat after which a process counts as lost. Before an epoch, the others

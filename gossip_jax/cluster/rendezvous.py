@@ -131,7 +131,9 @@ class Rendezvous:
             null = os.open(os.devnull, os.O_RDWR)
             for stream in range(3):  # whoever reads the supervisor's output must not wait for a daemon
                 os.dup2(null, stream)
-            serve(listeners, self._secret, options.join_timeout, options.trust_network)
+            serve(
+                listeners, self._secret, options.join_timeout, options.trust_network, options.process_id
+            )
         finally:
             os._exit(0)
 

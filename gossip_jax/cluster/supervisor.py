@@ -28,7 +28,7 @@ from gossip_jax.cluster.rendezvous import Rendezvous
 from gossip_jax.runner.util.address import free_port, own_address
 from gossip_jax.runner.util.awake import Clock
 from gossip_jax.runner.util.children import flush_output
-from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
+from gossip_jax.runner.util.interrupts import STOP_BARRIER, StopRequest, exit_code, stop_signals
 from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.snapshots import BARRIER, SnapshotStore
@@ -153,7 +153,8 @@ class Supervisor:
         self._trainer: _Trainer | None = None
         self._clock = Clock()
         self._last_heard = self._last_heartbeat = 0.0
-        self._reconnected_at: Position | None = None  # the last snapshot when the coordinator was lost
+        # The snapshot when the coordinator was last lost, or when the trainers stopped for a signal.
+        self._interrupted_at: Position | None = None
         self._resume_hint = ""
         self._survivors: dict[int, str] = {}  # if the coordinator's machine is lost: their addresses
         self._is_rescued = False  # no trainer has started since the snapshot was saved
@@ -204,7 +205,14 @@ class Supervisor:
             if (trainer := self._trainer) and trainer.awaits_heartbeat:
                 trainer.awaits_heartbeat = False
                 trainer.connection.try_send(messages.Heartbeat())
-            self._coordinator.send(messages.Heartbeat())
+            self._coordinator.send(messages.Leaving() if self._is_leaving else messages.Heartbeat())
+
+    @property
+    def _is_leaving(self) -> bool:
+        """Whether SIGTERM has asked this process to end, while the others may continue."""
+        request = self._stop_request
+        is_alone = request.signal == signal.SIGTERM and signal.SIGINT not in request.received
+        return is_alone and self._options.on_lost == "continue"
 
     # The coordinator
 
@@ -215,14 +223,17 @@ class Supervisor:
         self._last_heard = self._clock.now
 
     def _reconnect(self, reason: str) -> None:
-        """Kills the trainer and waits for the coordinator, but at most once between two epochs."""
+        """Kills the trainer and waits for the coordinator, but at most once between two epochs.
+
+        A coordinator that is lost right after a process has left has ended with that one's machine.
+        """
         self._wait_for_snapshot()
         position = self._snapshots.position or Position()
         if self._options.on_lost == "stop":
             self._abort(reason, PEER_LOST, saves=False)
-        if position == self._reconnected_at or (self._trainer and self._trainer.is_done):
+        if position == self._interrupted_at or (self._trainer and self._trainer.is_done):
             self._abort(reason, LEFT_BEHIND)
-        self._reconnected_at = position
+        self._interrupted_at = position
         announce(f"{reason}; waiting for it")
         self._coordinator.close()
         self._kill_trainer()
@@ -254,6 +265,9 @@ class Supervisor:
                     self._trainer.connection.try_send(message)
             case messages.Halt():
                 self._halt()
+            case messages.Stop():
+                if self._trainer:
+                    self._trainer.connection.try_send(message)
             case messages.Notice(text):
                 announce(text)
             case messages.Refused(reason) if not self._hello.generation:
@@ -338,6 +352,8 @@ class Supervisor:
                     trainer.is_starting &= not message.is_epoch_start
                     if message.name == BARRIER:
                         trainer.snapshot_barrier = message.number
+                    elif message.name == STOP_BARRIER:
+                        self._interrupted_at = self._snapshots.position
                     self._coordinator.send(message)
                 case messages.Transferring():
                     self._coordinator.send(message)
@@ -352,7 +368,7 @@ class Supervisor:
                 case messages.Interruptible(resume_hint):
                     self._resume_hint, trainer.is_interruptible = resume_hint, True
                     # It came early, or the last trainer did not act on it.
-                    if self._stop_request.signal:
+                    if self._stop_request.signal and not self._is_leaving:
                         trainer.signal(self._stop_request.signal)
                 case _:
                     pass
@@ -362,6 +378,8 @@ class Supervisor:
         code, self._trainer = trainer.wait(), None
         if trainer.is_done:
             self._exit_like_trainer(exit_code(code))
+        if self._is_leaving and exit_code(code) == 128 + signal.SIGTERM:  # the signal reached it too
+            self._abort("this process has left after SIGTERM", LEFT_BEHIND)
         if isinstance(trainer.outcome, Crashed):
             crash = trainer.outcome
         elif code == PEER_LOST:  # it got no heartbeat from this supervisor
@@ -418,7 +436,7 @@ class Supervisor:
         parts = (f"error: {reason}", consequence, self._resume_hint)
         with contextlib.suppress(OSError):  # the reader may be gone
             print("; ".join(filter(None, parts)), file=sys.stderr, flush=True)
-        self._exit(code)
+        self._exit(128 + signal.SIGTERM if self._is_leaving else code)
 
     def _exit_like_trainer(self, code: int) -> NoReturn:
         """Saves the snapshot after an error. After a signal, the run is saved or must stop at once."""
@@ -437,15 +455,19 @@ class Supervisor:
         raise SystemExit(code)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """Forwards a signal to the trainer. If there is a snapshot, waits for one that can save it."""
+        """Forwards a signal to the trainer. If there is a snapshot, waits for one that can save it.
+
+        If this process is leaving, the coordinator decides when the trainer stops.
+        """
         trainer, is_first = self._trainer, self._stop_request.signal is None
         is_urgent = self._stop_request.add(number)
         is_unsaved = self._snapshots.position is not None and not self._is_rescued
-        if not is_urgent and is_unsaved and not (trainer and trainer.is_interruptible):
+        is_waiting = is_unsaved and not (trainer and trainer.is_interruptible)
+        if not is_urgent and (is_waiting or (trainer and self._is_leaving)):
             if is_first:
                 with contextlib.suppress(OSError):  # `print` is not reentrant
                     os.write(1, b"stopping once the run can be saved; Ctrl-C stops at once\n")
-        elif trainer:
+        elif trainer and not self._is_leaving:
             trainer.signal(number)
         else:
             raise SystemExit(128 + number)

@@ -4,6 +4,7 @@ import contextlib
 import math
 import re
 import select
+import signal
 import socket
 import threading
 from types import SimpleNamespace
@@ -25,6 +26,7 @@ from gossip_jax.cluster.messages import (
     Halt,
     Heartbeat,
     Hello,
+    Leaving,
     Notice,
     ProtocolError,
     Ready,
@@ -34,10 +36,12 @@ from gossip_jax.cluster.messages import (
     Response,
     Route,
     Start,
+    Stop,
     Timeout,
     Transferring,
 )
 from gossip_jax.runner.util.address import Address, listen
+from gossip_jax.runner.util.interrupts import STOP_BARRIER
 from gossip_jax.runner.util.position import Position
 from tests.support.commands import PATIENCE, wait_for
 from tests.support.mutations import TIMES, mutated
@@ -87,10 +91,16 @@ class Peer:
                 return message
             assert isinstance(message, Heartbeat | Notice), message
 
-    def reach(self, number: int, value: Any = None, timeout: float = 99, is_epoch_start=True) -> None:
+    def has_news(self) -> bool:
+        """Returns whether anything but heartbeats has arrived."""
+        while select.select([self.connection], [], [], 0)[0]:
+            self.inbox += self.connection.receive()
+        return not all(isinstance(message, Heartbeat) for message in self.inbox)
+
+    def reach(self, number: int, value=None, timeout: float = 99, is_epoch_start=True, name="") -> None:
         arrival = AtBarrier(
             number=number,
-            name=f"epoch {number}",
+            name=name or f"epoch {number}",
             value=value,
             timeout=Timeout(timeout, "--for-the-late"),
             next_timeout=Timeout(timeout, "--for-all"),
@@ -108,7 +118,7 @@ class Server:
         self.now, self.polls, self.peers = 0.0, 0, list[Peer]()
         listener = listen(Address("localhost", 0))
         self.address = Address("localhost", listener.getsockname()[1])
-        arguments = [listener], SECRET, timeout, trust_network
+        arguments = [listener], SECRET, timeout, trust_network, 0
         self.thread = threading.Thread(target=coordinator.serve, args=arguments, daemon=True)
 
     def new_clock(self) -> "Server":
@@ -463,6 +473,114 @@ def test_a_process_that_fails_whenever_it_joins_does_not_stop_the_training(failu
     for epoch, answer in ((2, Released), (3, Halt)):
         first.reach(epoch)
         first.expect(answer)
+
+
+def test_a_newcomer_at_another_barrier_does_not_end_the_run(server):
+    first, late = survivor(server), server.connect(1, name="process 1 (host b)")
+    first.reach(2)
+    halt(first, snapshots=[1])
+    halt(late)
+    expect_all([first, late], Start)
+    late.reach(1, name="its data")
+    first.reach(1)
+    assert late.expect(Refused).reason.startswith("process 1 (host b) cannot join: ")
+    halt(first, snapshots=[1])
+    assert first.expect(Start).processes == [0]
+
+
+def training(server: Server, count: int = 3, **changes: Any) -> list[Peer]:
+    """Returns processes in their first epoch. Process 0 has started the coordinator."""
+    peers = server.start(count, **changes)
+    for peer in peers:
+        peer.reach(1)
+    expect_all(peers, Released)
+    return peers
+
+
+def stop(peers: list[Peer], *signals: int) -> None:
+    """Reports that the trainers have saved the run, and the signal of each."""
+    for peer, number in zip(peers, signals, strict=True):
+        peer.reach(2, number, is_epoch_start=False, name=STOP_BARRIER)
+
+
+TERM = signal.SIGTERM
+
+
+@pytest.mark.parametrize("process", [0, 1])
+def test_a_process_leaves_once_no_further_signal_has_come(process, server):
+    peers = training(server)
+    peers[process].send(Leaving())
+    server.advance(3)
+    assert not peers[process].has_news()
+    server.advance(2)
+    peers[process].expect(Stop)
+    stop(peers, *(TERM * (one == process) for one in range(3)))
+    reason = peers.pop(process).expect(Refused).reason
+    assert reason == f"process {process} (host a) has left after SIGTERM"
+    halt(*peers, snapshots=[1])
+    start = expect_all(peers, Start)
+    assert (start.processes, start.joining, start.reason) == ([1 - process, 2], [], reason)
+
+
+def test_signals_that_arrive_seconds_apart_stop_all_at_one_step(server):
+    peers = training(server)
+    for peer in peers:
+        server.advance(3)
+        assert not any(one.has_news() for one in peers)
+        peer.send(Leaving())
+    expect_all(peers, Stop)
+    stop(peers, TERM, TERM, TERM)
+    expect_all(peers, Released)
+
+
+def test_a_series_of_signals_does_not_hold_the_first_process_for_long(server):
+    peers = training(server, 5)
+    for peer in peers[:4]:
+        peer.send(Leaving())
+        server.advance(3)
+    expect_all(peers[:4], Stop)
+
+
+def test_after_a_signal_to_a_trainer_the_others_take_no_step_while_theirs_may_come(server):
+    first, second, third = peers = training(server)
+    stop(peers, 0, 0, TERM)
+    third.expect(Refused)
+    halt(first, second, snapshots=[1])
+    expect_all([first, second], Start)
+    for peer in (first, second):
+        peer.reach(1)
+    server.advance(3)
+    second.send(Leaving())
+    second.expect(Refused)
+    halt(first, snapshots=[1])
+    first.expect(Start)
+    first.reach(1)
+    server.advance(5)
+    first.expect(Released)
+
+
+@pytest.mark.parametrize(
+    ("signals", "changes"),
+    [
+        ((0, signal.SIGINT), {}),
+        ((signal.SIGINT, TERM), {}),
+        ((0, TERM), {"on_lost": "stop"}),
+        ((TERM, 0), {"route": Route("10.0.0.2", "10.0.0.1")}),
+    ],
+    ids=["Ctrl-C", "Ctrl-C beside SIGTERM", "--on-lost stop", "the coordinator's machine"],
+)
+def test_the_whole_run_stops(signals, changes, server):
+    peers = training(server, 2, **changes)
+    stop(peers, *signals)
+    expect_all(peers, Released)
+
+
+def test_a_newcomer_does_not_continue_alone_after_the_last_holder_has_left(server):
+    first, waiting = survivor(server), server.connect(1, name="process 1 (host b)")
+    first.send(Leaving())
+    first.expect(Refused)
+    waiting.expect(Halt)
+    assert waiting.expect(Abort).reason.endswith("no other process holds the run's state")
 
 
 def test_after_a_network_outage_all_resume_together(server):

@@ -39,8 +39,8 @@ def assert_same(first, second):
 def test_each_machine_keeps_its_parts_resumes_from_them_and_exports_the_mean(fork, train_cli, tmp_path):
     whole, broken = tmp_path / "whole", tmp_path / "broken"
     Run(fork, GOSSIP, RUN, *machines(whole, {}, {})).finish(0, 0)
-    stopped = Run(fork, GOSSIP, RUN, *machines(broken, {}, {"signal": (2, signal.SIGTERM)}))
-    stopped.finish(*[128 + signal.SIGTERM] * 2)
+    stopped = Run(fork, GOSSIP, RUN, *machines(broken, {}, {"signal": (2, signal.SIGINT)}))
+    stopped.finish(*[128 + signal.SIGINT] * 2)
     for number in (0, 1):
         checkpoints = RunDirectory(broken / str(number) / RUN).checkpoints
         assert {*checkpoints.parts(max(checkpoints.epochs()))} - {"mean"} == {f"worker-{number}"}

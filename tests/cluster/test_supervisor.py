@@ -36,7 +36,7 @@ def count(assignment: Assignment, process: int, script: str) -> int:
 
     Scripts: "fail", "crash" and "stop" act in epoch 6, and "linger" at the end; with "once", only
     in the first generation. "until N" trains until a later generation has N processes. "deaf" only
-    reports a SIGTERM, and "plugin" holds the GIL before the first epoch. With "late", only process 0
+    reports a SIGUSR1, and "plugin" holds the GIL before the first epoch. With "late", only process 0
     reaches the first snapshot.
     """
     start, client, words = assignment.start, assignment.client, script.split()
@@ -45,8 +45,8 @@ def count(assignment: Assignment, process: int, script: str) -> int:
     if "plugin" in words:
         ctypes.PyDLL(None).sleep(2 * SHORT)
     if "deaf" in words:
-        signal.signal(signal.SIGTERM, lambda *_: print(f"generation {start.generation} got SIGTERM"))
-    client.set_interruptible("resume with: this command")
+        signal.signal(signal.SIGUSR1, lambda *_: print(f"generation {start.generation} got SIGUSR1"))
+    client.set_interruptible("resume with: this command", lambda: None)
     own = None if process in start.joining else assignment.snapshots.position.epoch
     reached = [epoch for epoch in all_gather(client, "the snapshots", own) if epoch is not None]
     total, first = np.zeros(1), min(reached, default=0)
@@ -286,7 +286,7 @@ def test_all_reconnect_to_a_coordinator_that_was_suspended(fork, monkeypatch):
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
 def test_a_signal_reaches_the_trainer(number, fork):
-    run = Run(fork, *["until 1"] * 2)
+    run = Run(fork, *["until 1"] * 2, on_lost="stop" if number == signal.SIGTERM else "continue")
     run[1].signal(number)
     assert run.codes() == [PEER_LOST, 128 + number]
 
@@ -301,9 +301,9 @@ def test_a_snapshot_that_has_not_begun_is_not_waited_for(fork):
 @pytest.mark.slow
 def test_a_signal_is_repeated_to_the_next_trainer(fork):
     run = Run(fork, *["deaf until 1"] * 3)
-    run[0].signal(signal.SIGTERM)
-    run[0].expect("generation 1 got SIGTERM")
+    run[0].signal(signal.SIGUSR1)
+    run[0].expect("generation 1 got SIGUSR1")
     run[2].kill()
-    run[0].expect("generation 2 got SIGTERM")
+    run[0].expect("generation 2 got SIGUSR1")
     run[1].kill()
     assert run[0].wait() == 0

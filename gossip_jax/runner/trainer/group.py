@@ -154,8 +154,13 @@ class ProcessGroup:
         """
         return list(devices)
 
-    def set_interruptible(self, resume_hint: str) -> None:
-        """Declares that signals now save the run. The hint ends the message if a lost peer stops it."""
+    def set_interruptible(self, resume_hint: str, on_stop: Callable[[], object]) -> None:
+        """Declares that signals now save the run.
+
+        Args:
+          resume_hint: ends the message if a lost peer stops the run.
+          on_stop: called in another thread when the run must be saved, so that this process can leave.
+        """
 
 
 SINGLE_PROCESS = ProcessGroup()

@@ -19,6 +19,9 @@ SAVING = "saving and stopping; Ctrl-C stops at once"
 """What is printed when the first signal arrives."""
 _LOST = "stopped at once: progress since the last checkpoint is lost"
 
+STOP_BARRIER = "the stop"
+"""The barrier after a stopped run has been saved. Each trainer gives its own signal, or 0."""
+
 WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 """The signals that SLURM, LSF and Grid Engine send some time before they end a job."""
 
@@ -112,6 +115,10 @@ class Interrupts:
     def received(self) -> int | None:
         """The number of the first signal, which the handler or the thread may see first."""
         return self._watched.signal or self._handled.signal
+
+    def request_stop(self) -> None:
+        """Has the effect of a first SIGTERM. Unlike a second signal, it never cuts a save short."""
+        self._handled.add(signal.SIGTERM)
 
     def __enter__(self) -> "Interrupts":
         if threading.current_thread() is not threading.main_thread():
