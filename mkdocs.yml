@@ -59,40 +59,30 @@ nav:
   - Command:
       - start.md
       - own-task.md
-      - nnx.md
       - data.md
       - finetune.md
-      - models.md
       - export.md
       - reliability.md
       - changes.md
-      - two-machines.md
       - machines.md
-      - overlap.md
+      - slow-networks.md
       - asynchronous.md
       - comparing.md
-      - figures.md
   - Library:
       - tutorial.md
-      - rounds.md
       - optax.md
       - meshes.md
-      - compression.md
+      - speed.md
       - extending.md
   - Protocols: # followed by a page for each
       - protocols.md
       - choosing.md
-  - Graphs:
-      - graphs.md
-  - Notebooks:
-      - notebooks/README.md
-      - notebooks/hosted.md
+  - Graphs: # likewise
+      - rounds.md
+  - Notebooks: []
   - Results:
       - Report: report.md
       - thesis.md
-      - speed.md
-      - gpu.md
-      - slow-networks.md
   - Reference:
       - commands.md
       - reference.md
@@ -100,7 +90,6 @@ nav:
       - glossary.md
       - troubleshooting.md
       - architecture.md
-      - related.md
       - contributing.md
       - security.md
       - changelog.md

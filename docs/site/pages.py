@@ -188,8 +188,8 @@ The first picture shows who sends to whom among eight workers, the second one th
 **Gap** says how fast the workers come to agree: with a gap of 1, they agree after a single
 {"round" if len(mixing) == 1 else "period, in which every turn is used once"}.
 **Rounds to 1%** is the number of rounds after which at most a hundredth of any disagreement is left.
-**Messages** is how many replicas the busiest worker sends in a round. [Graphs](../graphs.md) compares
-all of them.
+**Messages** is how many replicas the busiest worker sends in a round.
+[Rounds and graphs](../rounds.md#graphs) compares all of them.
 
 {_scrolled(pictures.of_graph(name))}
 

@@ -163,7 +163,6 @@ def converging(
                 f'<ellipse cx="{optimum[0]:.1f}" cy="{optimum[1]:.1f}" rx="{rx:.1f}" ry="{ry:.1f}" '
                 f'fill="none" stroke="currentColor" stroke-opacity=".18"/>'
             )
-        drawn.append(text(optimum[0], optimum[1] + 4, "+"))
         since = frames[frame - 1] if frame else 0
         for worker in range(replicas.shape[1]):
             color = COLORS[worker % 8]
@@ -173,6 +172,10 @@ def converging(
             if is_animated and frame:
                 replica = f"<g>{replica}{_motion(way - at[update, worker], frame, len(frames))}</g>"
             drawn.append(replica)
+        for arm in ((7, 0), (0, 7)):  # last, or the replicas would hide it
+            drawn.append(
+                line([optimum - arm, optimum + arm], 'stroke="currentColor" stroke-width="1.5"')
+            )
         drawn.append("</svg>")
         drawn.append(text(left + size / 2, size + 15, f"step {update}"))
     return svg(name, len(frames) * (size + 8) - 8, size + 20, drawn)

@@ -42,7 +42,7 @@ class Bench:
     """Measure gossip_jax on this machine, beside plain code that does the same work.
 
     Times are medians over several repeats, in each of which every case runs once. Ratios are more
-    reliable than the times themselves. docs/speed.md explains the tables.
+    reliable than the times themselves. results/studies/speed.md explains the tables.
     """
 
     sections: tuple[Section, ...] = ("interfaces",)

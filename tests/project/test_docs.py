@@ -7,41 +7,97 @@ from pathlib import Path
 from typing import get_args
 
 import jax
+import numpy as np
 import pytest
 
 from gossip_jax import cli, graphs
 from gossip_jax.runner.config.schedules import GraphName
+from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.tasks import sources
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = {
     path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8")
-    for path in sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+    for path in sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("results/studies/*.md")])
 }
 ROW = re.compile(
     r"\| ([a-z]+)(?:, k=(\d))?(, in turn)? \| (\d+) \| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|"
 )
-ROWS = ROW.findall(PAGES["docs/graphs.md"])
+ROWS = ROW.findall(PAGES["docs/rounds.md"])
 
 
 def blocks(page, language):
     return re.findall(rf"^```{language}\n(.*?)^```", PAGES[page], re.DOTALL | re.MULTILINE)
 
 
-@pytest.mark.parametrize("name", ["tutorial", "rounds", "graphs", "meshes", "extending", "own-task"])
+def run_programs(page, names):
+    assert blocks(page, "python")
+    with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):  # the defaults
+        for block in blocks(page, "python"):
+            exec(compile(block, page, "exec"), names)
+
+
+def run_commands(script):
+    for line in script.replace("\\\n", " ").splitlines():
+        cli.main(shlex.split(line, comments=True)[1:])
+
+
+@pytest.mark.parametrize("name", ["tutorial", "rounds", "meshes", "extending"])
 @pytest.mark.slow_but_one
 def test_the_code_of_a_page_runs_and_prints_what_it_shows(name, capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     page, names = f"docs/{name}.md", {}
     if name == "tutorial":  # which changes a script, whose settings these are
         names = {"W": 4, "args": argparse.Namespace(p=1 / 32, alpha=0.5)}
-    assert blocks(page, "python")
-    with jax.numpy_rank_promotion("allow"):  # the default
-        for block in blocks(page, "python"):
-            exec(compile(block, page, "exec"), names)
+    run_programs(page, names)
     printed = capsys.readouterr().out
     assert all(output in printed for output in blocks(page, "text"))
+
+
+@pytest.mark.slow
+def test_own_tasks_train_and_the_nnx_model_loads_in_both_ways(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    names = {}
+    run_programs("docs/own-task.md", names)
+    run_programs("docs/export.md", names)
+    scored = RunDirectory(Path("runs/digits")).read_result().result.scores["aggregate_accuracy"]
+    images, labels = names["classifier"].data.test
+    for model in (names["model"], names["exported"]):
+        with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
+            assert np.mean(model(images).argmax(-1) == labels) == pytest.approx(scored)
+
+
+def test_the_indexed_dataset_gives_inputs_and_their_next_tokens(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    for name in ("train.bin", "test.bin"):
+        np.arange(300, dtype=np.uint16).tofile(name)
+    run_programs("docs/data.md", names := {})
+    source = names["data"].train
+    assert sources.is_source(source)
+    np.testing.assert_array_equal(source[len(source) - 1], [range(129, 257), range(130, 258)])
+
+
+@pytest.mark.slow
+def test_the_table_is_trained_reported_and_plotted(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    page = "docs/comparing.md"
+    (table,) = blocks(page, "toml")
+    Path("mine.toml").write_text(table.replace("epochs = 20", "epochs = 1\nwidth = 8"))
+    run_commands(blocks(page, "sh")[0])
+    run_programs(page, {})
+    assert "Gossip" in Path("runs/mine/tables/mine.tex").read_text(encoding="utf-8")
+    assert Path("figure.pdf").read_bytes().startswith(b"%PDF")
+
+
+@pytest.mark.slow
+def test_a_run_is_resumed_and_extended(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    run_commands(
+        "".join(blocks("docs/reliability.md", "sh")).replace("--if-exists", "--width 8 --if-exists")
+    )
+    assert len(Path("runs/job/metrics.jsonl").read_text(encoding="utf-8").splitlines()) == 4
 
 
 def anchors(path):
@@ -113,5 +169,4 @@ def test_a_row_of_the_table_is_what_the_library_computes(
 
 def test_the_example_of_a_table_is_valid():
     (example,) = blocks("docs/comparing.md", "toml")
-    all_reduce, dpsgd, choco = table_file.parse("mine", example).rows
-    assert [len(row.choices) for row in (all_reduce, dpsgd, choco)] == [3, 3, 9]
+    assert [len(row.choices) for row in table_file.parse("mine", example).rows] == [3, 3, 6]

@@ -1,4 +1,4 @@
-"""Every code block of the README runs, shortened and on loopback, and does what its text says."""
+"""Every code block of the README and of docs/machines.md runs, shortened, and does what it says."""
 
 import os
 import re
@@ -22,7 +22,9 @@ from tests.support.commands import ENVIRONMENT, PATIENCE
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 ROUND, EXAMPLE = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-MAKE, TABLE, SECRET, SLOW_LINK = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
+MAKE, TRAIN, TABLE = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
+MACHINES = (ROOT / "docs" / "machines.md").read_text(encoding="utf-8")
+SECRET, SLOW_LINK = re.findall(r"```sh\n(.*?)```", MACHINES, re.DOTALL)
 (SHOWN,) = re.findall(r"```text\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
 WITH_GOSSIP = [line[:22].rstrip() for line in SHOWN.splitlines()]
 WITHOUT_GOSSIP = [line[22:] for line in SHOWN.splitlines()]
@@ -110,6 +112,12 @@ def test_the_two_make_commands_run_the_demo_and_the_tests(tmp_path):
     assert "elastic_gossip" in shown
     one_file = "-n 0 --collect-only --noconftest -p no:cacheprovider tests/project/test_makefile.py"
     assert "1 test collected" in output_of(started(f"{tests} {one_file}", ROOT))
+
+
+@pytest.mark.slow
+def test_the_experiment_gives_each_device_a_worker(tmp_path):
+    shortened = f"{TRAIN.strip()} --epochs 1 --width 8"
+    assert "4 x cpu; 4 workers" in output_of(started(shortened, tmp_path, JAX_NUM_CPU_DEVICES="4"))
 
 
 @pytest.mark.slow

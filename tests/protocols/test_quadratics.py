@@ -1,6 +1,6 @@
 """Heterogeneous quadratics: which protocols reach the global optimum at a constant step size.
 
-`python -m tests.protocols.test_quadratics PATH` draws the figure of docs/protocols.md.
+`python -m tests.protocols.test_quadratics PATH` draws the figure of docs/choosing.md.
 """
 
 import sys

@@ -53,7 +53,7 @@ class Options:
     """Compile training programs for eight NVIDIA GPUs, without needing one. Nothing is run.
 
     Prints their collectives, conditionals and memory on each GPU, and exits with 1 if a program does
-    not compile or exceeds a bound. docs/gpu.md explains the tables.
+    not compile or exceeds a bound. results/studies/gpu.md explains the tables.
     """
 
     gpu: target.Name = "a100"

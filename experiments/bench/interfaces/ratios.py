@@ -58,7 +58,7 @@ def table(rows: Sequence[Timing], most: int | None = None) -> Grid:
 
 
 def summary(rows: Sequence[Timing]) -> str:
-    """The Markdown table of docs/speed.md."""
+    """The Markdown table of results/studies/speed.md."""
     return table(rows, _SUMMARISED).markdown()
 
 

@@ -1,6 +1,5 @@
 """`Task.from_nnx`. tests/runner/test_frameworks.py compares its runs with a hand-written loop."""
 
-import re
 import subprocess
 import sys
 
@@ -270,18 +269,6 @@ def test_frozen_parts_stay_and_the_loaded_model_has_the_runs_score(tmp_path):
         assert np.all(model.layers[1].norm.mean[...] != 0)
         model.eval()
         assert_close(loss(model, DATA.test), run.scores["aggregate_loss"])
-
-
-@pytest.mark.slow
-def test_the_manual_loads_the_same_model_in_both_ways(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    page, names = (ROOT / "docs" / "nnx.md").read_text(encoding="utf-8"), {}
-    with jax.numpy_dtype_promotion("standard"):  # the default
-        exec("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), names)
-    for model in (names["model"], names["exported"]):
-        assert_close(
-            names["loss"](model, names["task"].data.test), names["run"].scores["aggregate_loss"]
-        )
 
 
 @pytest.mark.slow
