@@ -100,7 +100,7 @@ def _against_p(table: Table, gaps: _Scores, their_gaps: _Scores, seeds: str) -> 
                 is_hollow = values is their_gaps
                 series.append(Series(f"{name}: {source}", x, y, color, dash, marker, is_hollow))
     (baseline,) = (row.config.spec for row in table.select([_ALL_REDUCE]))
-    series.append(Series(baseline.label, (), [0.0], baseline.color, "--"))
+    series.append(Series(baseline.label, (), [0.0], "black", "--"))
     ticks = tuple((p, fraction(p)) for p in sorted({row.config["p"] for row in rows}))
     p_axis = Axis("communication probability p", is_log=True, ticks=ticks)
     return Figure(

@@ -9,7 +9,7 @@ from experiments.thesis.hypotheses import CONFIDENCE, HYPOTHESES, Hypothesis, fi
 from experiments.thesis.requirements import SPEED_UP, Evidence, Finding, SlowLink, Verdict
 from gossip_jax.runner.report import comparison, labels
 from gossip_jax.runner.report.build import training_time
-from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page
+from gossip_jax.runner.report.document import FIRST_PAGE, Chart, Document, Figure, Page, Panel
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.grids import Grid, percent
@@ -27,8 +27,8 @@ workers move towards each other in an exchange. The thesis calls worker 0 *rank-
 replica *aggregate*."""
 
 _ONE_WAY = (
-    "Gossiping SGD's rule needs about half of the bytes shown here and in the plot: one worker of a "
-    "pair moves, but our transport sends both replicas."
+    "Gossiping SGD's rule needs about half of the bytes shown here: one worker of a pair "
+    "moves, but our transport sends both replicas."
 )
 
 _RULES = f"""Most claims say that one row is more accurate than another, or nearly as accurate. Such
@@ -129,12 +129,21 @@ def _headline(document: Document, evidence: Evidence) -> list[str]:
         )
     )
     header = ("protocol, on MNIST", "thesis (%)", "ours (%)", "seeds", "bytes sent")
-    full = evidence.results.of_length(table, gossip.length)
-    plotted = [runs for runs in full if runs.config.training.workers == 4 and _share(runs) > 0]
-    figure = plot(plotted, "share")._replace(source=f"MNIST, 4 workers; {gossip.length}")
+    figure = _headline_figure(evidence.results.of_length(table, gossip.length))
     grid = Grid("", header, lines, _ONE_WAY)
     opening = "\n\n".join(filter(None, (sentence, on_cifar)))
     return [opening, grid.markdown(), document.add_figure("headline", figure)]
+
+
+def _headline_figure(rows: Sequence[RowRuns]) -> Figure:
+    """Plots our runs of Elastic Gossip with four workers, between All-reduce and no communication."""
+    shown = [runs for runs in rows if runs.row.label.startswith(("AR-4", "EG-4-", "NC-4"))]
+    figure = plot(shown, "share")
+    assert isinstance(figure.chart, Chart)
+    # The thesis's markers would hide ours. The table above the plot has its scores.
+    ours = [one for one in figure.chart.panels[0].series if not one.name.endswith(": thesis")]
+    panel = Panel("Elastic Gossip on MNIST, with four workers", ours)
+    return figure._replace(chart=figure.chart._replace(panels=[panel]), source=str(shown[0].length))
 
 
 def _share(runs: RowRuns) -> float:

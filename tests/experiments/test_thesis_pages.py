@@ -32,6 +32,7 @@ def agreement(results) -> str:
 def test_the_first_screen_has_the_headline_both_scores_and_a_plot(tmp_path):
     write(tmp_path, "AR-4", 0.9700, 0.9701, 0.9702)
     write(tmp_path, "EG-4-0.031", 0.9800, 0.9801, 0.9802)
+    write(tmp_path, "NC-4", 0.9600, 0.9601, 0.9602)
     document = build_report(Results(tmp_path, [MNIST]))
     sentence, table, plot, *_ = document.pages["REPORT"].parts
     assert "98.01% test accuracy with 3.1% of All-reduce's bytes" in sentence
@@ -39,7 +40,8 @@ def test_the_first_screen_has_the_headline_both_scores_and_a_plot(tmp_path):
     assert "figures/headline.png" in plot
     points = {one.name: (*one.x, *one.y) for one in document.figures["headline"].chart.panels[0].series}
     assert points["Elastic Gossip, p = 1/32"] == (3.125, 98.01)
-    assert points["Elastic Gossip, p = 1/32: thesis"] == (3.125, 98.61)
+    assert points["no communication"][2:] == (96.01, 96.01)  # a line across the plot
+    assert len(points) == 3
     text = document.pages["REPORT"].text
     assert "| MNIST | holds | 4 of 4 |" in text  # with the comparison of the mean worker
     assert "| CIFAR-10 | not run |  |" in text
