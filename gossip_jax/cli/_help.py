@@ -25,16 +25,16 @@ from gossip_jax.runner.util.spelling import flag
 _STATES_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
 
 _EXAMPLES = {
-    "train": """examples:
+    "train": """Examples:
   # Elastic Gossip on handwritten digits
   gossip-jax train --workers 4 --p 0.125 --out runs/first
   # DiLoCo on a text
-  gossip-jax train --dataset text --protocol diloco --period 20 --steps 200
-  # Your own Task, such as this one
+  gossip-jax train --dataset text --protocol diloco --period 20 --steps 400
+  # Your own Task, with a worker on each GPU
   gossip-jax train --task examples/own_task.py:regression --workers auto
   # Train a run for longer
   gossip-jax train --resume runs/first --epochs 40""",
-    "finetune": """examples:
+    "finetune": """Examples:
   # See how the data is read
   gossip-jax finetune HuggingFaceTB/SmolLM2-135M --text-file book.txt --dry-run
   # Train LoRA adapters on chats, with a worker on each device
@@ -43,12 +43,12 @@ _EXAMPLES = {
   # Continue after an interrupt
   gossip-jax finetune --resume runs/chat""",
 }
-_OF_BOTH = "protocol workers epochs steps batch_size learning_rate out resume"
+_OF_BOTH = "workers epochs steps batch_size learning_rate seed out resume export"
 _COMMON = {
-    "train": f"dataset download task p period {_OF_BOTH}",
-    "finetune": f"model text_file dry_run lora_rank context {_OF_BOTH} export",
+    "train": f"dataset download data_dir task protocol p period optimizer {_OF_BOTH}",
+    "finetune": f"model text_file dry_run lora_rank context protocol {_OF_BOTH}",
 }
-"""What `-h` shows of the commands that have too many flags for one screen."""
+"""Of the commands that have too many flags for one screen: what `-h` shows, and `--help` first."""
 
 
 class Flag(NamedTuple):
@@ -63,8 +63,7 @@ class Flag(NamedTuple):
 class Group(NamedTuple):
     """The flags of one dataclass."""
 
-    title: str
-    text: str
+    text: str  # its docstring
     flags: list[Flag]
 
 
@@ -74,12 +73,16 @@ def show(command: str, options: type, is_short: bool) -> None:
     program, end = f"gossip-jax {command}", None
     flags = {one.name: one for group in (own, *groups) for one in group.flags}
     own.flags.append(Flag("help", "-h, --help", "", "Show this help."))
-    groups = [own._replace(text=""), *groups]
-    if is_short and command in _COMMON:
-        groups = [Group("common options", "", [_brief(flags[one]) for one in _COMMON[command].split()])]
+    common = [flags[name] for name in _COMMON.get(command, "").split()]
+    groups = [Group("Common options", common)] + [
+        group._replace(flags=[one for one in group.flags if one not in common])
+        for group in (own._replace(text="Options"), *groups)
+    ]
+    if is_short and common:
+        groups = [Group("Common options", [*map(_brief, common)])]
         end = f"{program} --help lists all flags and explains the protocols."
     elif "protocol" in flags:
-        end = "protocols:" + "".join(f"\n  {one.name:<24}{one.summary}" for one in SPECS.values())
+        end = "Protocols:" + "".join(f"\n  {one.name:<24}{one.summary}" for one in SPECS.values())
     paragraphs = [*map(textwrap.fill, own.text.split("\n\n")), _EXAMPLES.get(command, "")]
     parser = argparse.ArgumentParser(
         usage=" ".join([program, *(one.takes for one in own.flags if not one.spelling), "[OPTIONS]"]),
@@ -89,7 +92,7 @@ def show(command: str, options: type, is_short: bool) -> None:
         add_help=False,
     )
     for group in groups:
-        section = parser.add_argument_group(group.title, textwrap.fill(group.text) or None)
+        section = parser.add_argument_group(group.text.partition(".")[0])
         for one in group.flags:
             names, text = (one.spelling or one.name).split(", "), one.text.replace("%", "%%")
             if one.takes:
@@ -101,13 +104,13 @@ def show(command: str, options: type, is_short: bool) -> None:
 
 
 def _brief(flag: Flag) -> Flag:
-    """Keeps the first sentence and the default."""
+    """Keeps the first sentence and a short default, and leaves out a long list of choices."""
     first, *rest = re.split(r"(?<=\.) ", flag.text)
-    text = " ".join([first, *(sentence for sentence in rest if "default" in sentence.lower())])
-    return flag._replace(takes=flag.takes.removesuffix("|None"), text=text)
+    text = " ".join([first, *(one for one in rest if one.startswith("Default") and len(one) < 80)])
+    return flag._replace(takes="NAME" if len(flag.takes) > 40 else flag.takes, text=text)
 
 
-def groups_of(options: type, title: str = "options") -> Iterator[Group]:
+def groups_of(options: type) -> Iterator[Group]:
     """Yields the flags of a dataclass, and then those of each dataclass within it."""
     hints = get_type_hints(options, include_extras=True)
     flags, inner = list[Flag](), list[Group]()
@@ -117,12 +120,12 @@ def groups_of(options: type, title: str = "options") -> Iterator[Group]:
         if tyro.conf.Suppress in marks:
             continue
         if isinstance(kind, type) and dataclasses.is_dataclass(kind):
-            inner += groups_of(kind, _marked(marks, "name") or field.name)
+            inner += groups_of(kind)
         else:
             text = _marked(marks, "help") or _docstrings(options).get(field.name, "")
             flags.append(_flag(field, kind, marks, " ".join(text.split())))
     flags.sort(key=lambda one: bool(one.spelling))  # positional arguments first
-    yield Group(title, inspect.getdoc(options) or "", flags)
+    yield Group(inspect.getdoc(options) or "", flags)
     yield from (group for group in inner if group.flags)
 
 
@@ -146,7 +149,7 @@ def _marked(marks: list[object], attribute: str) -> str:
 def _placeholder(kind: object) -> str:
     origin, parts = get_origin(kind), get_args(kind)
     if origin in (Union, UnionType):
-        return "|".join(map(_placeholder, parts))
+        return "|".join(_placeholder(one) for one in parts if one is not NoneType)
     if origin is tuple:
         return f"[{_placeholder(parts[0])} ...]"
     if origin is Literal:
@@ -154,7 +157,7 @@ def _placeholder(kind: object) -> str:
         return f"{{{words}}}" if len(parts) > 1 else words
     if kind is bool:
         return "{True,False}"
-    return "None" if kind is NoneType else getattr(kind, "__name__", "value").upper()
+    return getattr(kind, "__name__", "value").upper()
 
 
 def _shown(default: object) -> str:

@@ -1,26 +1,30 @@
 """`gossip-jax demo`: compares protocols on handwritten digits, with a table and a plot."""
 
 import dataclasses
+import itertools
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import tyro
 from matplotlib.figure import Figure
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, ProtocolName, Resolved, resolve
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
+from gossip_jax.runner.report.document import COLORS, MARKERS
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.display import result_grid
 from gossip_jax.runner.run.run import Run
-from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer.results import Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices
+from gossip_jax.runner.util.grids import percent
 from gossip_jax.runner.util.messages import announce, log, redirected
 
 # The thesis's learning rate and momentum, with a smaller model and eight images a worker and step.
@@ -69,7 +73,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         configs = {name: resolve(common.replace(**_settings_of(name))) for name in options.protocols}
         dataset = configs[options.protocols[0]].load()
         RunDirectory(out).make()
-    records = {}
+    results = {}
     # A terminal shows a bar while a protocol trains. Elsewhere, progress would be many lines.
     bar = make_console(quiet=not console.is_terminal or console.is_dumb_terminal)
     compiler = ThreadPoolExecutor(2)
@@ -79,13 +83,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for name, setup in setups.items():
                 directory = RunDirectory(out / name)
                 directory.make()
-                records[name] = frontend.train(Run.open(setup.result(), directory), bar)
-                announce(f"{len(records)}/{len(setups)} {name}: done")
+                results[name] = frontend.train(Run.open(setup.result(), directory), bar).result
+                announce(f"{len(results)}/{len(setups)} {name}: done")
         finally:
             compiler.shutdown(cancel_futures=True)
-        plot(records).savefig(out / "accuracy.png", dpi=150)
-    results = {name: record.result for name, record in records.items()}
+        plot(results).savefig(out / "accuracy.png", dpi=150)
     console.print(result_grid(results, resolve(SETTINGS).task.metric).rich(console.width))
+    announce(conclusion(results))
     announce(f"plot: {out / 'accuracy.png'}")
 
 
@@ -101,28 +105,38 @@ def _warm_up(config: Resolved, dataset: Dataset) -> Setup:
     return setup
 
 
-def plot(records: Mapping[str, Record]) -> Figure:
-    """Plots each protocol's validation accuracy against bytes sent and against steps."""
-    figure = Figure(figsize=(11, 4.5), layout="constrained")
-    over_bytes, over_steps = figure.subplots(1, 2, sharey=True)
-    final = []
-    for number, (name, record) in enumerate(records.items()):
-        color, epochs = f"C{number}", record.metrics
-        steps = [epoch.updates for epoch in epochs]
-        megabytes = [epoch.bytes_sent_per_worker / 1e6 for epoch in epochs]
-        mean, low, high = (
-            [epoch.scores[f"validation_accuracy_{reduction}"] for epoch in epochs]
-            for reduction in ("mean", "min", "max")
-        )
-        final.append(mean[-1])
-        over_steps.plot(steps, mean, color=color, label=name)
-        over_steps.fill_between(steps, low, high, color=color, alpha=0.15, linewidth=0)
-        if megabytes[-1] > 0:
-            over_bytes.plot(megabytes, mean, color=color, label=name)
+def _accuracy(result: Result) -> float:
+    """Returns the test accuracy, as a mean over the workers."""
+    return float(np.mean(result.scores["worker_accuracy"]))
+
+
+def conclusion(results: Mapping[str, Result]) -> str:
+    """Compares the most accurate protocol that saves bytes with All-reduce and no communication."""
+    saving = [name for name, one in results.items() if 0 < one.share_of_all_reduce_bytes < 1]
+    best = max(saving or results, key=lambda name: _accuracy(results[name]))
+    others = "".join(
+        f"; {name} reaches {_accuracy(results[name]):.4f}"
+        for name in ("all_reduce", "no_communication")
+        if name in results and name != best
+    )
+    return (
+        f"With {percent(results[best].share_of_all_reduce_bytes)} of All-reduce's bytes, the workers "
+        f"of {best} reach a test accuracy of {_accuracy(results[best]):.4f} on average{others}."
+    )
+
+
+def plot(results: Mapping[str, Result]) -> Figure:
+    """Plots each protocol's accuracy against its bytes. One that sends nothing is a line."""
+    figure = Figure(figsize=(8, 4.5), layout="constrained")
+    axes = figure.add_subplot(xscale="log", title="Four workers on handwritten digits")
+    axes.set(xlabel="MB sent by a worker (log scale)", ylabel="test accuracy, mean over the workers")
+    styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
+    for (name, result), (color, marker) in zip(results.items(), styles, strict=False):
+        if sent := result.bytes_sent_per_worker / 1e6:
+            axes.plot(sent, _accuracy(result), marker, color=color, markersize=9, label=name)
         else:
-            over_bytes.axhline(mean[-1], color=color, linestyle="--", label=f"{name} (sends nothing)")
-    over_bytes.set(xscale="log", xlabel="MB sent by a worker", ylabel="validation accuracy")
-    over_bytes.set_ylim(0.6 if min(final) > 0.6 else 0, 1)  # short runs end lower
-    over_steps.set(xlabel="steps (band: worst to best worker)")
-    figure.legend(*over_bytes.get_legend_handles_labels(), loc="outside upper center", ncols=4)
+            axes.axhline(_accuracy(result), color=color, linestyle="--", label=name)
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.grid(alpha=0.3)
+    figure.legend(loc="outside right upper", frameon=False)
     return figure

@@ -292,12 +292,12 @@ def test_the_demo_compares_the_usual_protocols(shallow_mlp, monkeypatch, capsys,
     shown = capsys.readouterr().out
     for protocol in DEFAULT_PROTOCOLS:
         assert (tmp_path / "demo" / protocol / "result.json").exists()
-        assert shown.count(protocol) == 2  # one line of progress, and one in the table
+        assert f"\n{protocol} " in shown  # a line of the table
     assert (tmp_path / "demo" / "accuracy.png").read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.slow
-def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path):
+def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, capsys, tmp_path):
     """Gossip comes near All-reduce with a few percent of its bytes; training alone stays below."""
     names = ["all_reduce", "elastic_gossip", "gossiping_sgd", "no_communication"]
     monkeypatch.setattr(sys, "argv", ["demo", "--out", str(tmp_path / "demo"), "--protocols", *names])
@@ -313,6 +313,9 @@ def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path)
         assert accuracy[protocol] > accuracy["all_reduce"] - 0.02
         assert result[protocol]["share_of_all_reduce_bytes"] < 0.06
     assert accuracy["no_communication"] < accuracy["elastic_gossip"] - 0.03
+    best, shown = max(names[1:3], key=accuracy.get), " ".join(capsys.readouterr().out.split())
+    assert f"of {best} reach a test accuracy of {accuracy[best]:.4f}" in shown
+    assert f"no_communication reaches {accuracy['no_communication']:.4f}." in shown
 
 
 @pytest.mark.slow

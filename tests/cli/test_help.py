@@ -72,7 +72,8 @@ def test_a_default_is_the_declared_one_unless_the_text_states_it(help_of):
 def test_the_short_help_fits_a_screen_and_the_long_one_explains_the_protocols(command, help_of):
     short, long = help_of(command, "-h"), help_of(command, "--help", columns=200)
     assert len(short.splitlines()) <= 60
-    assert "\n  --protocol " in short
+    assert all(f"\n  {flag} " in short for flag in ("--protocol NAME", "--seed", "--export"))
+    assert "|None" not in long
     assert "\n  --peer-timeout " not in short
     for name, spec in SPECS.items():
         assert re.search(rf"^  {name} +{re.escape(spec.summary)}$", long, re.MULTILINE)
