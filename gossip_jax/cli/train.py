@@ -169,6 +169,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     """Returns everything on which the processes of a run must agree."""
     settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
     del settings["accumulate"]  # it suits a machine's memory
+    del settings["origin"]  # the trainers find it together
     settings |= dict.fromkeys(settings.pop("derived_defaults"))  # a new process has yet to derive them
     return settings | {
         division.SETTING: workers_per_process(config, processes),
@@ -183,6 +184,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
         "checkpoints": config.output.checkpoints,
         "collect_models": config.output.collect_models,
         "checkpoint_every": config.output.checkpoint_every,
+        "keep_every": config.output.keep_every,
         "profile": config.output.profile is not None,
     }
 

@@ -123,6 +123,9 @@ EXEMPT = {
     "changes no model": "log profile cache download accept_changes layer_metrics",
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task strict_task",
     "is derived from the length; see tests/runner/config/test_outer.py": "derived_defaults",
+    "starts another run; see tests/runner/test_init_from.py": (
+        "init_from init_folders origin keep_every keep_steps"
+    ),
     "is only for the runs of earlier releases; see tests/compat": "shuffle_intervals",
     "is given in every run's life": "out resume if_exists",
 }

@@ -53,7 +53,7 @@ class LocalTraining:
         The optimizer's state therefore has the same structure, and checkpoints the same format. `own`
         is the worker's step, and `shared` that of the schedule.
         """
-        key, traced = keys.run_key(self.config.training.seed), {**self.config.traced, FROZEN: frozen}
+        key, traced = self.setup.step_key, {**self.config.traced, FROZEN: frozen}
         inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
         step = functools.partial(self._whole.on_batch, traced, key, *inputs)
         # The protocol needs a worker axis, even one of size 1.

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import tyro
 
 from gossip_jax.runner.config import own, values
@@ -24,6 +25,7 @@ from gossip_jax.runner.config.groups import (
     ProtocolOptions,
     TrainingConfig,
 )
+from gossip_jax.runner.config.origin import Origin
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.tasks import custom
 
@@ -154,6 +156,8 @@ def as_json(value: Any) -> Any:
     """Returns the value of a setting as JSON stores it."""
     if isinstance(value, (custom.TaskInfo, ProtocolInfo)):
         return value.to_json()
+    if isinstance(value, Origin):
+        return msgspec.json.decode(msgspec.json.encode(value))
     if isinstance(value, tuple):
         return [str(one) if isinstance(one, str) else one for one in value]
     return str(value) if isinstance(value, (Path, own.Given)) else value

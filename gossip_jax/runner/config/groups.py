@@ -15,6 +15,7 @@ import tyro
 from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
+from gossip_jax.runner.config.origin import Origin
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.schedules import GraphName, PeersName, RoutesName
 from gossip_jax.runner.tasks.custom import TaskInfo
@@ -220,6 +221,21 @@ class TrainingConfig:
 
     seed: int = field(default=0, metadata=RESULT)
     """Random seed. It gives the same rounds on every backend, and the same result up to rounding."""
+
+    init_from: Annotated[tuple[str, ...], tyro.conf.arg(metavar="RUN[@STEP]")] = field(
+        default=(), metadata=RESULT
+    )
+    """Start this new run from the last checkpoint of a stored run, or from that of a step. Give all
+    settings as for any new run: only the model must be the same. With as many workers, each keeps its
+    replica, and otherwise all start from the mean replica. Optimizer states are kept where they fit,
+    and schedules start again. On the same data, the order and the validation split continue. For a run
+    of several hosts, each host gives its own folder, or one gives all folders."""
+
+    init_folders: tyro.conf.Suppress[tuple[str, ...]] = field(default=(), metadata=PLACE | NOT_STORED)
+    """In a table: the folders that `init_from` stands for, since it may be the label of a row."""
+
+    origin: tyro.conf.Suppress[Origin | None] = field(default=None, metadata=RESULT)
+    """Identifies the checkpoint that `init_from` named when the run began."""
 
     backend: Backend = field(default="auto", metadata=PLACE_COMPILED | MAY_CHANGE)
     """One replica a device (pmap), several a device (shard_map), or all on one device (vmap). On CPU,
@@ -494,6 +510,15 @@ class OutputConfig:
 
     checkpoint_seconds: float | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Seconds between checkpoints, also within an epoch. The last epoch is always saved."""
+
+    keep_every: Annotated[int | None, tyro.conf.arg(metavar="STEPS")] = field(
+        default=None, metadata=PLACE | MAY_CHANGE
+    )
+    """Also save a checkpoint after every so many steps, and never delete it. --init-from RUN@STEP
+    starts a new run from one."""
+
+    keep_steps: tyro.conf.Suppress[tuple[int, ...]] = field(default=(), metadata=PLACE | NOT_STORED)
+    """In a table: the steps whose checkpoints other rows start from."""
 
     checkpoints: Literal["local", "gathered"] = field(default="local", metadata=PLACE | MAY_CHANGE)
     """With several processes: each saves its own workers (local), or sends their state to process 0,

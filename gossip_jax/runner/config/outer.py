@@ -46,10 +46,15 @@ def is_short(config: Config, num_steps: int) -> bool:
     return outer is not None and num_steps // config["period"] < outer.synchronisations
 
 
+def has_momentum(config: Config) -> bool:
+    """Returns whether a run's complete settings have an outer momentum."""
+    return (outer := _OUTER.get(config["protocol"])) is not None and bool(config[outer.momentum])
+
+
 def derive(config: Config, num_steps: int) -> dict[str, float]:
     """Returns the values of the `open_defaults` for a run of so many steps."""
-    usual = open_defaults(config)
-    if not is_short(config, num_steps):
+    usual, origin = open_defaults(config), config.training.origin
+    if not is_short(config, num_steps) or (origin and origin.has_outer_momentum):
         return usual
     return {name: 0.0 if name == _OUTER[config["protocol"]].momentum else 1.0 for name in usual}
 

@@ -12,6 +12,7 @@ from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.runner.config import outer, own
 from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
 from gossip_jax.runner.config.optimizers import LAYERWISE
+from gossip_jax.runner.config.origin import Cursor
 from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
 from gossip_jax.runner.tasks import custom, paths, registry
@@ -233,6 +234,16 @@ class Resolved(Config):
         info = self.communication.protocol_info
         seed = ("seed",) if info and "key" in (info.arguments or ()) else ()  # `init` gets no key
         return Resolved(**self.select({*names_of("program"), *self.spec.compiled, *length, *seed}))
+
+    @property
+    def cursor(self) -> Cursor | None:
+        """The place in the data at which the run begins, if it continues the order of another."""
+        return self.training.origin and self.training.origin.cursor
+
+    def next_kept(self, step: int) -> int | None:
+        """Returns the first later step whose checkpoint is kept for other runs to start from."""
+        later, every = [one for one in self.output.keep_steps if one > step], self.output.keep_every
+        return min(later + ([(step // every + 1) * every] if every else []), default=None)
 
     def with_seed(self, seed: int) -> "Resolved":
         """Returns the settings of another seed, on which no default depends. It must be in range."""

@@ -10,8 +10,11 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
+import msgspec
+
 from gossip_jax.runner.config import own
 from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
+from gossip_jax.runner.config.origin import Origin
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.validation import BUILT_IN
 from gossip_jax.runner.tasks.custom import TaskInfo
@@ -42,6 +45,8 @@ def typed(key: str, value: Any) -> Any:
     """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
     if isinstance(value, own.Given) or (key in own.RATES and isinstance(value, str)):
         return value
+    if key == "init_from" and isinstance(value, str):
+        return (value,)
     kind = _TYPES[key]
     if get_origin(kind) in (Union, UnionType):  # an optional Literal is a typing.Union
         if value is None or (value == "auto" and Literal["auto"] in get_args(kind)):
@@ -62,6 +67,8 @@ def typed(key: str, value: Any) -> Any:
         raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
     if kind in (TaskInfo, ProtocolInfo):
         return kind.from_json(value)
+    if kind is Origin:
+        return msgspec.convert(value, Origin)
     if kind is float and type(value) is int:
         return float(value)
     if kind is Path and type(value) is str:
@@ -77,7 +84,7 @@ def _is_of(kind: type, value: object) -> bool:
 
 def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the result of `Config.settings` without its paths, for comparing it between machines."""
-    found = {name: value for name, value in settings.items() if name != "text_file"}
+    found = {name: value for name, value in settings.items() if name not in ("text_file", "init_from")}
     if found.get("dataset") not in TASKS:
         found["dataset"] = "(your own)"
     if "task_args" in found:
@@ -120,6 +127,7 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
         is_schedule = name in own.RATES and not own.is_own(found[name])  # its slashes are fractions
         if isinstance(found[name], str) and not is_schedule:
             found[name] = Path(found[name]).name
+    found["init_from"] = [Path(one).name for one in found["init_from"]]
     found["task_args"] = [one.partition("=")[0] for one in found["task_args"]]
     for setting in ("optimizer_args", "protocol_args"):
         texts = keywords.by_name(found[setting]).items()

@@ -10,6 +10,7 @@ from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config import optimizers, own, values
 from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.groups import AsynchronousConfig
+from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.config.resolved import DEPENDS_ON, FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import GraphName, PeersName, parse
 from gossip_jax.runner.tasks.custom import OWN
@@ -44,6 +45,7 @@ BUILT_IN = {
 _COUNTS = (
     "control_every",
     "epochs",
+    "keep_every",
     "validate_every",
     "text_bytes",
     "period",
@@ -89,6 +91,7 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "pace": ((),),
     "on_nan": _KEEP_ALL,
     "profile": (None,),
+    "keep_every": (None,),
     "devices_per_worker": (1,),
     "steps_per_launch": ("auto", 1),
 }
@@ -117,6 +120,7 @@ def check_ranges(config: Config) -> None:
         elif value is not None and not own.is_own(value):
             for _, one in parse(name, value, num_steps=None):
                 checks.in_range("train", f"each value of {flag(name)}", one, "[0, 1]")
+    split_step(config["init_from"])
     _check_output(config)
 
 

@@ -52,6 +52,11 @@ def as_declared(name: str, declared: object, value: object) -> object:
             keywords.argument(key, keywords.Written.of(storable(name, key, one)))
             for key, one in value.items()
         )
+    if name == "init_from" and isinstance(value, str | os.PathLike | list | tuple | None):
+        several = [value] if isinstance(value, str | os.PathLike) else value or ()
+        return tuple(
+            os.path.expanduser(one) if isinstance(one, str | os.PathLike) else one for one in several
+        )
     if isinstance(value, str | os.PathLike) and declared == Path | None:
         return Path(os.path.expanduser(value))  # as a shell would
     return os.path.expanduser(value) if isinstance(value, os.PathLike) else plain(value)

@@ -142,7 +142,7 @@ def _settings(row: RowRuns, record: Record, varied: Collection[str] | None) -> _
     names = zip(row.row.tuned_values(row.choice), dict(row.row.grid), strict=True)
     tuned = {short: flat.get(name) for short, name in names}
     unused = {name: None for name, value in row.settings.items() if value is None}
-    return tuned | flat | stored | unused | {"derived_defaults": None}
+    return tuned | flat | stored | unused | {"derived_defaults": None, "origin": None}
 
 
 def _varied_task_arguments(rows: Sequence[RowRuns]) -> set[str]:

@@ -227,6 +227,7 @@ def flat_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
         entries = keywords.by_name(found.pop(name) or ())
         found |= {f"{name}.{key}": keywords.parse_value(text) for key, text in entries.items()}
     found.pop("derived_defaults", None)
+    found.pop("origin", None)
     return found
 
 

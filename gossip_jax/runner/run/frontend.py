@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +24,7 @@ from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage.recovery.source import with_origin
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import arguments, evaluation, layout
@@ -67,6 +69,9 @@ def configure(
       OSError: that run cannot be read or copied.
     """
     given = _with_stored_spelling(with_workers(given, count_workers))
+    if sources := given["init_from"]:  # the run may be started again from another directory
+        values.require_types(given.training)
+        given = given.replace(init_from=[one and os.path.join(Path.cwd(), one) for one in sources])
     if (path := given.output.resume) is not None:
         stored = resume.stored_config(path)
         given = resume.checked(stored, stored.replace(**given.given()))
@@ -186,7 +191,7 @@ def prepare(
     log.info(f"reading {config.task.name}")
     dataset = config.load()
     on_phase("compiling")
-    setup = set_up(config, dataset, group=group)
+    setup = set_up(with_origin(config, dataset, group, _begun(out, group)), dataset, group=group)
     require_same_data(setup)
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:
@@ -203,6 +208,13 @@ def prepare(
     if is_new:
         directory.make()
     return Run.open(setup, directory, flags)
+
+
+def _begun(out: Path, group: ProcessGroup) -> dict[str, Any] | None:
+    """Returns the stored settings of the run, if this process has a snapshot or a directory of it."""
+    if group.snapshots and group.snapshots.position is not None:
+        return group.snapshots.metadata()["notes"]["settings"]
+    return RunDirectory(out).read_config().settings() if RunDirectory(out).has_config else None
 
 
 def require_same_data(setup: Setup) -> None:

@@ -19,11 +19,13 @@ from gossip_jax.runner.config import (
     resolve,
 )
 from gossip_jax.runner.storage.migrations.settings import kept_defaults
+from gossip_jax.runner.storage.recovery.extension import how_to_branch
+from gossip_jax.runner.storage.recovery.source import is_origin_of
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.spelling import either, flag
 
-_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "eval_every", "validate_every")
-"""Their defaults depend on the release, the length or the devices with which a run began."""
+_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "eval_every", "validate_every", "origin")
+"""Their defaults depend on the release, length, devices or source with which a run began."""
 
 
 def stored_config(path: Path) -> Resolved:
@@ -116,6 +118,12 @@ def checked(stored: Config, config: Config) -> Config:
             f"the task of the run in {path} was passed from Python, so resume it there: "
             f"train(task, Config(resume={str(path)!r}))"
         )
+    is_named = config["if_exists"] == "resume" or config["init_from"] != stored["init_from"]
+    if is_named and not is_origin_of(stored, config["init_from"]):
+        raise ValueError(
+            f"the run in {path} did not start from what {flag('init_from')} names now: name another "
+            f"{flag('out')} for a new run, or continue that one with {flag('resume')} alone"
+        )
     intervals = {"checkpoint_every", "checkpoint_seconds"}
     changed = {name for name in intervals if config[name] != stored[name]}
     if len(changed) == 1:  # it replaces the other
@@ -132,10 +140,13 @@ def checked(stored: Config, config: Config) -> Config:
         if name == "task_info":
             differs = f"the task has other metrics or defaults than that of the run in {path}"
         if config["if_exists"] == "resume":
-            raise ValueError(f"{differs}: give that run's settings, or name another {flag('out')}")
+            raise ValueError(
+                f"{differs}: give that run's settings, or name another {flag('out')}, and perhaps "
+                f"{how_to_branch(path)}"
+            )
         raise ValueError(
-            f"{differs}, and {flag('resume')} cannot change it: leave it out. It can change "
-            f"{', '.join(map(flag, sorted(may_change)))}"
+            f"{differs}, and {flag('resume')} cannot change it: leave it out, or "
+            f"{how_to_branch(path)}. {flag('resume')} can change {', '.join(map(flag, sorted(may_change)))}"
         )
     _check_length(stored, config, path)
     return config
@@ -144,7 +155,10 @@ def checked(stored: Config, config: Config) -> Config:
 def _check_length(stored: Config, config: Config, path: Path) -> None:
     unit, other = ("epochs", "steps") if stored.training.steps is None else ("steps", "epochs")
     if config[other] != stored[other]:
-        raise ValueError(f"the run in {path} is counted in {flag(unit)}: leave out {flag(other)}")
+        raise ValueError(
+            f"the run in {path} is counted in {flag(unit)}: leave out {flag(other)}, or "
+            f"{how_to_branch(path)}"
+        )
     before, now = stored[unit], config[unit] or 0
     why_fixed = ""
     if config.optimization.schedule == "cosine":  # the learning rate decays over the whole length
@@ -155,14 +169,17 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
         why_fixed = f"since {flag('byte_budget')} is spread over the whole run,"
     differs = f"{flag(unit)} is {now}, but {before} in the run in {path}"
     if why_fixed and now != before:
-        raise ValueError(f"{differs}: {why_fixed} it cannot be changed; leave it out")
+        raise ValueError(
+            f"{differs}: {why_fixed} it cannot be changed; leave it out, or {how_to_branch(path)}"
+        )
     if now < before:
         raise ValueError(f"{differs}: it can only be made longer")
     directory, epochs = RunDirectory(path), stored.training.epochs
     is_over = now == before and directory.has_result and (directory.ended_after() or epochs) >= epochs
     if is_over and config["if_exists"] == "fail":
         extend = f"give it more {flag(unit)} than {before} to continue it"
-        remedy = f"{why_fixed.rstrip(',')}, it cannot be made longer" if why_fixed else extend
+        fixed = f"{why_fixed.rstrip(',')}, it cannot be made longer: {how_to_branch(path)}"
+        remedy = fixed if why_fixed else extend
         raise ValueError(f"the run in {path} has finished; {remedy}")
 
 

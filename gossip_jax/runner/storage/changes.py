@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import datetime
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
@@ -148,6 +149,30 @@ def since(
     return Changes.of_all(found)
 
 
+def has_same_training_data(starts: Sequence[Start], now: Identity, worker: int) -> bool:
+    """Returns whether a worker has the training data that it last had in a run, as far as is known.
+
+    `now` must have that run's settings of the order. Its code and its held-out data may be others.
+    """
+    last = {**starts[-1], **starts[-1].get(_LATER, {})}
+    stored = next(iter(last.get("identity", ())), {})
+    if stored.get("about") is None:
+        before = earlier.with_checksum(last.get("data", {}), now.about)
+        checksums = provenance.identities_by_worker(before, 1).values()
+        return provenance.identity(now.about) in checksums
+    if not now.is_own or stored["about"] != now.data.description:
+        return False
+    before, after = (parts.get("training data") for parts in (stored["parts"], now.data.parts()))
+    sketch = stored.get("sketches", {}).get("training data")
+    is_known = before != after and INCOMPLETE not in (before, after)
+    if is_known and not now.data.is_close("training data", sketch):
+        return False
+    try:
+        return _reads_the_same([last], now, {worker}) is not False
+    except ValueError:  # another stream need not serve that run's batches
+        return False
+
+
 def differences(
     start: Start, stored: Mapping[str, str | None], now: Parts, has_version: bool = False
 ) -> Changes:
@@ -283,6 +308,13 @@ def accepted_later(record: Record, changes: Changes, now: Identity) -> Record:
         note["readings"] = {str(one): readings.of_whole_run(now.data.batches, one) for one in workers}
     last = record.provenance[-1] | {_LATER: note | ({"data": now.about} if now.about else {})}
     return dataclasses.replace(record, provenance=[*record.provenance[:-1], last])
+
+
+def has_new_data(start: Start) -> bool:
+    """Returns whether a run was resumed on data that is known to have changed. See `Changes`."""
+    return (
+        re.match(r"[^;]*\bdata\b[^;]* ha(s|ve) changed", start.get("accepted_changes", "")) is not None
+    )
 
 
 def are_mixed(starts: Sequence[Start]) -> bool:

@@ -95,11 +95,21 @@ class Journal:
         rivals = [*saved, progress.position] if progress.exchange is None else saved
         epochs = [epoch for epoch, offset in rivals if not offset]
         spared = [*map(Position, self.ranking.worth_keeping(epochs))]
+        spared += filter(self.is_kept, saved)
         if group.size > 1:  # until a save is confirmed, any earlier one may be the last that all have
             spared += saved if self._last_saved is None else [self._last_saved]
         self.confirmed = self._last_saved or self.confirmed
         self._last_saved, self.is_unsaved = progress.position, False
         parts.start_save(self.setup, self.checkpoints, progress, self.notes(progress), spared)
+
+    def is_kept(self, position: Position) -> bool:
+        """Returns whether other runs may start from there, also by an earlier `--keep-every`."""
+        step, intervals = (
+            self.setup.steps_done(position),
+            (one.get("keep_every") for one in self.provenance),
+        )
+        is_multiple = any(every and step % every == 0 for every in intervals)
+        return is_multiple or step in self.setup.config.output.keep_steps
 
     def _save_held(self, now: Progress) -> None:
         if self._held is None:
@@ -140,6 +150,7 @@ class Journal:
         progress, weights = progress.resumable, self.setup.mean_weights(progress)
         return {
             "settings": self._settings(),
+            "steps_per_epoch": self.setup.updates_per_epoch,
             "exchanges": progress.traffic.exchanges,
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
             "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
@@ -277,6 +288,8 @@ class Journal:
             entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
+        if every := setup.config.output.keep_every:
+            entry["keep_every"] = every
         entry["identity"] = self._identities()
         if accepted:
             entry["accepted_changes"] = accepted
@@ -335,8 +348,13 @@ class Ranking:
         """Returns the first of the best of some epochs; None if all lack a score or have diverged.
 
         Only those compete that were validated on `held_out`; by default, on what the latest was.
+        None competes from before an accepted change of the data.
         """
-        by_epoch = {one.epoch: one for one in self.metrics if not one.diverged}
+        changed = (parts.began_at(one) for one in self.provenance if changes.has_new_data(one))
+        since = max(changed, default=Position())
+        by_epoch = {
+            one.epoch: one for one in self.metrics if not one.diverged and one.epoch > since.epoch
+        }
         if not (epochs := [epoch for epoch in epochs if epoch in by_epoch]):
             return None
         held_out = held_out or self.held_out(max(epochs))

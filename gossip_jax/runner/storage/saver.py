@@ -147,6 +147,8 @@ class Saver:
         every = self._config.output.checkpoint_every
         if self._saved_at is None and self._journals[0].is_unsaved:
             return True  # the processes have changed
+        if self._journals[0].is_kept(Position(epoch)):
+            return True
         training = self._config.training
         is_uneven = training.steps is not None and training.steps % self._config["eval_every"]
         if is_uneven and epoch == training.epochs - 1 and self._keeps_last and every != 0:

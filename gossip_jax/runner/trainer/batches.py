@@ -39,7 +39,11 @@ class Batches:
 
     def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
         """Divides the data. `worker` is one whose stream this process can read. Raises ValueError."""
+        if cursor := config.cursor:  # the run's own seed would give another split and order
+            held_out = config["validation_examples"] or cursor.validation_examples
+            config = Resolved.unchecked(config, seed=cursor.seed, validation_examples=held_out)
         self.settings, self._worker = config.training, worker
+        self._steps_before = cursor.steps if cursor else 0
         key = keys.run_key(self.settings.seed)
         parts = partition(config, dataset, key)
         self.shards, self.validation, self.label_counts = parts[:3]
@@ -131,7 +135,8 @@ class Batches:
     def _call(self, worker: int, steps: range) -> PyTree:
         settings, shape = self.settings, (len(steps), self.settings.local_batch)
         with user_code("the task's stream"):
-            batches = self.train.batches(worker, settings.workers, steps.start, *shape, settings.seed)
+            first = self._steps_before + steps.start
+            batches = self.train.batches(worker, settings.workers, first, *shape, settings.seed)
             batches = jax.tree.map(np.array, batches)  # copies, since a stream may reuse its buffers
         for leaf in jax.tree.leaves(batches):
             if leaf.shape[:2] != shape:

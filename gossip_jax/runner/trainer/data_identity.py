@@ -24,9 +24,9 @@ T = TypeVar("T")
 
 FROZEN = "frozen parameters"
 
-_OF_THE_ORDER = (
+OF_THE_ORDER = (
     *("seed", "workers", "batch_size", "steps", "eval_every", "shuffle_intervals", "asynchronous"),
-    *("shards", "dirichlet_alpha", "train_examples", "validation_examples"),
+    *("shards", "dirichlet_alpha", "train_examples", "validation_examples", "origin"),
 )
 """The settings that decide what each worker reads, and which examples are held out."""
 
@@ -48,7 +48,7 @@ class DataIdentity:
         batches: Batches | None,
     ):
         self._config, self._dataset, self._frozen, self._known = config, dataset, frozen, known
-        self._batches, self._order = batches, (*config.select(_OF_THE_ORDER).values(),)
+        self._batches, self._order = batches, (*config.select(OF_THE_ORDER).values(),)
         # A built-in task has its own checksum, and so may a user.
         self._has_checksum = not isinstance(dataset.about.get("sha256"), custom.Checksum)
         self.has_version = self._has_checksum or "version" in dataset.about

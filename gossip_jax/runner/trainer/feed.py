@@ -72,7 +72,7 @@ class Feed:
             traced[FROZEN] = layout.view(
                 program.frozen, program.placement, program.stepping, is_stacked=False
             )
-        self._constants = program.stepping.share((stack([one.key for one in setups]), traced))
+        self._constants = program.stepping.share((stack([one.step_key for one in setups]), traced))
 
     def seek(self, plans: Sequence[plan.Plan], runs: Sequence[Progress]) -> None:
         """Prepares the steps after a pause. Raises ValueError if the task's source or stream fails."""

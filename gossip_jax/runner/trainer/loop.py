@@ -77,7 +77,8 @@ def epochs(
     """
     loop, last = Loop(setups, hooks, evaluates=True), setups[0].config.training.epochs
     while runs[0].epoch < last:
-        runs = recover(runs[0].position, loop.train(runs))
+        kept = setups[0].config.next_kept(setups[0].steps_done(runs[0]))
+        runs = recover(runs[0].position, loop.train(runs, until=kept))
         if runs[0].offset:
             after = [Epoch(progress, None) for progress in runs]
         else:

@@ -7,10 +7,17 @@ from jax import Array
 
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.origin import Cursor
 from gossip_jax.runner.tasks.shards import EQUAL
 from gossip_jax.runner.util.shuffling import permutations
 
 _ASYNCHRONOUS_STEPS = 32  # of an interval, for workers whose epochs are not known in advance
+
+
+def has_epochs(config: Resolved) -> bool:
+    """Returns whether the settings ask for a new permutation of each shard in each epoch."""
+    is_by_epochs = config.training.eval_every is None and not config.asynchrony.asynchronous
+    return is_by_epochs and config.data.shards in EQUAL
 
 
 class Order:
@@ -18,6 +25,9 @@ class Order:
 
     With equal shards and `--epochs`, each epoch is a new permutation of the shard. Otherwise a worker
     cycles through its shard and shuffles each pass, so the order does not depend on the validations.
+
+    A run that starts from another on the same data always cycles. It begins at its `Cursor`, and if the
+    first run had epochs, those are its passes.
 
     Attributes:
       interval: the steps of an epoch.
@@ -28,8 +38,8 @@ class Order:
         self._settings, self._key, self._sizes = config.training, key, sizes
         self._is_asynchronous = config.asynchrony.asynchronous
         self.interval = _ASYNCHRONOUS_STEPS if self._is_asynchronous else updates_per_epoch
-        has_epochs = config.data.shards in EQUAL and self._settings.eval_every is None
-        self._cycles = self._is_asynchronous or not has_epochs
+        self._cursor = config.cursor or Cursor(self._settings.seed)
+        self._cycles = config.cursor is not None or not has_epochs(config)
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
         self._epochs: dict[int, tuple[int, np.ndarray]] = {}  # each worker's latest, and its places
         self._passes: dict[int, tuple[int, np.ndarray]] = {}  # likewise
@@ -78,14 +88,21 @@ class Order:
         start, count = (steps.start - 1) * size, len(steps) * size
         if self._sizes is None:
             return start % (self.interval * size) + np.arange(count).reshape(-1, size)
-        length = int(self._sizes[worker])
+        workers, length = self._settings.workers, int(self._sizes[worker])
+        start += -(-self._cursor.examples // workers)
+        if self._cursor.epoch is not None:
+            length = min(length, -(-self._cursor.epoch[1] // workers))
         numbers = range(start // length, (start + count - 1) // length + 1)
-        passes = [self._pass(worker, number, length) for number in numbers]
+        passes = [self._pass(worker, number, int(self._sizes[worker]))[:length] for number in numbers]
         passes[0] = passes[0][start % length :][:count]
         return np.concatenate(passes)[:count].reshape(-1, size)
 
     def _pass(self, worker: int, number: int, length: int) -> np.ndarray:
         if self._passes.get(worker, (-1,))[0] != number:
-            random = np.random.default_rng([self._settings.seed, worker, number])
-            self._passes[worker] = number, random.permutation(length)
+            if self._cursor.epoch is None:
+                order = np.random.default_rng([self._settings.seed, worker, number]).permutation(length)
+            else:
+                indices = np.array([(number * self._cursor.epoch[0] + 1, worker)])
+                (order,) = permutations(self._key, Purpose.SHUFFLE, indices, length)
+            self._passes[worker] = number, order
         return self._passes[worker][1]

@@ -85,6 +85,12 @@ class Setup(NamedTuple):
         return settings if self.program.frozen is None else settings | {FROZEN: self.program.frozen}
 
     @property
+    def step_key(self) -> Array:
+        """The key from which the steps draw. A run that continues another's order repeats no noise."""
+        cursor = self.config.cursor
+        return keys.derive(self.key, Purpose.INITIALISE, cursor.steps % 2**32) if cursor else self.key
+
+    @property
     def are_all_there(self) -> bool:
         """Whether no worker was lost."""
         return len(self.workers) == self.config.training.workers

@@ -230,6 +230,7 @@ EXEMPT = {
     "must not change the model": "accumulate eval_every validate_every layer_metrics",
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task strict_task",
     "is derived from the length; see test_outer.py": "derived_defaults",
+    "needs a stored run; see tests/runner/test_init_from.py": "init_from origin",
     "matters only if a worker diverges; see tests/runner/recovery": "on_nan",
     "makes the result depend on timing; see tests/runner/asynchronous": "asynchronous",
     "needs files; see tests/runner/tasks": ("image_size text_file text_encoding text_field reader"),

@@ -44,6 +44,9 @@ class Clock:
     is_unsaved = False
     epochs = list
 
+    def is_kept(self, position) -> bool:
+        return False
+
     def start_save(self, progress) -> None:
         self.saved.append(progress.epoch)
         self.until = self.now + self.cost

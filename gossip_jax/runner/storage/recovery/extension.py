@@ -1,6 +1,7 @@
 """What a run needs in order to be made longer, beyond the settings that `run/resume.py` checks."""
 
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -12,6 +13,7 @@ from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import retracing
+from gossip_jax.runner.util.spelling import flag
 
 _SAMPLED_STEPS = 2**16
 
@@ -33,6 +35,11 @@ def cut_short(setup: Setup, checkpoints: Checkpoints, parts: Iterable[Part]) -> 
     return [*filter(is_cut_short, parts)]
 
 
+def how_to_branch(run: Path) -> str:
+    """Returns the end of a refusal: how to go on from a run that cannot continue as it is."""
+    return f"start a new run from it with {flag('init_from', str(run))}"
+
+
 def refusal(setup: Setup, stored: Mapping[str, Any]) -> str | None:
     """Returns why the steps that were added to a run with the `stored` settings are useless, if so."""
     config = setup.config
@@ -46,5 +53,5 @@ def refusal(setup: Setup, stored: Mapping[str, Any]) -> str | None:
             return None
     return (
         f"the task's schedule gives a learning rate of 0 after step {before}, so a longer run would "
-        "learn nothing more: start a new run, with a longer schedule"
+        "learn nothing more"
     )

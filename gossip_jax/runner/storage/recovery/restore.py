@@ -16,7 +16,7 @@ from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError, folder_name
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.runs import is_outdated
-from gossip_jax.runner.storage.recovery import agreement, extension, history, snapshots
+from gossip_jax.runner.storage.recovery import agreement, branching, extension, history, snapshots
 from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
@@ -85,7 +85,12 @@ def before(journal: Journal, position: Position) -> Progress:
     with redirected(log, lambda text: None):  # its warnings are about resuming
         survey = _Survey(journal)
         if not (chosen := survey.before(position)).parts:
-            return initial_progress(journal.setup)
+            initial = initial_progress(journal.setup)
+            return (
+                branching.start(journal.setup, initial)[0]
+                if journal.setup.config["origin"]
+                else initial
+            )
         return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
 
 
@@ -158,11 +163,14 @@ class _Survey:
             names = [*self._runs.values(), *(part.run for part in self.parts)]
             progress = journal.start(next(filter(None, names), None))
             self._require_same_model(progress)
+            if self._setup.config["origin"] is not None:
+                progress, journal.provenance[0]["started_from"] = branching.start(self._setup, progress)
             return progress
         self._require_same_model(None)
         notes = self.notes(chosen)
-        if message := extension.refusal(self._setup, notes["settings"]):
-            agreement.refuse(self._group, message, ())
+        if reason := extension.refusal(self._setup, notes["settings"]):
+            remedy = extension.how_to_branch(journal.checkpoints.path.parent)
+            agreement.refuse(self._group, f"{reason}: {remedy}", ())
         for gap in notes.get("gaps", ()):
             log.warning(gap)
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
@@ -212,7 +220,11 @@ class _Survey:
     def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
         """Raises ValueError if the code or the data have changed, unless the user accepts that."""
         setup, group, checkpoints = self._setup, self._group, self._journal.checkpoints
-        start_over = checkpoints.how_to_start_over
+        start_over = (
+            f"{extension.how_to_branch(checkpoints.path.parent)}; or {checkpoints.how_to_start_over}"
+        )
+        if not self._journal.has_directory:
+            start_over = checkpoints.how_to_start_over
         is_survivor = any(part.name is None for part in self.own(self.parts))
         starts = changes.starts_in(notes)
         own = changes.since(starts, setup.identity, setup.local_workers, replays=not is_survivor)

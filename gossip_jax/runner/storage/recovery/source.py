@@ -1,0 +1,220 @@
+"""Finds the checkpoint that `--init-from` names, and the place in the data at which it was saved.
+
+The parts of that checkpoint may be in several folders, and on the disks of several processes. All
+processes must call these functions. They only read.
+"""
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gossip_jax.runner.config import Resolved, outer, typed
+from gossip_jax.runner.config.origin import Cursor, Origin, split_step
+from gossip_jax.runner.storage import changes, leaves, states
+from gossip_jax.runner.storage.checkpoints import BEFORE_END, WHOLE, Checkpoints
+from gossip_jax.runner.storage.migrations.settings import from_stored
+from gossip_jax.runner.storage.recovery import agreement, history
+from gossip_jax.runner.storage.recovery.history import Part
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.trainer.data_identity import OF_THE_ORDER
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer.order import has_epochs
+from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.messages import log
+from gossip_jax.runner.util.spelling import flag
+
+
+class _Offer(NamedTuple):
+    """What one process was given, and what it has found there."""
+
+    given: Sequence[str]
+    parts: list[tuple[Part, int]]  # each with its step
+
+
+class Source:
+    """A complete checkpoint of a stored run.
+
+    Args:
+      config: the settings of the new run. With an `origin`, the checkpoint must be that one.
+      group: the processes of the new run.
+
+    Attributes:
+      folder: the run's folder, as the first process names it.
+      run: see `Origin`.
+      start: see `Origin`.
+      step: the steps that the run had trained.
+      notes: those of the checkpoint.
+      config: the settings of the stored run.
+
+    Raises:
+      ValueError: there is no such checkpoint, or the folders hold different runs.
+      OSError: a file cannot be read.
+    """
+
+    def __init__(self, config: Resolved, group: ProcessGroup = SINGLE_PROCESS):
+        self._group, self._process = group, group.processes[group.rank]
+        self._held = dict[Part, Checkpoints]()
+        given = config["init_folders"] or config["init_from"]
+        own = [found for folder in split_step(given)[0] for found in self._parts_in(Path(folder))]
+        offers = group.gather(_Offer(given, own), _Offer, "the checkpoints to start from")
+        folders, step = split_step([text for offer in offers for text in offer.given])
+        steps = dict(found for offer in offers for found in offer.parts)
+        try:
+            self._state = _choose(steps, [*dict.fromkeys(folders)], step, config["origin"])
+        except ValueError as error:
+            agreement.refuse(group, f"{flag('init_from')}: {error}", ())
+        first, notes = self._state.parts[0], {}
+        self.folder, self.run, self.step = folders[0], first.run, steps[first]
+        self.start = self._state.history[-1].start
+        if first.process == self._process:
+            notes = self._held[first].notes(self._state.position, first.name or WHOLE)
+        holder = group.processes.index(first.process)
+        self.notes = group.gather(notes, dict[str, Any], "the history of the source")[holder]
+        self.config = from_stored(self.notes["settings"])
+
+    @property
+    def active(self) -> list[int]:
+        """The workers that were neither lost nor isolated."""
+        members = self._state.parts[0].members
+        return [worker for worker in members if str(worker) not in self.notes["isolated"]]
+
+    def read(self, homes: Mapping[int, int]) -> Iterator[tuple[int, int, leaves.Arrays | None]]:
+        """Yields each active worker, the rank of the process that reads it, and there its state.
+
+        The process of the rank in `homes` reads a worker if it can. Raises like `Checkpoints.open`.
+        """
+        processes, read = self._group.processes, dict[int, leaves.Arrays]()
+        for worker in self.active:
+            holding = [part for part in self._state.parts if worker in part.workers]
+            home = processes[homes.get(worker, 0)]
+            part = next((one for one in holding if one.process == home), holding[0])
+            if part.process == self._process and worker not in read:
+                stored = self._held[part].open(self._state.position, part.name or WHOLE).arrays("")
+                arrays = {name: one for name, one in stored.items() if not name.startswith(BEFORE_END)}
+                read = states.split(arrays, part.workers) if part.name == WHOLE else {worker: arrays}
+            is_here = part.process == self._process
+            yield worker, processes.index(part.process), read[worker] if is_here else None
+
+    def _parts_in(self, folder: Path) -> Iterator[tuple[Part, int]]:
+        """Yields the workers' parts of all checkpoints in a folder, each with its step."""
+        directory = RunDirectory(folder)
+        if self._group.size > 1 and not directory.has_config:  # this host was not part of that run
+            return
+        try:
+            total, checkpoints = directory.read_config().training.workers, directory.checkpoints
+        except ValueError as error:
+            raise ValueError(f"{flag('init_from')}: {error}") from error
+        found = history.on_disk(
+            checkpoints,
+            self._process,
+            total,
+            range(total),
+            lambda error: log.warning(f"{brief(error)}; it is skipped"),
+        )
+        for part in (part for part in found if part.workers and part.history):
+            epoch, offset = position = history.end_of(part.history)
+            notes = checkpoints.notes(position, part.name or WHOLE)
+            step = epoch * _steps_per_epoch(notes) + offset
+            if step:  # else it is of an earlier release, and from before its first validation
+                self._held[part] = checkpoints
+                yield part, min(step, notes["settings"].get("steps") or step)
+
+
+def _steps_per_epoch(notes: Mapping[str, Any]) -> int:
+    """Returns the length of an epoch, which earlier releases recorded only with their metrics."""
+    validated = (one["updates"] // one["epoch"] for one in notes["metrics"])
+    return notes.get("steps_per_epoch") or notes["settings"].get("eval_every") or next(validated, 0)
+
+
+def _choose(
+    steps: Mapping[Part, int], folders: Sequence[str], step: int | None, origin: Origin | None
+) -> history.State:
+    """Returns the complete checkpoint of the origin, of a step, or else the last. Raises ValueError."""
+    where = " and ".join(folders) or "the folders of the present processes"
+    if len({part.run for part in steps}) > 1:
+        raise ValueError(f"{where} hold different runs; give the folders of one run")
+    if not (saved := history.states_of(steps)):
+        raise ValueError(f"there is no checkpoint in {where}")
+    if origin is not None:
+        wanted = [one for one in saved if one.parts[0].run == origin.run]
+        wanted, step = [one for one in wanted if one.history[-1].start == origin.start], origin.step
+    else:
+        wanted = saved
+    if not (wanted := [one for one in wanted if step in (None, steps[one.parts[0]])]):
+        listed = ", ".join(map(str, sorted({*steps.values()})))
+        raise ValueError(
+            f"{where} has no checkpoint of step {step} to start from, but of the steps {listed}. "
+            f"{flag('keep_every')} makes a run keep more"
+        )
+    newest = f"the checkpoint of step {steps[wanted[0].parts[0]]} in {where}"
+    lacking = f"{newest} lacks the workers {', '.join(map(str, sorted(wanted[0].missing)))}"
+    if not (complete := [one for one in wanted if not one.missing]):
+        raise ValueError(f"{lacking}: let each host give its own folder, or give the folders of all")
+    if complete[0].position != wanted[0].position:
+        log.warning(f"{lacking}, so the run starts from an earlier one")
+    return complete[0]
+
+
+def with_origin(
+    config: Resolved,
+    dataset: Dataset,
+    group: ProcessGroup = SINGLE_PROCESS,
+    begun: Mapping[str, Any] | None = None,
+) -> Resolved:
+    """Returns the settings with the `origin` of a run that starts from another. Raises like `Source`.
+
+    Args:
+      config: the settings. Any one process may give `init_from`.
+      dataset: the data that they name.
+      group: the processes.
+      begun: the stored settings, if this process knows that the run has begun. Its origin then stays.
+    """
+    own = begun is not None, begun and begun["origin"], bool(config["init_from"])
+    every = group.barrier("the run to start from", own)
+    if stored := [origin for has_begun, origin, _ in every if has_begun]:
+        return Resolved.unchecked(config, origin=typed("origin", stored[0]))
+    if not any(is_given for *_, is_given in every):
+        return config
+    source = Source(config, group)
+    is_same = _has_same_data(source, config, dataset, group)
+    cursor = _cursor(source, config, dataset) if is_same else None
+    has_momentum = source.config["protocol"] == config["protocol"] and outer.has_momentum(source.config)
+    origin = Origin(source.run, source.start, source.step, cursor, has_momentum)
+    return Resolved.unchecked(config, origin=origin)
+
+
+def _has_same_data(source: Source, config: Resolved, dataset: Dataset, group: ProcessGroup) -> bool:
+    """Returns whether any process has the training data that the source's worker had there."""
+    worker = min(group.local_workers(config.training.workers)[0], source.config.training.workers - 1)
+    as_then = Resolved.unchecked(config, **source.config.select(OF_THE_ORDER))
+    now = Identity(as_then, dataset, lambda: None)
+    is_same = changes.has_same_training_data(changes.starts_in(source.notes), now, worker)
+    return any(group.barrier("the data of the source", is_same))
+
+
+def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
+    """Returns the place in the source's order of the data at which a run with `config` goes on."""
+    then = source.config
+    if (first := then.cursor) is None:
+        length = _steps_per_epoch(source.notes)
+        epoch = (length, length * then["batch_size"]) if has_epochs(then) else None
+        first = Cursor(then["seed"], epoch=epoch)
+    steps, examples = first.steps + source.step, first.examples + source.step * then["batch_size"]
+    if isinstance(dataset.train, Stream):  # whether it counts steps or examples, it repeats none
+        steps = max(steps, -(-examples // config["batch_size"]))
+        examples = steps * config["batch_size"]
+    held_out = then["validation_examples"] or first.validation_examples
+    return dataclasses.replace(first, validation_examples=held_out, steps=steps, examples=examples)
+
+
+def is_origin_of(stored: Resolved, given: Sequence[str]) -> bool:
+    """Returns whether `--init-from` names a stored run's source, which may be moved or deleted."""
+    folders, step = split_step(given)
+    names = {RunDirectory(Path(folder)).read_name() for folder in folders} - {None, ""}
+    if (origin := stored["origin"]) is None or not names:
+        return (*given,) == stored["init_from"]
+    return names == {origin.run} and step in (None, origin.step)

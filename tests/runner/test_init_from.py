@@ -1,0 +1,300 @@
+"""A run that starts from a stored one continues its replicas, optimizer and order of the data."""
+
+import dataclasses
+import functools
+import hashlib
+import json
+import shutil
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from gossip_jax import runner
+from gossip_jax.runner import Config, Dataset
+from gossip_jax.runner.config import resolve
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.recovery.source import with_origin
+from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.util.position import Position
+from tests.support import regression
+from tests.support.regression import X, assert_close, error
+
+slow = pytest.mark.slow
+TASK = dataclasses.replace(
+    regression.TASK, loss=error, defaults={"learning_rate": 0.01, "momentum": 0.5}
+)
+
+
+@pytest.fixture(autouse=True)
+def _standard_promotion():
+    with jax.numpy_dtype_promotion("standard"):  # optax mixes float and int32
+        yield
+
+
+class Rows:
+    """An indexed source."""
+
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.rows[index]
+
+
+class InTurn:
+    """A stream that gives the rows in turn."""
+
+    def __init__(self, rows):
+        self.rows = rows
+
+    def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+        steps = first_step - 1 + np.arange(num_steps)[:, None]
+        places = (steps * num_workers + worker) * batch_size + np.arange(batch_size) + seed
+        return self.rows[places % len(self.rows)]
+
+
+def on(train, task=TASK):
+    return dataclasses.replace(task, data=Dataset(train, X[:10], scores_initial=False))
+
+
+def configured(**settings):
+    return Config(**{"batch_size": 12, "backend": "vmap"} | settings)
+
+
+def train(out, task=TASK, callback=None, **settings):
+    return runner.train(task, configured(out=out, **settings), quiet=True, callback=callback)
+
+
+def model(run, task=TASK, **arguments):
+    return runner.load_model(run, task=task, **arguments)["params"]
+
+
+def batches_of(task, **settings):
+    config = resolve(configured(task="task", task_object=task, **settings))
+    dataset = config.load()
+    return Batches(with_origin(config, dataset), dataset)
+
+
+def read(batches, steps):
+    """Returns [steps, W, B, ...]."""
+    workers = range(batches.settings.workers)
+    return np.array([[batches.read(one, np.array([step]))[0] for one in workers] for step in steps])
+
+
+def started_from(run):
+    return run.record.provenance[0]["started_from"]
+
+
+def contents(folder):
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return {
+        path: (hashlib.sha256(path.read_bytes()).digest(), path.stat().st_mtime_ns) for path in files
+    }
+
+
+def falling(rate):
+    return optax.linear_schedule(rate, rate / 4, 6)
+
+
+def injected(rate):
+    return optax.inject_hyperparams(optax.adam)(falling(rate))
+
+
+@pytest.mark.parametrize(
+    ("settings", "own", "plain"),
+    [
+        ({}, None, lambda rate: optax.sgd(rate, 0.5, nesterov=True)),
+        pytest.param({"optimizer": "adam"}, None, optax.adam, marks=slow),
+        pytest.param({}, lambda rate: optax.adam(falling(rate)), None, marks=slow),
+        pytest.param({}, injected, None, marks=slow),
+    ],
+    ids=["sgd", "adam", "own schedule", "injected schedule"],
+)
+def test_a_new_rate_equals_a_plain_loop_that_changes_its_rate_there(settings, own, plain, tmp_path):
+    stream = InTurn(X)
+    task = dataclasses.replace(on(stream), optimizer=own, defaults={} if own else TASK.defaults)
+    settings = settings | {"protocol": "all_reduce", "eval_every": 10}
+    source = train(tmp_path / "a", task, steps=10, learning_rate=0.02, keep_every=7, **settings)
+    before = contents(source.path)
+    branch = train(
+        tmp_path / "b", task, steps=8, learning_rate=0.005, init_from=f"{source.path}@7", **settings
+    )
+    assert contents(source.path) == before
+
+    def rate(count):
+        first, second = (falling(one) if own else lambda _, one=one: one for one in (0.02, 0.005))
+        return jnp.where(count < 7, first(count), second(count - 7))
+
+    optimizer, params = (plain or optax.adam)(rate), task.init(None)
+    state = optimizer.init(params)
+    for batch in stream.batches(0, 1, 1, 15, 12, 0):
+        updates, state = optimizer.update(jax.grad(error)(params, batch), state)
+        params = optax.apply_updates(params, updates)
+    assert_close(model(branch, task), params)
+    assert started_from(branch)["kept"] == ["optimizer"]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("data", "first", "second", "whole"),
+    [
+        (X, {"epochs": 2}, {"steps": 9}, {"epochs": 4}),
+        (Rows(X), {"steps": 10}, {"epochs": 1}, {"steps": 40}),
+        (InTurn(X), {"steps": 10}, {"steps": 9, "eval_every": 4}, {"steps": 40}),
+    ],
+    ids=["arrays", "source", "stream"],
+)
+def test_the_order_and_the_split_continue_also_through_two_branches(
+    data, first, second, whole, tmp_path
+):
+    task = on(data)
+    split = {"seed": 3} | ({} if isinstance(data, InTurn) else {"validation_examples": 7})
+    first |= {"eval_every": 10} if "steps" in first else {}
+    one = train(tmp_path / "a", task, protocol="no_communication", **first, **split)
+    two = train(tmp_path / "b", task, protocol="no_communication", init_from=one, **second)
+    done = one.record.result.updates + two.record.result.updates
+    found, expected = batches_of(task, init_from=two, steps=5), batches_of(task, **whole, **split)
+    np.testing.assert_array_equal(read(found, range(1, 6)), read(expected, range(done + 1, done + 6)))
+    held_out = (jax.tree.leaves(runner.tasks.data.read(one.validation)) for one in (found, expected))
+    np.testing.assert_array_equal(*held_out)
+
+    # With twice the batch size, a worker reads the same examples in half as many steps.
+    doubled = read(batches_of(task, init_from=one, steps=5, batch_size=24), [1])
+    done = one.record.result.updates
+    if isinstance(data, InTurn):  # which is never asked for a step again
+        np.testing.assert_array_equal(doubled[0, 0], data.batches(0, 4, done + 1, 1, 6, 3)[0])
+    else:
+        np.testing.assert_array_equal(doubled[0], np.hstack(read(expected, [done + 1, done + 2])))
+
+    other = on(X + 1 if data is X else type(data)(X + 1))
+    anew, new = batches_of(other, init_from=two, steps=5), batches_of(other, steps=5)
+    np.testing.assert_array_equal(read(anew, [1, 2]), read(new, [1, 2]))
+
+
+@slow
+@pytest.mark.parametrize("data", [X, Rows(X), InTurn(X)], ids=["arrays", "source", "stream"])
+def test_a_branch_resumes_without_its_source_and_sees_a_change_of_its_data(data, tmp_path):
+    task, settings = (
+        on(data),
+        {"protocol": "diloco", "period": 2, "eval_every": 4, "outer_momentum": 0.5},
+    )
+    whole = train(tmp_path / "whole", task, steps=16, **settings)
+    source = train(tmp_path / "a", task, steps=8, **settings)
+    settings |= {"steps": 8, "init_from": source, "if_exists": "resume"}
+    branch = train(tmp_path / "b", task, lambda metrics: True, **settings)
+    assert started_from(branch)["kept"] == ["optimizer", "protocol"]
+    shutil.rmtree(source)
+    edited = X.copy()
+    edited[:, 1] += 1
+    with pytest.raises(ValueError, match=r"data (has|have) changed"):
+        runner.train(on(edited if data is X else type(data)(edited)), Config(resume=branch), quiet=True)
+    runner.train(task, Config(resume=branch), quiet=True)
+    assert_close(model(branch, task), model(whole, task), tolerance=0)
+    assert train(tmp_path / "b", task, **settings).scores == whole.scores
+
+
+@pytest.fixture(scope="module")
+def gossiped(tmp_path_factory):
+    """A run whose replicas differ."""
+    return train(tmp_path_factory.mktemp("gossiped"), steps=6, eval_every=2, p=0.1, keep_every=3)
+
+
+STILL = {"steps": 1, "learning_rate": 1e-30}
+
+
+@slow
+def test_each_worker_keeps_its_replica_or_all_start_from_the_mean(gossiped, tmp_path):
+    same = train(tmp_path / "same", protocol="no_communication", clip=1.0, init_from=gossiped, **STILL)
+    assert started_from(same)["kept"] == ["optimizer"]
+    assert not np.allclose(*(model(gossiped, worker=one)["w"] for one in (0, 3)), atol=1e-3)
+    for worker in range(4):
+        assert_close(model(same, worker=worker), model(gossiped, worker=worker), tolerance=1e-7)
+    for name, settings in (("fewer", {"workers": 3}), ("equal", {"protocol": "all_reduce"})):
+        branch = train(tmp_path / name, init_from=gossiped, optimizer="adam", **settings, **STILL)
+        assert (started_from(branch)["replicas"], started_from(branch)["new"]) == (
+            "mean",
+            ["optimizer"],
+        )
+        assert_close(model(branch, worker=2), model(gossiped), tolerance=1e-6)
+
+
+@slow
+def test_new_outer_parameters_are_the_mean_replica(gossiped, tmp_path):
+    branch = train(
+        tmp_path, protocol="diloco", period=1, outer_momentum=0.9, init_from=gossiped, **STILL
+    )
+    assert started_from(branch)["new"] == ["protocol"]
+    for worker in (0, 3):
+        assert_close(model(branch, worker=worker), model(gossiped), tolerance=1e-6)
+
+
+@slow
+def test_a_short_branch_keeps_the_outer_momentum_also_after_an_overlapped_end(tmp_path):
+    settings = {"protocol": "diloco", "period": 2, "overlap": 1}
+    source = train(tmp_path / "a", steps=40, eval_every=40, **settings)
+    branch = train(tmp_path / "b", init_from=source, **settings, **STILL)
+    assert branch.record.settings["outer_momentum"] == source.record.settings["outer_momentum"] > 0
+    assert started_from(branch)["kept"] == ["optimizer", "protocol"]
+    assert_close(model(branch), model(source), tolerance=1e-6)
+
+
+@slow
+def test_a_replay_after_nan_begins_at_the_source(gossiped, tmp_path):
+    def loss(params, batch):
+        return error(params, batch) * jnp.where((batch == X[40]).all(axis=1).any(), jnp.nan, 1.0)
+
+    task, settings = dataclasses.replace(TASK, loss=loss), {"learning_rate": 1e-30, "epochs": 2}
+    settings |= {"protocol": "no_communication", "on_nan": "isolate", "checkpoint_every": 2}
+    branch = train(tmp_path, task, init_from=gossiped, **settings)
+    worker = min({*range(4)} - {*branch.record.gone})
+    assert len(branch.record.gone) == 1
+    assert_close(model(branch, task, worker=worker), model(gossiped, worker=worker), tolerance=1e-7)
+
+
+@slow
+def test_kept_checkpoints_change_no_result_and_outlast_another_interval(gossiped, tmp_path):
+    longer = runner.train(
+        TASK, Config(resume=gossiped, out=tmp_path / "a", steps=14, keep_every=8), quiet=True
+    )
+    saved = Checkpoints(longer.path / "checkpoints").positions()
+    assert {Position(1, 1), Position(3), Position(4)} <= {*saved}
+    plain = train(tmp_path / "b", steps=14, eval_every=2, p=0.1, checkpoint_every=0)
+    assert longer.scores == plain.scores
+
+
+@slow
+def test_bad_sources_are_refused_before_anything_is_written(gossiped, tmp_path):
+    other = train(tmp_path / "other", **STILL)
+    wider = dataclasses.replace(TASK, init=lambda key: {"w": jnp.ones(6), "b": jnp.zeros(1)})
+    cases = [
+        (TASK, tmp_path / "missing", "holds no run"),
+        (TASK, f"{gossiped.path}@5", r"no checkpoint of step 5 .* 3, .*6\. keep_every"),
+        (TASK, f"{gossiped.path}@0", "one step of 1 or more"),
+        (TASK, [gossiped, other], "hold different runs"),
+        (TASK, 3, "must be a list of strings"),
+        (wider, gossiped, r"another model: .params\['b'\] is float32\[\] there, and float32\[1\] here"),
+    ]
+    for task, source, message in cases:
+        with pytest.raises(ValueError, match=message):
+            train(tmp_path / "new", task, init_from=source, **STILL)
+        assert not [*tmp_path.glob("new/*")]
+
+
+@slow
+def test_the_source_is_part_of_the_identity_wherever_it_is(gossiped, tmp_path):
+    again = functools.partial(train, tmp_path / "b", if_exists="resume", **STILL)
+    source = shutil.copytree(gossiped, tmp_path / "a")
+    branch = again(init_from=f"{source}@3")
+    assert json.loads((branch.path / "config.json").read_text())["origin"]["step"] == 3
+    assert again(init_from=f"{gossiped.path}@3").scores == branch.scores
+    shutil.rmtree(source)
+    train(source, steps=3)
+    for other in (f"{gossiped.path}@6", f"{source}@3", None):
+        with pytest.raises(ValueError, match="did not start from"):
+            again(init_from=other)
