@@ -40,7 +40,7 @@ def test_the_first_screen_has_the_headline_both_scores_and_a_plot(tmp_path):
     assert "figures/headline.png" in plot
     points = {one.name: (*one.x, *one.y) for one in document.figures["headline"].chart.panels[0].series}
     assert points["Elastic Gossip, p = 1/32"] == (3.125, 98.01)
-    assert points["no communication"][2:] == (96.01, 96.01)  # a line across the plot
+    assert points["no communication (sends nothing)"][2:] == (96.01, 96.01)  # a line across the plot
     assert len(points) == 3
     text = document.pages["REPORT"].text
     assert "| MNIST | holds | 4 of 4 |" in text  # with the comparison of the mean worker
