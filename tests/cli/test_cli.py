@@ -65,7 +65,12 @@ def test_a_run_writes_its_settings_its_metrics_and_its_result(run_train, tmp_pat
     assert result["updates_per_second"] > 0
     assert f"{result['rank0_accuracy']:.4f}" in shown
     assert "epoch 2/2" in shown
-    assert "steps/s" in shown
+    assert "steps/s, validation accuracy " in shown
+    assert shown.splitlines()[:3] == [
+        "model: mlp on digits, scored by accuracy",
+        "optimizer: sgd, learning rate 0.001, momentum 0.99",
+        "protocol: elastic_gossip, peers uniform, p 0.5, period 1, alpha 0.5",
+    ]
 
 
 def contents(directory: Path) -> dict[Path, bytes]:

@@ -6,7 +6,7 @@ import importlib
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -16,6 +16,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.own_protocol import OwnSpec
+from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import Result
 from gossip_jax.runner.trainer.setup import Setup
@@ -227,7 +230,7 @@ class EpochProgress:
             metric = self._setup.config.task.metric
             score = metric.on_terminal(metrics.scores[f"validation_{metric.name}_mean"])
             score = "diverged" if metrics.diverged else score
-            self._score, self._scored_at = f", validation {score}", metrics.updates
+            self._score, self._scored_at = f", validation {metric.label} {score}", metrics.updates
         self._reach(self._setup.steps_after(progress.epoch))
         now = awake.seconds()
         if not self._is_settled:
@@ -321,6 +324,22 @@ class RunsProgress:
         self._live.update(Group(_bars(runs, self._console.width), Text(self._summary)), refresh=True)
 
 
+def describe(config: Resolved) -> Iterator[str]:
+    """Yields a line each for a run's task, its optimizer and, unless it is a user's, its protocol."""
+
+    def with_settings(name: str, *settings: str) -> str:
+        used = (one for one in settings if config[one] is not None and one not in config.unused)
+        return ", ".join([name, *(f"{one.replace('_', ' ')} {config[one]}" for one in used)])
+
+    task, optimizer = config.task, config["optimizer"]
+    model = f"task: {task.name}" if config.data.task else f"model: {config['model']} on {task.name}"
+    yield f"{model}, scored by {task.metric.label}"
+    optimizer = "the task's own" if optimizer == OWN else optimizer
+    yield with_settings(f"optimizer: {optimizer}", "learning_rate", "momentum")
+    if not isinstance(config.spec, OwnSpec):  # `arguments.describe` shows that
+        yield with_settings(f"protocol: {config.spec.name}", "peers", "graph", "p", "period", "alpha")
+
+
 def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = ()) -> Grid:
     """Returns a table with a row for each run. The range of scores leaves out the `gone` workers."""
     lines = []
@@ -343,10 +362,9 @@ def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[in
         )
     return Grid(
         "",
-        ("run", "worker 0", "mean", "workers", "exchanges", "MB sent", "share"),
+        ("run", "worker 0", "mean replica", "worst-best", "exchanges", "MB sent", "of All-reduce"),
         tuple(lines),
-        f"Test {metric.label} of worker 0, of the mean replica, and of the worst to the best worker; "
-        "exchanges; mean MB sent by a worker, and its share of All-reduce's",
+        f"The scores are the test {metric.label}. The bytes are those of an average worker.",
     )
 
 

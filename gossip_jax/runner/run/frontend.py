@@ -17,7 +17,7 @@ from rich.filesize import decimal
 from gossip_jax.runner.config import Config, Resolved, resolve, values
 from gossip_jax.runner.config.validation import check_ranges, require_effect
 from gossip_jax.runner.run import advice, estimates, resume
-from gossip_jax.runner.run.display import EpochProgress, format_rate, result_grid
+from gossip_jax.runner.run.display import EpochProgress, describe, format_rate, result_grid
 from gossip_jax.runner.run.run import Callback, EpochSource, OnPhase, Run
 from gossip_jax.runner.storage import changes, export, logs
 from gossip_jax.runner.storage.changes import Changes
@@ -188,7 +188,8 @@ def prepare(
         make_directory(config.output.profile, flag("profile"))
     if config.output.export is not None:
         export.require_free(config)
-    log.info(f"reading {config.task.name}")
+    for line in (*describe(config), f"reading {config.task.name}"):
+        log.info(line)
     dataset = config.load()
     on_phase("compiling")
     setup = set_up(with_origin(config, dataset, group, _begun(out, group)), dataset, group=group)
