@@ -59,10 +59,10 @@ class Run:
         progress: Sequence[Progress],
         directory: RunDirectory | None = None,
     ):
-        """Use `open` or `of_seeds`."""
+        """Takes restored states. To start or resume a run, use `open` or `of_seeds`."""
         self.journals, self.progress = [*journals], [*progress]
         self.directory = directory
-        # No method of this object: in a cycle, the states would outlive the run.
+        # A bound method would form a reference cycle, which keeps the states alive after the run.
         on_saved = functools.partial(directory.rewrite, journals[0]) if directory else lambda: None
         self.saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
 
@@ -105,7 +105,7 @@ class Run:
             log.warning(directory.set_aside(left_behind))
             directory.rewrite(journal)
         memory.trim()  # of what was read, to make room for the snapshot
-        # Before any file exists, which a restarted trainer would take for another run's.
+        # The snapshot precedes all files: without it, a restarted trainer takes them for another run's.
         snapshots.take_first(journal, progress, has_snapshot)
         group.barrier("the first snapshot")
         if is_new:
@@ -116,7 +116,7 @@ class Run:
 
     @property
     def setup(self) -> Setup:
-        """That of the first seed."""
+        """The fixed parts of the run, for its first seed."""
         return self.journals[0].setup
 
     @property
@@ -152,7 +152,7 @@ class Run:
           source: trains the epochs of an asynchronous run.
 
         Returns:
-          The record of each seed, or an empty list if the run has stopped for either.
+          The record of each seed, or an empty list if a signal or `should_stop` ended the run.
 
         Raises:
           Diverged: a worker became NaN or infinite, and --on-nan is stop.
@@ -218,7 +218,7 @@ class Run:
         self.saver.finish()
 
     def _can_rescue(self) -> bool:
-        """Returns whether to save after an error. A supervisor saves its snapshot instead."""
+        """Returns whether an unsaved state survived an error, and no supervisor will save it."""
         arrays = jax.tree.leaves([one.state for one in self.progress])
         is_donated = any(isinstance(one, jax.Array) and one.is_deleted() for one in arrays)
         is_new = self.progress[0].position > self.journals[0].confirmed
@@ -238,7 +238,7 @@ class Run:
     def _epochs(
         self, hooks: Hooks, source: EpochSource | None, may_end: bool
     ) -> Generator[list[Epoch], None, None]:
-        """If a callback `may_end` the run, each epoch needs all states."""
+        """Returns the epochs of training. If a callback `may_end` the run, any epoch may be saved."""
 
         def is_saved(epoch: int) -> bool:
             return may_end or self.saver.is_due(Position(epoch))
@@ -284,7 +284,7 @@ class Run:
         self.progress = [progress._replace(mean=evaluation.mean_replica(self.setup, progress))]
         if self.setup.config.output.checkpoint_every == 0:
             return
-        # It has no mean if the workers have changed since the last validation.
+        # The checkpoint lacks the mean replica if the workers have changed since the last validation.
         self.saver.save_now(self.progress, again=progress.mean is None)
         if not self.setup.config.output.collect_models:
             return

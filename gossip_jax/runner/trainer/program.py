@@ -35,7 +35,7 @@ class Programs:
 
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
-        self.digests: dict[Hashable, Any] = {}  # and traces, of `Identity`
+        self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
         self._programs: dict[
             tuple[Resolved, int, Usage, tuple[str, ...], tuple[int, ...]], Program
         ] = {}
@@ -49,9 +49,9 @@ class Programs:
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
     ) -> "Program":
-        """Returns the program of such a `Step`. Raises ValueError if the devices do not fit."""
-        # Runs on one dataset have the same code. A program that was built without it serves none that
-        # has it, since it would be kept for later calls as if there were none.
+        """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
+        # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
+        # A program built without that code would be cached for later calls under the wrong key.
         without_code = usage._replace(code=bool(usage.code))
         key = config.compiled(), updates_per_epoch, without_code, values, shared
         if key not in self._programs:
@@ -107,20 +107,20 @@ class Program:
         Args:
           compiled: the result of `Resolved.compiled`.
           updates_per_epoch: the length of an epoch, for the learning-rate schedule.
-          traces: those of the task.
+          traces: the traces of the task's functions.
           placement: where the workers run.
           frozen: the task's frozen parameters, on every device. They are always passed as an argument:
             as constants, they would be copied into each compiled program.
           is_uniform: whether all processes compile the same gradient.
-          usage: see `Step`.
-          values: see `Step`.
-          shared: see `Step`.
+          usage: what the task's optimizer needs beside gradients.
+          values: the names of the further values that the loss returns.
+          shared: the leaves of the model state that are averaged with the gradients.
           keeps: whether later runs of this process may use what is compiled here.
         """
         self._config, self.is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
         self.local = layout.placement_of_process(placement)
-        # Where the steps run. If processes take different ones, none of those communicates.
+        # With --balance or --participation, each process runs its steps on its local devices.
         share = compiled.communication.participation
         self.stepping = self.local if compiled.communication.balance or share < 1 else placement
         self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
@@ -128,11 +128,12 @@ class Program:
         self.traces, self.learner = traces, traces.learner
         self.keep = keeper(placement, for_process=keeps and traces.is_portable)
 
-        def learner(frozen: PyTree) -> Learner:  # no method: in a cycle, arrays would outlive the run
+        def learner(frozen: PyTree) -> Learner:  # a method's cycle would keep arrays alive
             return layout.data_parallel(placement, traces.learner(frozen))
 
         self.step = Step(compiled, learner, updates_per_epoch, usage, values, shared)
-        # No trace shows all that a user's protocol does in a run. Settings hold no task, with its data.
+        # A user's protocol has no complete trace, so its programs are never reused. The cache key
+        # leaves out the task object, which would keep its data alive.
         is_own = own.is_own(compiled["protocol"]) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
         self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values, shared)
@@ -140,13 +141,13 @@ class Program:
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
-        self.steps: dict[Hashable, Compiled] = {}  # those of `Compiler`
-        self.too_large: set[Hashable] = set()  # its ways that do not fit in memory
-        self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # those of `Exchanges`
+        self.steps: dict[Hashable, Compiled] = {}  # the steps that `Compiler` has compiled
+        self.too_large: set[Hashable] = set()  # the ways to launch them that did not fit in memory
+        self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # compiled by `Exchanges`
         self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # of the latest check
 
     def trace(self, name: str, *arguments: PyTree) -> Trace:
-        """Returns that of one of the task's functions. See `Traces`."""
+        """Returns the cached trace of a task's function for the shapes of these arguments."""
         return self.traces(name, self.frozen, *arguments)
 
     @functools.cached_property
@@ -155,12 +156,12 @@ class Program:
         return self.trace("init", keys.run_key(0))
 
     def gradient(self, batch: PyTree) -> Trace:
-        """Returns the trace of the task's loss and its gradient, on a part of a step's batch."""
+        """Returns the trace of the task's loss and its gradient, on one micro-batch of a step."""
         part = batch_shapes(batch, number_of(batch) // self._config.training.accumulate)
         return self.trace("gradient", *self.initial_model.result, part, keys.run_key(0))
 
     def code_of_steps(self, batch: PyTree) -> Hashable:
-        """Stands for all that is compiled into the steps on batches like this one."""
+        """Returns a cache key for all that is compiled into the steps on batches like this one."""
         sizes = number_of(batch), number_of(batch) // self._config.training.accumulate
         counts = (self.trace("count", batch_shapes(batch, size)).code for size in sizes)
         return self._code, self.gradient(batch).code, *counts
@@ -172,7 +173,7 @@ class Program:
         return init(*model, traced)
 
     def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
-        """Like `init`, without the optimizer's state."""
+        """Returns the stacked initial parameters and model state, without the optimizer's state."""
         trace, learner = self.initial_model, self.learner
 
         def init(constants: list[Array] | None, frozen: PyTree, key: Array) -> Model:
@@ -180,7 +181,7 @@ class Program:
                 return learner(frozen).init(key)
             return trace(frozen, key, constants=constants)
 
-        # It is apart from the optimizer, so that it serves all protocols. Pretrained weights are
+        # This program has no optimizer, so that it serves all protocols. Pretrained weights are
         # arguments, since a program that holds them takes long to compile.
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
         arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
@@ -198,15 +199,15 @@ class Program:
         return layout.view(tree, self.placement, self.local)
 
     def from_local(self, tree: Any) -> Any:
-        """Inverts `to_local`."""
+        """Returns this process's rows as stacked arrays of all workers. Inverts `to_local`."""
         return layout.view(tree, self.local, self.placement)
 
     def for_steps(self, tree: PyTree) -> PyTree:
-        """Returns stacked arrays as arrays of the placement `stepping`."""
+        """Returns stacked arrays as the steps take them: as arrays of the placement `stepping`."""
         return layout.view(tree, self.placement, self.stepping)
 
     def of_all(self, tree: PyTree) -> PyTree:
-        """Inverts `for_steps`."""
+        """Returns the steps' arrays as stacked arrays of all workers. Inverts `for_steps`."""
         return layout.view(tree, self.stepping, self.placement)
 
     @functools.cached_property
@@ -264,7 +265,7 @@ class Program:
 
 
 def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) -> Traces:
-    """Returns those of a run's task, which are added to the `known` ones of its dataset."""
+    """Returns the traces of a run's task, and caches them in `known`, which belongs to its dataset."""
     if (key := ("traces", config.source, *config.select(config.task.options).values())) not in known:
         if config.data.task is None:  # it has no frozen parameters, and must not keep the dataset
             learner = make_learner(config, dataset)
@@ -282,7 +283,7 @@ def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) 
 
 
 def _is_uniform(config: Resolved, placement: gj.Placement, group: ProcessGroup) -> bool:
-    """A task may choose dtypes and kernels by the device, and rematerialise to suit its memory."""
+    """Returns whether all processes compile the same gradient, which their devices may change."""
     if group.size == 1:
         return True
     limit = None if jax.default_backend() == "cpu" else capacity.memory_of(placement)[1]

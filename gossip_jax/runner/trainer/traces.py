@@ -1,6 +1,6 @@
-"""Traces a task's functions once for each shape. The checks, the identity and the steps share that.
+"""Traces a task's functions once for each shape, for the checks, the identity and the steps.
 
-Equal traces compute the same, so what was compiled for one run can serve the next in a process.
+Equal traces compute the same, so a program compiled for one run can serve later runs of the process.
 """
 
 import copy
@@ -28,17 +28,17 @@ from gossip_jax.runner.util import retracing
 T = TypeVar("T")
 
 Keep = Callable[[Hashable, Callable[[], Any]], Any]
-"""A function like `kept`."""
+"""Returns the result that is cached under a key, or makes it by calling the second argument."""
 
 MOST_KEPT = 32
-"""The results that a process keeps for its later runs. A run adds about fifteen."""
+"""The number of results that `kept` caches for later runs. A run adds about fifteen."""
 
 _EMBEDDED_BYTES = 1024  # from jax 0.12 on, a program refers to a larger constant instead of copying it
 _COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that kept programs may hold
 
 
 class Unique:
-    """Stands for code that cannot be compared, or whose programs must end with their run."""
+    """A cache key that equals no other, so that the programs of some code are never reused."""
 
 
 class Trace:
@@ -53,7 +53,7 @@ class Trace:
     _structure: Any  # of the result
 
     def __init__(self, function: Callable[..., PyTree], *arguments: PyTree):
-        """Raises whatever the function raises."""
+        """Traces the function, and raises whatever the function raises."""
         shapes, structure = jax.tree.flatten(jax.tree.map(shape_of, arguments))
 
         def flat(*leaves: jax.Array) -> list[jax.Array]:
@@ -68,7 +68,7 @@ class Trace:
         self.constants = [np.array(one) if _is_copied(one) else one for one in used]
 
     def with_jaxpr(self, jaxpr: Jaxpr) -> Self:
-        """Returns the trace of other code that takes the same constants and arguments."""
+        """Returns a copy with another jaxpr, which takes the same constants and arguments."""
         if jaxpr is self.jaxpr:
             return self
         other = copy.copy(self)
@@ -77,7 +77,7 @@ class Trace:
         return other
 
     def __call__(self, *arguments: PyTree, constants: list[Any] | None = None) -> PyTree:
-        """Computes what the function would, in any context."""
+        """Evaluates the jaxpr in place of the function, also under a JAX transformation."""
         constants = self.constants if constants is None else constants
         return self._structure.unflatten(eval_jaxpr(self.jaxpr, constants, *jax.tree.leaves(arguments)))
 
@@ -91,19 +91,19 @@ class Trace:
         return jax.jit(flat, keep_unused=True).trace(*shapes)
 
     def part(self, is_wanted: PyTree) -> tuple[Jaxpr, list[bool]]:
-        """Returns the code for a prefix of booleans of the result, and which arguments it reads."""
+        """Returns the jaxpr of the results that a tree prefix marks, and which arguments it reads."""
         return dce_jaxpr(self.jaxpr, jax.tree.leaves(jax.tree.broadcast(is_wanted, self.result)))
 
     def is_argument(self) -> PyTree:
-        """Returns, for each leaf of the result, its place among those of the arguments, or else -1."""
+        """Returns for each result the index of the argument that it passes on unchanged, or -1."""
         places = {id(one): place for place, one in enumerate(self.jaxpr.invars)}
         return self._structure.unflatten(places.get(id(one), -1) for one in self.jaxpr.outvars)
 
     @functools.cached_property
     def code(self) -> Hashable:
-        """Equal for two traces only if they have the same operations and constants.
+        """A cache key, equal for two traces only if they have the same operations and constants.
 
-        It is `Unique` with effects, and with a large constant, which its owner may change or free.
+        It is `Unique` if the trace has effects, or a large constant that its owner may change or free.
         """
         inner = list[Any]()
         described = _described(self.jaxpr, {}, inner)
@@ -127,7 +127,7 @@ class Traces:
         self._make, self.is_portable, self._made = make, is_portable, dict[Hashable, Trace]()
 
     def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
-        """Returns that of `Learner.init`, `gradient`, `score` or `count`. Raises their errors."""
+        """Returns the cached trace of `init`, `gradient`, `score` or `count` for these shapes."""
 
         def function(frozen: PyTree, *arguments: PyTree) -> PyTree:
             found = getattr(self._make(frozen), name)
@@ -138,7 +138,7 @@ class Traces:
         return self._made[key]
 
     def learner(self, frozen: PyTree) -> Learner:
-        """Returns the task's functions, which run their traces."""
+        """Returns the task's functions, in a form that evaluates their cached traces if it can."""
 
         def traced(name: str) -> Callable[..., PyTree]:
             return lambda *arguments: self(name, frozen, *arguments)(frozen, *arguments)
@@ -160,14 +160,14 @@ def without_dead_code(jaxpr: Jaxpr, constants: list[Any]) -> tuple[Jaxpr, list[A
 
 
 def _is_copied(constant: Any) -> bool:
-    """NumPy holds neither keys nor weak types."""
+    """Returns whether a trace copies a constant into NumPy, which holds no keys or weak types."""
     found = shape_of(constant)
     is_plain = not (found.weak_type or jnp.issubdtype(found.dtype, jax.dtypes.extended))
     return is_plain and _EMBEDDED_BYTES < found.size * found.dtype.itemsize <= _COPIED_BYTES
 
 
 def as_unknown(state: PyTree) -> PyTree:
-    """Returns an initial state as the tracers that it is in any later step."""
+    """Turns an initial state's constants into tracers, so that it is traced like a later state."""
     return jax.tree.map(
         lambda leaf: leaf if isinstance(leaf, Tracer) else jax.lax.optimization_barrier(leaf), state
     )
@@ -181,7 +181,7 @@ def shape_of(leaf: Any) -> jax.ShapeDtypeStruct:
 
 
 def signature(tree: PyTree) -> Hashable:
-    """Returns all that a compiled program knows of its arguments."""
+    """Returns the structure, shapes and dtypes of arguments, as a cache key."""
     leaves, structure = jax.tree.flatten(tree)
     return structure, *((one.shape, one.dtype, getattr(one, "weak_type", False)) for one in leaves)
 
@@ -212,7 +212,7 @@ def kept(key: Hashable, make: Callable[[], T]) -> T:
 
 
 def keeper(scope: Hashable, for_process: bool) -> Keep:
-    """Returns a function that holds all its results, and `for_process` shares them through `kept`."""
+    """Returns a cache for one run's programs. With `for_process`, later runs reuse them by `kept`."""
     made = dict[Hashable, Any]()
 
     def keep(key: Hashable, make: Callable[[], T]) -> T:
@@ -227,7 +227,7 @@ def keeper(scope: Hashable, for_process: bool) -> Keep:
 def compiled_once(
     keep: Keep, code: Hashable, mapped: Mapped, *arguments: PyTree
 ) -> jax.stages.Compiled:
-    """Compiles a function of some `code` for such arguments, unless that has been done."""
+    """Compiles a function for these arguments, or returns the program that is cached for its `code`."""
     shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments))
     return keep((code, signature(arguments), *shardings), lambda: mapped.lower(*arguments).compile())
 
@@ -239,7 +239,7 @@ def _results(key: Hashable) -> list[Any]:
 
 @functools.lru_cache(MOST_KEPT)
 def _token(description: Hashable) -> object:
-    """Stands for a description, which takes long to hash."""
+    """Returns a small cache key in place of a description, which takes long to hash."""
     return object()
 
 
@@ -248,9 +248,9 @@ for _cache in (_results, _token):
 
 
 def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> Hashable:
-    """Returns a jaxpr or one of its parameters as a value, and appends its `constants`.
+    """Converts a jaxpr or one of its parameters to a comparable value, and collects its `constants`.
 
-    `known` holds the jaxprs so far, by ID.
+    `known` holds the jaxprs that have been converted, by ID.
     """
     if isinstance(value, tuple):
         return (*(_described(one, known, constants) for one in value),)
