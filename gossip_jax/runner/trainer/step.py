@@ -1,4 +1,7 @@
-"""One worker's training step and its parts, as pure functions. `steps/` compiles them."""
+"""One worker's training step and its parts, as pure functions.
+
+`steps/` compiles them, so they run only while JAX traces. `Step.on_batch` is the place to start.
+"""
 
 import dataclasses
 import functools
@@ -69,7 +72,7 @@ OVER_SEEDS = Shared._make((0, 0, 0, None, 0))  # the `in_axes` of runs that trai
 
 
 class Apart(NamedTuple):
-    """The protocol's part of the optimizer's state, if exchanges are apart from the steps."""
+    """The protocol's state, if exchanges run in a program of their own, as with `--overlap`."""
 
     state: PyTree
     correction: PyTree  # of the last exchange; None without --overlap
@@ -92,13 +95,13 @@ def trained_params(state: WorkerState) -> PyTree:
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """The functions of a step. `batches` are those of a block, and `index` is within it.
+    """The functions of a step. `batches` are a block of several steps, and `index` selects one.
 
     Attributes:
       config: the settings that are compiled in.
       learner: maps the frozen parameters to the task's functions.
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
-      usage: that of the task's optimizer.
+      usage: how the task's optimizer and wrapper are called.
       values: the names of the further values that the loss returns, sorted.
       shared: the indices of the leaves of the model state that are averaged with the gradients.
     """
@@ -112,12 +115,12 @@ class Step:
 
     @functools.cached_property
     def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
-        """The learning rate and the protocol, where the traced settings do not matter."""
+        """The learning rate and the protocol, with placeholders for the traced settings."""
         return self.parts(dict.fromkeys(self.config.traced, 1.0))
 
     @property
     def turns(self) -> Turns | None:
-        """The steps of a periodic protocol."""
+        """When a periodic protocol synchronises, and what it does in between. None for others."""
         return self._parts[1].turns
 
     @functools.cached_property
@@ -129,7 +132,7 @@ class Step:
 
     @property
     def sums_until(self) -> float:
-        """Like `averages_until`, also if a user's factory returns such a protocol of ours."""
+        """The last step with averaged gradients, also if a user's factory returns our All-reduce."""
         name, arguments = self._parts[1].origin or ("", {})
         until = {"all_reduce": math.inf, "post_local_sgd": arguments.get("start")}
         return until.get(name) or self.averages_until
@@ -147,7 +150,7 @@ class Step:
         return {index: leaves[index] for index in self.shared}
 
     def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
-        """Returns whether All-reduce sends at each step: behind it, `optax.MultiSteps` sums first."""
+        """Returns whether All-reduce sends at each step. `optax.MultiSteps` makes it skip some."""
         protocol = self._parts[1]
         is_chained = type(protocol) is Protocol and protocol.place == "before"  # a user's own
         ends = None if is_chained else self._ends_of_sums(int(steps.max()))
@@ -158,7 +161,7 @@ class Step:
         return steps if (ends := self._ends_of_sums(steps)) is None else int((ends <= steps).sum())
 
     def _ends_of_sums(self, count: int) -> np.ndarray | None:
-        """Returns the first steps at which `optax.MultiSteps` emits, if the task has one."""
+        """Returns the first `count` steps at which a task's `optax.MultiSteps` updates, or None."""
         if self.config["optimizer"] != OWN or self.usage.accepted_by_wrapper is not None:
             return None
         local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
@@ -169,7 +172,7 @@ class Step:
         return np.cumsum(np.asarray(lengths, np.int64))
 
     def kinds_of_update(self, rounds: gj.Round, has_seeds: bool) -> dict[str, range | None]:
-        """Returns the `counts` of each kind of `update` that such rounds can need."""
+        """Returns the variants of `update` to compile for these rounds, with the `counts` of each."""
         counts = rounds.num_routes
         if self.config.exchanges_apart:
             return {"silent": None}
@@ -232,7 +235,7 @@ class Step:
     def whole(
         self, state: WorkerState, tally: Tally, batches: PyTree, shared: Shared, index: Array
     ) -> tuple[WorkerState, Tally]:
-        """Takes a step of a block."""
+        """Takes one step of a block, gradient and update together, and adds it to the tally."""
         update = functools.partial(self.on_batch, shared.traced_at(index), shared.key)
         # On CPU, transfers do not overlap with computation, and the branches would copy the state.
         is_own = isinstance(self.config.spec, OwnSpec)  # it gets the round as it was drawn
@@ -251,7 +254,7 @@ class Step:
         start: Array,
         stop: Array,
     ) -> tuple[WorkerState, Tally]:
-        """Takes the steps from `start` to before `stop`."""
+        """Takes the steps of a block from `start` to before `stop`, in a compiled loop."""
         return lax.fori_loop(
             start,
             stop,
@@ -260,7 +263,7 @@ class Step:
         )
 
     def no_gradient(self, state: WorkerState, shared: Shared) -> Gradient:
-        """Returns what the gradients of a step's parts are added to."""
+        """Returns a zero gradient, to which those of a step's micro-batches are added."""
         learner = self.learner(shared.traced.get(FROZEN))
         return Gradient.zero(learner, state.params, state.model_state, len(self.values))
 
@@ -342,7 +345,7 @@ class Step:
         ), state
 
     def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
-        """Returns those that `--layer-metrics` asks for."""
+        """Returns the gradient's norms that `--layer-metrics` records; none without that flag."""
         is_wanted = self.config["layer_metrics"]
         return measurements.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
 
@@ -356,7 +359,7 @@ class Step:
         is_silent: bool,
         gradient_at: Callable[[PyTree], Gradient] | None = None,
     ) -> tuple[WorkerState, Array]:
-        """Runs the optimizer. Only one that calls the loss itself needs `gradient_at`."""
+        """Applies the optimizer and the protocol. An optimizer may call the loss by `gradient_at`."""
         params, opt_state = trained_params(state), state.opt_state
         norms = self.gradient_norms(found.grads).values()
         found, weight = (found, None) if is_silent else self._pooled(found, round)
@@ -405,7 +408,7 @@ class Step:
         return WorkerState(params, opt_state, found.model_state), jnp.hstack(measured)
 
     def _pooled(self, found: Gradient, round: gj.Round) -> tuple[Gradient, Array | None]:
-        """Where gradients are averaged, a step is that of one worker on all workers' batches.
+        """Weights the workers, so that averaged gradients equal one gradient on all their batches.
 
         Returns:
           The result with the loss of all batches, and the weight of this worker's gradient in the mean.
@@ -489,7 +492,7 @@ def _tallied(
     round: gj.Round,
     shared: Shared,
 ) -> tuple[WorkerState, Tally]:
-    """Runs an update unless the worker skips it, and notes its outcome."""
+    """Runs an update unless the worker skips the step, and adds its measurements to the tally."""
     key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker(shared, axis.worker_index()))
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
