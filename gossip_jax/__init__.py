@@ -13,6 +13,7 @@ from gossip_jax.mixing import mixing_matrix
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.protocols.all_reduce import all_reduce
 from gossip_jax.protocols.choco import ChocoState, choco
+from gossip_jax.protocols.corrected_gossip import CorrectionState, corrected_gossip
 from gossip_jax.protocols.diloco import CompressedOuterState, OuterState, diloco
 from gossip_jax.protocols.dpsgd import dpsgd
 from gossip_jax.protocols.elastic_averaging import ElasticAveragingState, elastic_averaging
@@ -43,6 +44,7 @@ __all__ = [
     "ChocoState",
     "CommunicationSchedule",
     "CompressedOuterState",
+    "CorrectionState",
     "DecentralisedState",
     "DiffusionState",
     "ElasticAveragingState",
@@ -65,6 +67,7 @@ __all__ = [
     "apply_gradients",
     "choco",
     "compression",
+    "corrected_gossip",
     "decentralise",
     "delayed",
     "diloco",

@@ -40,6 +40,8 @@ from jax.ops import segment_sum
 from jax.typing import ArrayLike
 
 __all__ = [
+    "corrected_exchange",
+    "corrected_update",
     "draw_pairing",
     "draw_peers",
     "easgd_exchange",
@@ -111,6 +113,46 @@ def elastic_exchange(
     _check_fraction("alpha", alpha)
     contacts = _contacts(partner, active, axis_name)
     return _move_towards(params, contacts | contacts.T, alpha, axis_name)
+
+
+def corrected_update(
+    params: PyTree, correction: PyTree, pull: PyTree, gain: ArrayLike
+) -> tuple[PyTree, PyTree]:
+    """Applies a pull d: returns `θ + d + c'` and `c' = c + gain d`. It needs no worker axis."""
+    _check_fraction("gain", gain)
+    params = _checked("params", params)
+    pull = _wide(_checked("pull", pull, like=params))
+    correction = _add_scaled(_wide(_checked("correction", correction, like=params)), gain, pull)
+    return _add_scaled(params, 1, jax.tree.map(jnp.add, pull, correction)), correction
+
+
+def corrected_exchange(
+    params: PyTree,
+    correction: PyTree,
+    partner: ArrayLike,
+    active: ArrayLike,
+    alpha: ArrayLike,
+    gain: ArrayLike,
+    axis_name: Axis = "workers",
+) -> tuple[PyTree, PyTree]:
+    """Corrected gossip: `corrected_update` with the pull of `elastic_exchange`. Call it at every step.
+
+    The correction c is the control variate of ProxSkip (Mishchenko et al., 2022). It learns a worker's
+    drift on non-IID data, and cancels it. If you scale the learning rate, scale c too. If workers
+    leave, subtract the mean of the others' c from each, so that c sums to zero again.
+
+    Args:
+      params: this worker's parameters.
+      correction: its c, like the parameters but in float32 or wider. Start it at zero.
+      partner: as in `elastic_exchange`.
+      active: as in `elastic_exchange`.
+      alpha: the moving rate α.
+      gain: from 0 to 1. With α up to 0.5, take an eighth of a worker's exchanges a step.
+      axis_name: the worker axis.
+    """
+    wide = _wide(_checked("params", params))
+    pull = _gaps(wide, elastic_exchange(wide, partner, active, alpha, axis_name))
+    return corrected_update(params, correction, pull, gain)
 
 
 def pull_exchange(

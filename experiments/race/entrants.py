@@ -52,6 +52,15 @@ GRIDS = {
         period=(16, 32),
         learning_rate=_RATES,
     ),
+    "corrected_gossip_4bit": _grid(
+        "corrected_gossip",
+        wire_bits=(4,),
+        peers=("pairing",),
+        p=(1.0,),
+        period=(8, 16),
+        overlap=(4,),  # it changes the gain, so tuning must see it
+        learning_rate=_RATES,
+    ),
     "diloco": _grid("diloco", period=(16, 32), learning_rate=_RATES),
     "sparse_loco": _grid("sparse_loco", period=(16, 32), learning_rate=_RATES),
     "sparse_loco_2bit": _grid(
@@ -97,6 +106,9 @@ ENTRANTS = {
     "elastic_gossip": Entrant("Elastic Gossip", "elastic_gossip"),
     "elastic_gossip_4bit": Entrant(
         "Elastic Gossip, 4 bits", "elastic_gossip_4bit", flags=("--no-collect-models", "--overlap", "8")
+    ),
+    "corrected_gossip_4bit": Entrant(
+        "Corrected gossip, 4 bits", "corrected_gossip_4bit", flags=("--no-collect-models",)
     ),
     "diloco": Entrant("DiLoCo", "diloco", flags=("--wire-dtype", "bfloat16"), share_of_bytes=0.5),
     "sparse_loco": Entrant("SparseLoCo", "sparse_loco"),

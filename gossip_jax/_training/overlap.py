@@ -55,11 +55,17 @@ def exchange(
       s' and the protocol's new state.
 
     Raises:
-      ValueError: the protocol does not go after the optimizer or takes no weights; or `weights` has
-        another shape or, unless it is traced, an entry that is not positive and finite.
+      ValueError: the protocol does not go after the optimizer, is `corrected_gossip` or takes no
+        weights; or `weights` has another shape or, unless it is traced, an entry that is not positive
+        and finite.
     """
     if protocol.place != "after":
         raise ValueError("overlap.exchange: the protocol must exchange parameters, as local_sgd does")
+    if protocol.correcting is not None:
+        raise ValueError(
+            "overlap.exchange: corrected_gossip also changes the steps between exchanges. Exchange by "
+            "elastic_gossip, and give each step its pull, or zeros, in functional.corrected_update"
+        )
     extra_args = {}
     if weights is not None:
         if not protocol.allows_weights:

@@ -3,6 +3,7 @@
 from gossip_jax.protocols import (
     all_reduce,
     choco,
+    corrected_gossip,
     diloco,
     dpsgd,
     elastic_averaging,
@@ -30,6 +31,7 @@ SPECS: dict[str, Spec] = {
         no_communication,
         all_reduce,
         elastic_gossip,
+        corrected_gossip,
         gossiping_sgd,
         elastic_averaging,
         dpsgd,

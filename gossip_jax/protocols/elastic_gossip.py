@@ -85,42 +85,52 @@ def elastic_gossip(
       S. Pramod, *Elastic Gossip: Distributing Neural Network Training Using Gossip-like
       Protocols*, 2018 (https://arxiv.org/abs/1812.02407)
     """
-    alpha = checks.number_or_schedule("elastic_gossip", "alpha", alpha, "(0, 1]")
+    return pulling("elastic_gossip", alpha, axis_name, wire_dtype, wire_bits)
+
+
+def pulling(
+    owner: str, alpha: optax.ScalarOrSchedule, axis_name: str, wire_dtype: Any, wire_bits: int | None
+) -> Protocol:
+    """Creates Elastic Gossip. Its error messages name the protocol `owner`."""
+    alpha = checks.number_or_schedule(owner, "alpha", alpha, "(0, 1]")
 
     def weights(round: Round) -> tuple[Round, Rows]:
-        drawn, round = round, symmetrise("elastic_gossip", round)
+        drawn, round = round, symmetrise(owner, round)
         graph = drawn.graph
-        _check_matchings(graph, wire_bits)
+        _check_matchings(owner, graph, wire_bits)
         # If two matchings are drawn independently, the rounds with both are compiled separately, and
         # look like those of a static schedule.
         is_ambiguous = graph.has_only_matchings and graph.num_routes == graph.num_turns == 2
         if isinstance(alpha, int | float) and not is_ambiguous:
-            check_rate(alpha, drawn)
+            check_rate(alpha, drawn, owner=owner)
         rate = checks.at_step(alpha, round.step)
         return round, lambda route: jnp.where(contacts_on(round, route), jnp.asarray(rate, float), 0)
 
     # `mixing` sends the parameters, and adds `weight * (θ_k - θ_i)` for each route to the update. That
     # arithmetic is `move` in `exchange.mix`; the weights above, α or 0, make it Elastic Gossip.
-    protocol = mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)
+    protocol = mixing(owner, weights, axis_name, wire_dtype, wire_bits=wire_bits)
     protocol.allows_weights = True
     return protocol
 
 
-def _check_matchings(graph: Graph, wire_bits: int | None) -> None:
+def _check_matchings(owner: str, graph: Graph, wire_bits: int | None) -> None:
     if wire_bits is not None and not graph.has_only_matchings:
         raise ValueError(
-            f"elastic_gossip: wire_bits needs routes on which workers swap in pairs, and those of "
+            f"{owner}: wire_bits needs routes on which workers swap in pairs, and those of "
             f"{graph.name} are not. Use random peers, or graphs.from_edges with the same edges"
         )
 
 
-def check_rate(alpha: float, round: Round, is_late: bool = False) -> None:
+def check_rate(
+    alpha: float, round: Round, is_late: bool = False, owner: str = "elastic_gossip"
+) -> None:
     """Raises ValueError if α makes replicas diverge on a graph whose rounds are all alike.
 
     Args:
       alpha: α.
       round: a round as the schedule returns it, or its shapes.
       is_late: whether the protocol is `delayed`.
+      owner: the protocol's public name.
     """
     graph, counts = round.graph, {*round.num_routes} - {0}
     if round.peer is not None or not counts or graph.inverse is None:
@@ -134,7 +144,7 @@ def check_rate(alpha: float, round: Round, is_late: bool = False) -> None:
         return
     if alpha >= highest:
         raise ValueError(
-            f"elastic_gossip: alpha must be less than {highest:.3g} on {graph.name}, where a worker "
+            f"{owner}: alpha must be less than {highest:.3g} on {graph.name}, where a worker "
             f"has several peers at once: otherwise replicas diverge; got {alpha}. dpsgd scales its "
             f"weights by the number of peers"
         )
@@ -165,12 +175,20 @@ def _traffic(rounds: Round, params: Any, wire_dtype: Any, wire_bits: int | None 
     return traffic.point_to_point(symmetrise("elastic_gossip", rounds), params, wire_dtype)
 
 
-def _check(round: Round, alpha: float, delayed: bool, wire_bits: int | None = None, **_: Any) -> None:
-    _check_matchings(round.graph, wire_bits)
-    check_rate(alpha, round, delayed)
+def check_options(
+    round: Round,
+    alpha: float,
+    delayed: bool = False,
+    wire_bits: int | None = None,
+    owner: str = "elastic_gossip",
+    **_: Any,
+) -> None:
+    """Raises ValueError if the options do not suit the rounds. See `Spec.check`."""
+    _check_matchings(owner, round.graph, wire_bits)
+    check_rate(alpha, round, delayed, owner)
 
 
-_WIRE_BITS = Option(
+WIRE_BITS = Option(
     "wire_bits", int, "Exchange in this many bits an entry, 3 to 8; 4 sends 7.5 times fewer bytes."
 )
 
@@ -181,8 +199,8 @@ SPEC = Spec(
     when="When the data is IID and the network is slow. Start with p = 1/32 and α = 0.5.",
     rounds="peers",
     traffic=_traffic,
-    options=(moving_rate(0.5), WIRE_DTYPE, _WIRE_BITS),
-    check=_check,
+    options=(moving_rate(0.5), WIRE_DTYPE, WIRE_BITS),
+    check=check_options,
     can_be_late=True,
     can_overlap=True,
 )

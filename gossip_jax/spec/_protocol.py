@@ -29,6 +29,17 @@ class SendReceive(NamedTuple):
     """(updates, state, params, round, weighted sum, sum of the weights) -> (updates, state)"""
 
 
+class Correcting(NamedTuple):
+    """The parts of a protocol that corrects every step, so that its exchanges can run apart."""
+
+    gossip: optax.GradientTransformationExtraArgs
+    """The exchange, without a state. It adds the pull to an update."""
+    learn: Callable[[Any, PyTree, Array, Array], PyTree]
+    """(state, pull, step, this worker's weight in the exchange) -> state"""
+    correct: Callable[[PyTree, Any, Array], PyTree]
+    """(updates, state, step) -> updates"""
+
+
 class Turns(NamedTuple):
     """When a periodic protocol acts, so that a loop can compile its other steps without it."""
 
@@ -66,6 +77,8 @@ class Protocol(optax.GradientTransformationExtraArgs):
     turns: Turns | None
     allows_weights: bool = False
     """Whether it supports the extra argument `worker_weights`, which `overlap.exchange` passes."""
+    correcting: Correcting | None = None
+    """Its parts, if it also changes the steps between its exchanges."""
     allows_sampling: bool = False
     """Whether it is a periodic mean to which any subset of the workers may contribute, as in FedAvg."""
     origin: tuple[str, dict[str, Any]] | None = None

@@ -7,6 +7,7 @@ from gossip_jax import runner
 from gossip_jax.runner.util.spelling import flag
 from tests.cluster.test_distributed_runs import Run, results
 from tests.runner.trainer import test_control as control
+from tests.runner.trainer import test_corrections as corrections
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
@@ -19,6 +20,15 @@ def test_falling_p_and_alpha_equal_numpy(fork, tmp_path):
     Run(fork, f"{flags} --task {control.__name__}:TASK", tmp_path / "run", {}, {}).finish(0, 0)
     found = [runner.load_model(tmp_path / "run", worker=one)["params"][0] for one in range(control.W)]
     np.testing.assert_allclose(found, control.replayed(control.P, control.ALPHA)[0][-1], rtol=1e-5)
+
+
+def test_corrected_gossip_equals_numpy(fork, tmp_path):
+    flags = " ".join(flag(*one) for one in corrections.SETTINGS.items() if one[0] != "backend")
+    Run(fork, f"{flags} --gain 0.05 --task {control.__name__}:TASK", tmp_path / "run", {}, {}).finish(
+        0, 0
+    )
+    found = [runner.load_model(tmp_path / "run", worker=one)["params"][0] for one in range(control.W)]
+    np.testing.assert_allclose(found, corrections.replayed(0.05), rtol=1e-5)
 
 
 def test_a_controlled_run_whose_trainer_is_killed_continues_bit_exactly(fork, tmp_path):

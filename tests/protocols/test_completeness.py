@@ -69,7 +69,7 @@ def test_a_protocol_is_registered_with_a_spec(protocol):
     assert {option.name for option in spec.options} - {"delayed"} == arguments
 
 
-GIVEN = {"alpha": 0.1, "period": 4, "start": 1, "global_period": 4, "gamma": 0.5}
+GIVEN = {"alpha": 0.1, "period": 4, "start": 1, "global_period": 4, "gamma": 0.5, "gain": 0.1}
 GIVEN |= {"compressor": gj.compression.identity()}
 
 
@@ -113,6 +113,7 @@ SENT = {
     "no_communication": 0,
     "all_reduce": OF_ALL * 500,
     "elastic_gossip": P * 500,
+    "corrected_gossip": P * 500,
     "gossiping_sgd": P * 500,
     "elastic_averaging": OF_ALL * 500,
     "dpsgd": 2 * P * 500,

@@ -52,6 +52,7 @@ CONSTANT_SUM = (
     "choco, top_k",
     "choco, sign",
     "gradient_tracking",
+    "corrected_gossip",
     "exact_diffusion",
     "exact_diffusion, D²",
     "dpsgd, MATCHA",

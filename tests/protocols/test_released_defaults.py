@@ -16,6 +16,7 @@ import pytest
 import gossip_jax as gj
 
 RECORD = Path(__file__).with_name("defaults_0_3_0.json.gz")
+RELEASED = [name for name in gj.protocols.SPECS if name != "corrected_gossip"]  # which came later
 WORKERS = 4
 MODELS = {"flat": {"bias": (2,), "kernel": (3, 2)}, "stacked": {"head": (3,), "layers": (4, 2, 2)}}
 # Only the arguments that have no default.
@@ -81,7 +82,7 @@ def nodes(structure):
     return f"{structure.node_data()[0].__name__}({', '.join(map(nodes, structure.children()))})"
 
 
-@pytest.mark.parametrize("name", gj.protocols.SPECS)
+@pytest.mark.parametrize("name", RELEASED)
 @pytest.mark.slow_but_one
 def test_defaults_give_the_released_state_and_results(name):
     found, expected = described(trained(name)), json.loads(gzip.decompress(RECORD.read_bytes()))[name]
@@ -91,5 +92,5 @@ def test_defaults_give_the_released_state_and_results(name):
 
 
 if __name__ == "__main__":
-    record = {name: described(trained(name)) for name in gj.protocols.SPECS}
+    record = {name: described(trained(name)) for name in RELEASED}
     RECORD.write_bytes(gzip.compress(json.dumps(record).encode(), mtime=0))

@@ -245,7 +245,29 @@ def in_an_empty_folder(monkeypatch, tmp_path):
 )
 @pytest.mark.filterwarnings("ignore::UserWarning")  # advice on unusual settings
 def test_a_run_equals_numpy_through_its_whole_life(case, monkeypatch):
-    settings = pairs.settings_of(case)
+    check_life(pairs.settings_of(case), monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "levels",
+    [
+        "uniform isolate two_resumes cosine warmup epochs vmap",
+        "pairing period3 overlap2 restart milestones two_resumes steps pmap",
+        "pairing period3 overlap6 shares isolate extension bfloat16 stream vmap",
+        "uniform examples by_group bits heavy epochs vmap",
+        "uniform drop adam signal epochs fsdp",
+    ],
+)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_corrected_gossip_equals_numpy_through_its_whole_life(levels, monkeypatch):
+    case = {
+        factor: one for factor, own in pairs.FACTORS.items() for one in own if one in levels.split()
+    }
+    check_life(pairs.settings_of(case) | {"protocol": "corrected_gossip", "gain": 0.07}, monkeypatch)
+
+
+def check_life(settings, monkeypatch):
     life = Life(settings, monkeypatch)
     if "STOPPED_AFTER" in settings:
         life.train(stop_after=settings["STOPPED_AFTER"])

@@ -384,6 +384,12 @@ TRAJECTORIES = (
         oracles.gradient_tracking_of_gradients,
         one_peer,
     ),
+    Trajectory(
+        "corrected_gossip",
+        lambda: gj.corrected_gossip(0.3, 0.1),
+        oracles.corrected_gossip(0.3, 0.1),
+        peers,
+    ),
     Trajectory("exact_diffusion", gj.exact_diffusion, oracles.exact_diffusion(True), ring),
     Trajectory(
         "exact_diffusion, D²", lambda: gj.exact_diffusion("whole"), oracles.exact_diffusion(False), star

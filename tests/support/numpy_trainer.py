@@ -64,6 +64,7 @@ class Trainer:
         self.shares, self.read = np.array(config["shares"] or [1] * W), np.zeros(W, int)
         self.isolated, self.step, self.exchanges = np.zeros(W, bool), 0, 0
         self.is_scheduled, self.due = False, None
+        self.drift, self.drift_weight, self.pull_weight = np.zeros_like(self.x), np.ones(W), np.ones(W)
 
     @property
     def weights(self):
@@ -81,13 +82,18 @@ class Trainer:
             self.isolated[0] = False
             for array in (self.x, self.m, self.v, self.correction, self.seen, self.taken, self.count):
                 array[0] = array[1]
+            self.centre(np.ones(W, bool))
         ended = copy.copy(self)
         ended.start_exchange(at_once=True)
         ended.apply_correction()
         return self.outcome(), ended.outcome()
 
     def take_step(self):
-        config, self.step = self.config, self.step + 1
+        config = self.config
+        may_leave = self.has_nan and config["on_nan"] != "continue" and not self.isolated[0]
+        if may_leave and is_poisoned(self.count[0], config["on_nan"]):
+            self.centre(np.arange(W) > 0)
+        self.step += 1
         before, now = (
             np.ceil(one * self.shares / self.shares.max()) for one in (self.step - 1, self.step)
         )
@@ -108,9 +114,11 @@ class Trainer:
             grads[:], self.exchanges = grads.mean(axis=0), self.exchanges + 1
         updates = self.updates(grads, takes)
         if config.spec.needs_schedule and not config.exchanges_apart:
-            self.x = self.x + updates + self.gossip(takes)  # with the parameters from before the step
+            pull = self.gossip(takes)  # with the parameters from before the step
+            self.learn(pull)
+            self.x = self.x + updates + pull + takes[:, None] * self.rate() * self.drift
             return
-        self.x = self.x + updates
+        self.x = self.x + updates + takes[:, None] * self.rate() * self.drift
         self.is_scheduled = self.protocol != "all_reduce" and self.step % config["period"] == 0
         if config.spec.needs_schedule:
             self.is_scheduled = self.contact(~self.isolated).any()
@@ -140,16 +148,32 @@ class Trainer:
             grads = grads + momentum * self.m
         return np.where(takes[:, None], -self.rate() * grads, 0)
 
-    def rate(self):
-        config, done = self.config, self.step - 1
+    def learn(self, pull):
+        """Updates the corrections of corrected gossip, which are divided by the learning rate."""
+        if self.protocol == "corrected_gossip" and pull.any():
+            gain = self.config["gain"] * (1 - self.isolated.sum() / (W - 1))
+            rate = max(self.rate(), self.rate(ahead=int(1 / gain)))
+            self.drift = (self.drift_weight / self.pull_weight)[
+                :, None
+            ] * self.drift + gain * pull / rate
+            self.drift_weight = self.pull_weight
+
+    def centre(self, active):
+        if self.protocol == "corrected_gossip":
+            self.start_exchange()
+            self.apply_correction()
+            mean = np.average(self.drift[active], 0, self.drift_weight[active])
+            self.drift = active[:, None] * (self.drift - mean)
+
+    def rate(self, ahead=0):
+        config, done = self.config, self.step - 1 + ahead
         rate, warmup = config["learning_rate"], config["warmup"]
         rate *= 0.5 ** sum(done >= epoch * EPOCH for epoch in config["halve_after"])
         rate *= 0.1 ** sum(done >= epoch * EPOCH for epoch in config["tenth_after"])
         if config["schedule"] == "cosine":
-            rate *= 0.55 + 0.45 * np.cos(
-                np.pi * max(done - warmup, 0) / (config["epochs"] * EPOCH - warmup)
-            )
-        return rate * min(1, self.step / (warmup or 1))
+            passed = np.clip((done - warmup) / (config["epochs"] * EPOCH - warmup), 0, 1)
+            rate *= 0.55 + 0.45 * np.cos(np.pi * passed)
+        return rate * min(1, (done + 1) / (warmup or 1))
 
     def contact(self, present):
         return self.contacts[self.step - 1] & present & present[:, None]
@@ -175,6 +199,7 @@ class Trainer:
         config, self.is_scheduled, self.due = self.config, False, self.step + self.config["overlap"]
         if config.spec.needs_schedule:
             self.correction = self.gossip(~self.isolated)
+            self.pull_weight = self.weights / self.weights.mean()
             return
         self.exchanges += 1
         sent = (self.x - self.outer) * (self.weights / self.weights.mean())[:, None]
@@ -193,6 +218,7 @@ class Trainer:
         self.correction = self.outer - self.x
 
     def apply_correction(self):
+        self.learn(self.correction)
         self.x, self.correction = self.x + self.correction, np.zeros_like(self.x)
 
     def outcome(self):

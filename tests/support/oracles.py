@@ -282,6 +282,24 @@ def gradient_tracking_of_gradients(x, gradients, rounds):
     return np.array(found)
 
 
+def corrected_gossip(alpha, gain):
+    """ProxSkip's control variate, fed by the pulls of Elastic Gossip."""
+
+    def oracle(x, gradients, rounds):
+        correction = np.zeros_like(x)
+
+        def step(x, u, t, mixing, receives):
+            nonlocal correction
+            contact = receives | receives.T
+            pull = alpha * (contact @ x - contact.sum(axis=1, keepdims=True) * x)
+            correction = correction + gain * pull
+            return x + u + pull + correction
+
+        return stepwise(step)(x, gradients, rounds)
+
+    return oracle
+
+
 def exact_diffusion(is_half):
     """D²: θ_t+1 = W (2 θ_t - θ_t-1 + u_t - u_t-1), with (I + W) / 2 for exact diffusion."""
 

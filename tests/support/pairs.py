@@ -118,6 +118,7 @@ EXEMPT = {
     "is tested with pauses and options in tests/runner/trainer/test_control.py": (
         "controller target_distance byte_budget control_every"
     ),
+    "has the cases of corrected gossip in tests/runner/test_pairs.py": "gain",
     "is derived from the protocol": "protocol_info",
     "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
     "changes no model": "log profile cache download accept_changes layer_metrics",

@@ -37,6 +37,13 @@ def pair(x: Array, u: Array, a: Array, b: Array, k: Array) -> Result:
     return (x + _of(k, x)) / 2 + u, a, b
 
 
+def corrected_pair(x: Array, u: Array, a: Array, b: Array, k: Array) -> Result:
+    """The same with a correction for drift, in b."""
+    pull = (_of(k, x) - x) / 2
+    b = b + pull / 8
+    return x + u + pull + b, a, b
+
+
 def rounded_pair(x: Array, u: Array, a: Array, b: Array, k: Array) -> Result:
     """The same in 15 levels. Unlike `wire_bits`, it neither rotates nor packs them."""
     scale = jnp.abs(x).max() / 7

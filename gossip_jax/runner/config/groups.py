@@ -358,7 +358,7 @@ class CommunicationConfig:
 
     overlap: Annotated[int, tyro.conf.arg(metavar="STEPS")] = field(default=0, metadata=COMPILED)
     """Run each exchange while training continues, and apply it this many steps later, or when the next
-    one is due. For elastic_gossip, local_sgd, diloco and sparse_loco."""
+    one is due. For elastic_gossip, corrected_gossip, local_sgd, diloco and sparse_loco."""
 
     balance: bool = field(default=False, metadata=COMPILED)
     """Let a slower machine take fewer local steps between exchanges, by its measured speed. --steps

@@ -5,7 +5,7 @@ import functools
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import outer, own, validation
+from gossip_jax.runner.config import gain, outer, own, validation
 from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
@@ -42,7 +42,7 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
     config = Resolved.unchecked(config, **_implied(config))
     validation.check_ranges(config)  # a task's own defaults
     validation.check_compatible(config)
-    return config
+    return Resolved.unchecked(config, **gain.default(config))
 
 
 def _describe_task(config: Resolved) -> TaskInfo:
@@ -63,6 +63,7 @@ def _defaults(config: Resolved) -> dict[str, Any]:
         defaults["p"] = 1.0
     defaults |= {**task.defaults, **_of_protocol(config)}
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
+    defaults["gain"] = None  # it follows from the other settings, once they are checked
     if config.has_own_compressor:  # it may have defaults of its own
         defaults |= dict.fromkeys(own.SIZES)
     defaults |= dict.fromkeys(outer.open_defaults(config))  # the trainer derives them

@@ -38,7 +38,9 @@ FALLBACKS: dict[str, Any] = {
     "aggregate_statistics": "mean",
 }
 
-_STAND_IN = 2**-20  # for an α that changes: all checks pass it, and each step gets the real one
+_STAND_IN = (
+    2**-20
+)  # for an α or a gain that changes: all checks pass it, and each step gets the real one
 
 DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
@@ -161,7 +163,8 @@ class Resolved(Config):
 
     def _numbers(self, names: Iterable[str]) -> dict[str, Any]:
         found = self.select(names)
-        return found | {"alpha": _STAND_IN} if isinstance(found.get("alpha"), str) else found
+        changes = {"alpha": isinstance(self["alpha"], str), "gain": self["gain"] is None}
+        return {name: _STAND_IN if changes.get(name) else value for name, value in found.items()}
 
     @functools.cached_property
     def sync_period(self) -> int:

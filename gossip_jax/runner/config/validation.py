@@ -62,6 +62,7 @@ _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("target_distance", *_POSITIVE),
     ("byte_budget", *_POSITIVE),
     ("controller", own.is_own, "FILE.py:NAME"),
+    ("gain", lambda value: 0 <= value <= 1, "in [0, 1]"),
     ("drop_rate", *_BELOW_ONE),
     ("dirichlet_alpha", *_POSITIVE),
     ("learning_rate", lambda value: value > 0, "positive"),
@@ -262,6 +263,11 @@ def _check_control(config: Resolved) -> None:
             _require(config, name, f"a number with {given}, which starts from it", not is_set)
             allowed = f"a number with {flag('asynchronous', True)}"
             _require(config, name, allowed, not config["asynchronous"])
+    if config.has_own_peers and "gain" in config.spec.traced and config["gain"] is None:
+        raise ValueError(
+            f"train: your own {flag('peers')} does not say how often workers exchange, so give "
+            f"{flag('gain')}: an eighth of a worker's exchanges a step"
+        )
     if config.has_own_peers and not config.spec.has("period"):
         allowed = f"left out with your own {flag('peers')}, which says when workers communicate"
         _require(config, "period", allowed, config["period"] == 1)

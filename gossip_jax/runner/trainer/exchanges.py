@@ -1,6 +1,7 @@
 """Runs the exchanges of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
 
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +11,7 @@ from jaxtyping import PyTree
 from optax import Params
 from typing_extensions import override
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer import capacity, layout, plan
 from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.group import Polls
@@ -17,9 +19,16 @@ from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.trainer.statistics import Averager
-from gossip_jax.runner.trainer.step import FROZEN, Apart
+from gossip_jax.runner.trainer.step import FROZEN, Apart, Traced
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.util import awake, xla
+
+
+class Replicas(NamedTuple):
+    """The stacked values that both the steps and the exchanges need."""
+
+    params: Params
+    drift: PyTree  # the protocol's state if it corrects every step, as corrected gossip does; else None
 
 
 class Exchanges:
@@ -30,8 +39,10 @@ class Exchanges:
       memory: what they need.
     """
 
-    def __init__(self, setup: Setup, plan: Plan, params: Params, apart: Apart, shares: Shares | None):
-        """Takes over the buffers of `apart`, and compiles the exchange if that is new."""
+    def __init__(
+        self, setup: Setup, plan: Plan, replicas: Replicas, apart: Apart, shares: Shares | None
+    ):
+        """Takes the results of `split`, and compiles what is new. `apart` is donated."""
         self._setup, self._program, self._plan = setup, setup.program, plan
         self._delay, placement = setup.config["overlap"], setup.program.placement
         self._place = layout.beside(placement, setup.group) if self._delay else placement
@@ -42,13 +53,16 @@ class Exchanges:
         self._copy_into = setup.program.jit(_copy_into, donate_argnums=0, keep_unused=True)
         self._add = setup.program.jit(optax.apply_updates, donate_argnums=0)
         self.ran: list[int] = []
-        traced = {name: value for name, value in setup.traced.items() if name != FROZEN}
-        self._constants = self._place.share((setup.key, traced))
+        self._key = self._place.share(setup.key)
         shared = self._shared(plan.first_step, shares, is_at_once=False)
         if (signature := jax.tree.structure(shared)) not in self._program.exchanges:
-            self._program.exchanges[signature] = self._compile(params, shared)
+            self._program.exchanges[signature] = self._compile(replicas.params, shared)
         self._exchange = self._program.exchanges[signature]
         self.memory = self._memory(held)
+        if replicas.drift is not None and "learn" not in self._program.exchanges:
+            learn = placement.map(self._program.step.learn, (0, 0, 0, None, None), donate_argnums=0)
+            arguments = self._learning(replicas.drift, replicas.params, plan.first_step, None)
+            self._program.exchanges["learn"] = learn.lower(*arguments).compile()
 
     def start(self, params: Params, step: int, shares: Shares | None) -> None:
         """Exchanges a snapshot of the stacked parameters after a step, in the background."""
@@ -57,18 +71,40 @@ class Exchanges:
         self._flight = thread.submit(xla.as_here(self._run), snapshot, step, shares, is_at_once=False)
         thread.shutdown(wait=False)
 
-    def apply(self, params: Params) -> Params:
-        """Waits for that exchange, and adds its correction. The parameters are donated."""
-        return self._program.placement.scatter(self._add(params, self._arrived()))
+    def apply(self, replicas: Replicas, flight: InFlight, step: int, shares: Shares | None) -> Replicas:
+        """Waits for that exchange, and adds its correction after a step. The replicas are donated."""
+        weights = self._weights(shares, flight.due - self._delay)
+        return self._pulled(replicas, self._arrived(), step, weights)
 
-    def run(self, params: Params, step: int, shares: Shares | None) -> Params:
-        """Exchanges the parameters at once. They are donated."""
-        return self._program.placement.scatter(self._run(params, step, shares, is_at_once=True))
+    def run(self, replicas: Replicas, step: int, shares: Shares | None) -> Replicas:
+        """Exchanges the parameters at once. The replicas are donated."""
+        if replicas.drift is None:
+            params = self._run(replicas.params, step, shares, is_at_once=True)
+            return Replicas(self._program.placement.scatter(params), None)
+        pull = self._run(self._program.jit(_copy)(replicas.params), step, shares, is_at_once=False)
+        return self._pulled(replicas, pull, step, self._weights(shares, step))
 
     def close(self) -> Apart:
         """Waits for the exchange in flight, and returns the protocol's part of the state."""
         correction = self._arrived()
         return Apart(layout.move(self._state, self._place, self._program.placement), correction)
+
+    def _pulled(
+        self, replicas: Replicas, pull: Params, step: int, weights: np.ndarray | None
+    ) -> Replicas:
+        params, drift = replicas
+        if drift is not None:
+            drift = self._program.exchanges["learn"](*self._learning(drift, pull, step, weights))
+        return self._program.placement.scatter(Replicas(self._add(params, pull), drift))
+
+    def _learning(
+        self, drift: PyTree, pull: Params, step: int, weights: np.ndarray | None
+    ) -> tuple[PyTree, ...]:
+        """Returns the arguments of `Step.learn`."""
+        placement = self._program.placement
+        weights = np.ones(placement.num_workers, np.float32) if weights is None else weights
+        own = placement.scatter((drift, pull, weights / weights.mean()))
+        return *own, *placement.share((np.int32(step), self._settings(step)))
 
     def _memory(self, held: int) -> capacity.Exchange:
         if (sizes := self._exchange.memory_analysis()) is None:
@@ -97,12 +133,18 @@ class Exchanges:
         round = self._plan.rounds_at(step)
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
+        given = round, self._weights(shares, step), np.bool_(is_at_once)
+        return *self._place.share(given), self._key, self._place.share(self._settings(step))
+
+    def _weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
         weights = self._setup.weights(shares, step)
-        weights = None if weights is None else weights[[*self._setup.workers]]
-        key, traced = self._constants
-        if (alpha := self._plan.alpha) is not None:
-            traced = traced | {"alpha": self._place.share(alpha[step - self._plan.first_step])}
-        return *self._place.share((round, weights, np.bool_(is_at_once))), key, traced
+        return None if weights is None else weights[[*self._setup.workers]]
+
+    def _settings(self, step: int) -> Traced:
+        """Returns the traced settings at a step."""
+        traced = {name: value for name, value in self._setup.traced.items() if name != FROZEN}
+        index = step - self._plan.first_step
+        return traced | {name: values[index] for name, values in self._plan.varying.items()}
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
         if self._delay:  # ahead of the steps, or --balance would take the time for their speed
@@ -121,7 +163,7 @@ class Exchanges:
 class Exchanging(Wrapper):
     """Runs the exchanges between or beside the steps, which are then all silent.
 
-    The carry lacks the protocol's state until `close`.
+    The carry lacks the protocol's state until `close`, except for `Replicas.drift`.
     """
 
     def __init__(self, inner: Steps, setup: Setup, plan: Plan, polls: Polls, exchanges: Exchanges):
@@ -144,24 +186,28 @@ class Exchanging(Wrapper):
         carry = self._inner.take(carry._replace(exchange=exchange), silent, min(limit, change))
         if carry.step < change:
             return carry
-        params = program.of_all(jax.block_until_ready(carry.state).params)
+        params, (local, drift), model_state = jax.block_until_ready(carry.state)
+        replicas = program.of_all(Replicas(params, drift))
         communicates = planned.communicates_at(change)
         with self._polls.waiting():
             # With several exchanges in flight, replicas diverge.
             if exchange and (communicates or change == exchange.due):
-                params, exchange = self._exchanges.apply(params), None
+                replicas, exchange = (
+                    self._exchanges.apply(replicas, exchange, change, carry.shares),
+                    None,
+                )
             if communicates and self._delay:
                 exchange = Scheduled(change)
             elif communicates:
-                params = self._exchanges.run(params, change, carry.shares)
-        state = carry.state._replace(params=program.for_steps(params))
-        return carry._replace(state=state, exchange=exchange)
+                replicas = self._exchanges.run(replicas, change, carry.shares)
+        params, drift = program.for_steps(replicas)
+        return carry._replace(state=WorkerState(params, (local, drift), model_state), exchange=exchange)
 
     @override
     def close(self, carry: Carry) -> Carry:
         carry = super().close(carry)
-        opt_state = carry.state.opt_state[0], self._program.for_steps(self._exchanges.close())
-        state = carry.state._replace(opt_state=opt_state)
+        replicas = Replicas(carry.state.params, carry.state.opt_state[1])
+        state = _joined(carry.state, replicas, self._program.for_steps(self._exchanges.close()))
         return carry._replace(state=state, exchanged=(*self._exchanges.ran,))
 
 
@@ -185,6 +231,20 @@ class Sharing(Wrapper):
         return carry._replace(state=carry.state._replace(model_state=mean))
 
 
+def split(setup: Setup, state: WorkerState) -> tuple[Replicas, Apart]:
+    """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds."""
+    apart = state.opt_state[1]
+    if setup.program.step.correcting is None:
+        return Replicas(state.params, None), apart
+    return Replicas(state.params, apart.state), apart._replace(state=None)
+
+
+def _joined(state: WorkerState, replicas: Replicas, apart: Apart) -> WorkerState:
+    """Inverts `split`."""
+    apart = apart if replicas.drift is None else apart._replace(state=replicas.drift)
+    return state._replace(params=replicas.params, opt_state=(state.opt_state[0], apart))
+
+
 def ended(setup: Setup, progress: Progress) -> Progress:
     """Returns a run as it is if no step follows, with `progress` intact as its `before_end`.
 
@@ -193,20 +253,22 @@ def ended(setup: Setup, progress: Progress) -> Progress:
     if progress.exchange is None:
         return progress
     (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
-    apart, scatter = progress.state.opt_state[1], setup.program.placement.scatter
-    params, protocol_state = scatter(setup.program.jit(_copy)((progress.state.params, apart.state)))
-    exchanges = Exchanges(setup, planned, params, apart._replace(state=protocol_state), progress.shares)
+    (replicas, apart), scatter = split(setup, progress.state), setup.program.placement.scatter
+    replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, apart.state)))
+    exchanges = Exchanges(
+        setup, planned, replicas, apart._replace(state=protocol_state), progress.shares
+    )
     setup.group.barrier("the last exchange")
     began = awake.seconds()
     if isinstance(progress.exchange, InFlight):
-        params = exchanges.apply(params)
+        replicas = exchanges.apply(replicas, progress.exchange, step, progress.shares)
     elif planned.communicates_at(step):
-        params = exchanges.run(params, step, progress.shares)
+        replicas = exchanges.run(replicas, step, progress.shares)
     progress = progress._replace(
         mean=None, scores=None, seconds=progress.seconds + awake.seconds() - began
     )
     return progress._replace(
-        state=progress.state._replace(params=params),
+        state=_joined(progress.state, replicas, apart),
         traffic=progress.traffic + plan.sent(setup, planned, exchanges.ran),
         exchange=None,
         before_end=progress,

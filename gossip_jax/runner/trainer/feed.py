@@ -206,8 +206,8 @@ class Feed:
         setup, program, (key, traced) = self._setup, self._setup.program, self._constants
         numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)
         at = numbers - self.plans[0].first_step
-        planned = [(one.rounds, one.absent, one.alpha) for one in self.plans]
-        rounds, absent, alpha = stack(jax.tree.map(lambda leaf: leaf[at], planned))
+        planned = [(one.rounds, one.absent, one.varying) for one in self.plans]
+        rounds, absent, varying = stack(jax.tree.map(lambda leaf: leaf[at], planned))
         reads = np.zeros((self._length, len(rows)), bool)
         reads[: len(steps)] = True
         if self._shares is not None or self._is_sampled:  # one seed, and a program for these workers
@@ -222,8 +222,8 @@ class Feed:
         else:
             batches = self._scatter(batches)
         batches = batches if self._rows is None else Indexed(self._rows, batches)
-        rounds, absent, alpha = program.stepping.share((rounds, absent, alpha))
-        return Inputs(batches, Shared(rounds, absent, key, traced, alpha))
+        rounds, absent, varying = program.stepping.share((rounds, absent, varying))
+        return Inputs(batches, Shared(rounds, absent, key, traced, varying))
 
     def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
         """Returns the batches, or their indices, of the workers' own steps [K, workers]."""

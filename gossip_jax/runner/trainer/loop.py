@@ -12,6 +12,7 @@ import numpy as np
 
 from gossip_jax.runner.trainer import (
     balance,
+    corrections,
     evaluation,
     exchanges,
     layout,
@@ -148,7 +149,10 @@ class Loop:
         last, wish = min(last, until or last), Wish.NONE
         while wish is Wish.NONE and (step := setup.steps_done(runs[0])) < last:
             runs = [*map(evaluation.controlled, self._setups, runs)]
-            runs, wish = self._train_to(runs, int(min(last, setup.control.next_decision(step))), watch)
+            runs = [*map(corrections.after_departure, self._setups, runs)]
+            departures = map(corrections.next_departure, self._setups, runs)
+            end = min(last, setup.control.next_decision(step), *departures)
+            runs, wish = self._train_to(runs, int(end), watch)
         return runs
 
     def _train_to(
@@ -205,9 +209,10 @@ class Loop:
         config, planned, state = setup.config, feed.plans[0], carry.state
         apart = averager = None
         if config.exchanges_apart:
-            params, protocol_state = program.of_all((state.params, state.opt_state[1]))
-            apart = exchanges.Exchanges(setup, planned, params, protocol_state, carry.shares)
-            carry = carry._replace(state=state._replace(opt_state=(state.opt_state[0], None)))
+            replicas, held = program.of_all(exchanges.split(setup, state))
+            apart = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
+            opt_state = state.opt_state[0], program.for_steps(replicas.drift)
+            carry = carry._replace(state=state._replace(opt_state=opt_state))
         if config["share_statistics"] and statistics.has_any(state.model_state):
             averager = statistics.Averager(program, program.of_all(state.model_state))
 

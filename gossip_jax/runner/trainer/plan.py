@@ -14,6 +14,7 @@ from jax import Array
 import gossip_jax as gj
 from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
+from gossip_jax.runner.config import gain
 from gossip_jax.runner.config.schedules import without_one_way_edges
 from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
@@ -38,7 +39,7 @@ class Plan(NamedTuple):
     epoch: int
     last_step: int  # the arrays may hold more steps
     active: np.ndarray  # the workers that are present, and were not isolated before this epoch
-    alpha: np.ndarray | None  # float32 [1 + T], if it varies
+    varying: dict[str, np.ndarray]  # float32 [1 + T] of each traced setting that may change
 
     @property
     def first_step(self) -> int:
@@ -138,8 +139,8 @@ def of_next_epoch(
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, away))
         rounds = jax.device_get(rounds)
         active = np.array([one for one in workers if progress.isolated.get(one, math.inf) > began])
-        acts, alpha = communicates(setup, rounds), setup.control.at("alpha", np.asarray(rounds.step))
-        plans.append(Plan(rounds, absent, acts, epoch, last, active, alpha))
+        acts, varying = communicates(setup, rounds), _varying(setup, progress, np.asarray(rounds.step))
+        plans.append(Plan(rounds, absent, acts, epoch, last, active, varying))
     return plans
 
 
@@ -173,6 +174,22 @@ def sent(setup: Setup, plan: Plan, steps: Sequence[int]) -> Traffic:
     if not steps:
         return Traffic.zero(setup.config.training.workers)
     return count_traffic(setup, plan.rounds_at(np.array(steps)))
+
+
+def _varying(setup: Setup, progress: Progress, steps: np.ndarray) -> dict[str, np.ndarray]:
+    """Returns the value at each step of the traced settings that may change."""
+    config, control = setup.config, setup.control
+    found = {} if (alpha := control.at("alpha", steps)) is None else {"alpha": alpha}
+    if "gain" not in config.spec.traced:
+        return found
+    if (value := config["gain"]) is None:
+        p = control.at("p", steps)
+        value = gain.derive(
+            config, config["p"] if p is None else p, config["alpha"] if alpha is None else alpha
+        )
+    # Contacts with lost and isolated workers are dropped, so the others exchange less often.
+    gone = (steps[:, None] >= [*progress.isolated.values()]).sum(axis=1)
+    return found | {"gain": (value * (1 - gone / max(config["workers"] - 1, 1))).astype(np.float32)}
 
 
 def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:

@@ -36,7 +36,7 @@ from gossip_jax.runner.trainer.resident import batch_at
 from gossip_jax.runner.util import retracing
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Protocol, _accumulation
-from gossip_jax.spec._protocol import Turns
+from gossip_jax.spec._protocol import Correcting, Turns
 
 # Keys of `traced`, the programs' shared arguments, beside the traced settings.
 WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all
@@ -61,11 +61,11 @@ class Shared(NamedTuple):
     absent: Array | None  # bool [K, W]: who skips which step; None if nobody can
     key: Array  # the run's
     traced: Traced
-    alpha: Array | None = None  # float32 [K], if it varies
+    varying: Traced | None = None  # float32 [K] of each traced setting that changes from step to step
 
     def traced_at(self, index: Array) -> Traced:
-        """Returns `traced` with the α of one step."""
-        return self.traced if self.alpha is None else self.traced | {"alpha": self.alpha[index]}
+        """Returns `traced` with the values of one step."""
+        return self.traced | _at(self.varying or {}, index)
 
 
 OVER_SEEDS = Shared._make((0, 0, 0, None, 0))  # the `in_axes` of runs that train together
@@ -122,6 +122,11 @@ class Step:
     def turns(self) -> Turns | None:
         """When a periodic protocol synchronises, and what it does in between. None for others."""
         return self._parts[1].turns
+
+    @property
+    def correcting(self) -> Correcting | None:
+        """The parts of a protocol that corrects every step."""
+        return self._parts[1].correcting
 
     @functools.cached_property
     def averages_until(self) -> float:
@@ -335,14 +340,23 @@ class Step:
         traced: Traced,
     ) -> tuple[PyTree, PyTree]:
         """Returns a correction, or if it `is_at_once` the new parameters; and the protocol's state."""
-        exchanged, state = gj.overlap.exchange(
-            self.parts(traced, key)[1], snapshot, state, round, weights
-        )
+        protocol = self.parts(traced, key)[1]
+        if protocol.correcting is not None:  # it needs the pull before that is rounded into the sum
+            zeros, update = optax.tree.zeros_like(snapshot), protocol.correcting.gossip.update
+            return update(zeros, state, snapshot, round=round, worker_weights=weights)
+        exchanged, state = gj.overlap.exchange(protocol, snapshot, state, round, weights)
         if not self.config.communication.overlap:
             return exchanged, state
         return optax.tree.where(
             is_at_once, exchanged, gj.overlap.correction(snapshot, exchanged)
         ), state
+
+    @retracing.anew()
+    def learn(self, state: PyTree, pull: PyTree, weight: Array, step: Array, traced: Traced) -> PyTree:
+        """Returns the state of a `correcting` protocol after a pull has arrived."""
+        correcting = self.parts(traced)[1].correcting
+        assert correcting is not None
+        return correcting.learn(state, pull, step, weight)
 
     def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
         """Returns the gradient's norms that `--layer-metrics` records; none without that flag."""
@@ -385,7 +399,7 @@ class Step:
 
         def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
             if self.config.exchanges_apart:
-                return optax.chain(local, optax.identity())
+                return optax.chain(local, _between_exchanges(protocol))
             if is_silent and protocol.turns is not None:
                 return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
             return optimizer.decentralised(self.config, local, protocol)
@@ -451,6 +465,17 @@ class Step:
         return optimizer.make_optimizer(
             self.config, _settings(traced), self.updates_per_epoch, key, self.usage, inputs, join
         )
+
+
+def _between_exchanges(protocol: Protocol) -> optax.GradientTransformation:
+    """Returns what a step runs of a protocol whose exchanges are apart from the steps."""
+    if (correcting := protocol.correcting) is None:
+        return optax.identity()
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree) -> PyTree:
+        return correcting.correct(updates, state, extra["round"].step), state
+
+    return Optimizer(protocol.init, update)
 
 
 def _mean(tree: PyTree) -> PyTree:

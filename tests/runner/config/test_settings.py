@@ -115,7 +115,8 @@ def test_every_option_of_a_protocol_is_a_setting_of_the_same_type_and_default(sp
     config = resolve(Config(protocol=spec.name))
     for option in spec.options:
         assert option.name in names_of("protocol")
-        assert config.protocol_options[option.name] == option.default_for(config.training.workers)
+        if option.name != "gain":  # which is derived; see tests/runner/trainer/test_corrections.py
+            assert config.protocol_options[option.name] == option.default_for(config.training.workers)
         for value in typing.get_args(option.kind) or [option.kind(1)]:
             assert typed(option.name, value) == value
 

@@ -25,8 +25,8 @@ def test_each_exchange_takes_effect_once_and_on_time_however_the_workers_change(
 
     exchanges = SimpleNamespace(
         start=start,
-        apply=lambda params: applied.update({started.pop(): step}),
-        run=lambda params, of_step, shares: applied.update({of_step: step}),
+        apply=lambda replicas, *_: applied.update({started.pop(): step}) or replicas,
+        run=lambda replicas, of_step, shares: applied.update({of_step: step}) or replicas,
     )
     setup = SimpleNamespace(
         program=SimpleNamespace(of_all=lambda tree: tree, for_steps=lambda tree: tree),
@@ -37,10 +37,10 @@ def test_each_exchange_takes_effect_once_and_on_time_however_the_workers_change(
         SimpleNamespace(waiting=contextlib.nullcontext),
         Block(range(0), np.zeros(0), None, None),
     )
-    carry, after_pause = Carry(WorkerState(None, None, None), None, 0), False
+    carry, after_pause = Carry(WorkerState(None, (None, None), None), None, 0), False
     for step, (at_its_step, then) in enumerate(rounds, 1):  # it pauses after every step
         communicates = np.array([after_pause, at_its_step])
-        plan = Plan(SimpleNamespace(step=[step - 1]), None, communicates, 1, step, None, None)
+        plan = Plan(SimpleNamespace(step=[step - 1]), None, communicates, 1, step, None, {})
         carry, after_pause = (
             Exchanging(inner, setup, plan, polls, exchanges).take(carry, block, step),
             then,

@@ -108,6 +108,7 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
     spec = SPECS.get(stored["protocol"])
     for option in spec.options if spec else ():
         is_left = option.name in own.SIZES and own.is_own(found["compressor"])
+        is_left |= option.name == "gain"  # the trainer derives it for each step
         if found.get(option.name) is None and not is_left:
             found[option.name] = option.default_for(stored["workers"])
     return found

@@ -18,7 +18,7 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery import restore, snapshots
 from gossip_jax.runner.storage.states import donor_of
-from gossip_jax.runner.trainer import layout, loop, measurements
+from gossip_jax.runner.trainer import corrections, layout, loop, measurements
 from gossip_jax.runner.trainer.loop import Watch
 from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.setup import Setup, infinite
@@ -252,7 +252,7 @@ def _restart(journal: Journal, progress: Progress) -> Progress:
     }
     state = states.to_devices(setup, states.restarted(setup, own, waiting, progress.workers))
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
-    return progress._replace(state=state, isolated=isolated)
+    return corrections.centred(setup, progress._replace(state=state, isolated=isolated))
 
 
 def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:

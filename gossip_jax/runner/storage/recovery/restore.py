@@ -18,6 +18,7 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.recovery import agreement, branching, extension, history, snapshots
 from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
+from gossip_jax.runner.trainer import corrections
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
@@ -210,12 +211,13 @@ class _Survey:
         healthy = [worker for worker in progress.workers if worker in sources]
         if not healthy:
             raise ValueError(f"all workers that were left after {chosen.position} are isolated")
-        return progress._replace(
+        progress = progress._replace(
             state=states.to_devices(setup, states.restarted(setup, own, joined, healthy)),
             isolated={
                 worker: step for worker, step in progress.isolated.items() if worker not in joined
             },
         )
+        return corrections.centred(setup, progress) if joined else progress
 
     def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
         """Raises ValueError if the code or the data have changed, unless the user accepts that."""

@@ -1,0 +1,197 @@
+"""Elastic Gossip with ProxSkip's control variate (Mishchenko et al., 2022, arXiv:2202.09357).
+
+d_i = α Σ_{k ∈ K_i} (θ_k - θ_i),    c_i ← c_i + gain · d_i,    θ_i ← θ_i + u_i + d_i + c_i
+"""
+
+import dataclasses
+import functools
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import Array
+from jax.typing import ArrayLike, DTypeLike
+
+from gossip_jax import exchange
+from gossip_jax._base import _finite, axis, checks
+from gossip_jax._base._typing import PyTree
+from gossip_jax.protocols import elastic_gossip
+from gossip_jax.protocols._outer import at_least_float32, cast_like
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.spec import WIRE_DTYPE, Option, _arguments, moving_rate
+from gossip_jax.spec._protocol import Correcting, Protocol, built_in
+
+_NAME = "corrected_gossip"
+_LEAST_GAIN = 2**-20  # limits the steps by which the learning rate is read ahead
+
+
+class CorrectionState(NamedTuple):
+    """State of `corrected_gossip`. The product of its fields sums to zero over workers."""
+
+    # c, divided by the learning rate if that is a schedule. It has the parameters' structure, in
+    # float32 or wider, because rounding errors would accumulate.
+    correction: PyTree
+    weight: Array  # float32: what this worker counted in the last exchange; 1 if all count equally
+
+
+@built_in
+def corrected_gossip(
+    alpha: optax.ScalarOrSchedule,
+    gain: optax.ScalarOrSchedule,
+    axis_name: str = "workers",
+    wire_dtype: DTypeLike | None = None,
+    wire_bits: int | None = None,
+    learning_rate: optax.ScalarOrSchedule | None = None,
+) -> Protocol:
+    """Corrected gossip: Elastic Gossip in which each worker learns its drift, and cancels it.
+
+    On non-IID data, a worker drifts towards its own optimum between exchanges, and each pull d of
+    Elastic Gossip undoes a part of that. So the sum of its pulls estimates the drift: with
+    `c ← c + gain · d`, a worker moves by `u + d + c` at every step. This is the control variate of
+    ProxSkip, with gossip in place of its global mean. With SGD, all workers reach the optimum at a
+    constant step size. It sends the same as `elastic_gossip`, and equals it for a gain of 0.
+
+    The corrections sum to zero, so they do not move the mean replica. A worker that leaves for good
+    takes its part of that sum along: the others must then call `centre`, or they stay biased.
+
+    Args:
+      alpha: the moving rate α, as in `elastic_gossip`.
+      gain: in [0, 1], or an optax schedule of it. With α up to 0.5, take an eighth of a worker's
+        exchanges a step, such as 1/128 for pairs that exchange every 16 steps. From about three times
+        that, or with a larger α, replicas can oscillate and diverge.
+      axis_name: the worker axis.
+      wire_dtype: as in `elastic_gossip`.
+      wire_bits: as in `elastic_gossip`.
+      learning_rate: the local optimizer's learning rate. Pass it if it is a schedule, so that c is
+        scaled with it, as the drift is. It is read at `round.step - 1`; a number has no effect.
+
+    Returns:
+      A protocol that goes after the optimizer and needs a communication schedule. Its state is a
+      `CorrectionState`.
+
+    Raises:
+      ValueError: the gain is out of range; otherwise as `elastic_gossip`.
+      TypeError: in `update`, a parameter is not floating point.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> protocol = gj.corrected_gossip(alpha=0.25, gain=0.125)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), protocol, gj.pairing(2, p=1.0))
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 4.0]), jnp.array([0.0, 0.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # a pull of 1, and an eighth of it
+      [1.125, 2.875]
+
+    References:
+      Mishchenko, Malinovsky, Stich, Richtárik, *ProxSkip: Yes! Local Gradient Steps Provably Lead to
+      Communication Acceleration! Finally!*, 2022 (https://arxiv.org/abs/2202.09357)
+    """
+    gain = checks.number_or_schedule(_NAME, "gain", gain, "[0, 1]")
+    gossip = elastic_gossip.pulling(_NAME, alpha, axis_name, wire_dtype, wire_bits)
+
+    def rate_at(step: Array) -> Array:
+        return jnp.asarray(learning_rate(step - 1) if callable(learning_rate) else 1, float)
+
+    def init(params: PyTree) -> CorrectionState:
+        return CorrectionState(optax.tree.zeros_like(at_least_float32(params)), jnp.float32(1))
+
+    def learn(state: CorrectionState, pull: PyTree, step: Array, weight: Array) -> CorrectionState:
+        now = jnp.asarray(checks.at_step(gain, step), float)
+        # A pull stays in the correction for about 1 / gain steps. If the rate rises meanwhile, as in a
+        # warm-up or a warm restart, dividing by the present rate would magnify the pull without bound.
+        ahead = (1 / jnp.maximum(now, _LEAST_GAIN)).astype(step.dtype)
+        rate = jnp.fmax(rate_at(step), rate_at(step + ahead))
+        factor = now / jnp.where(rate > 0, rate, jnp.inf)
+        kept = state.weight / weight  # so that the weighted sum stays zero if the weights change
+
+        def of_leaf(correction: Array, pull: Array) -> Array:
+            dtype = correction.dtype
+            return kept.astype(dtype) * correction + factor.astype(dtype) * pull.astype(dtype)
+
+        return CorrectionState(jax.tree.map(of_leaf, state.correction, pull), weight)
+
+    def correct(updates: PyTree, state: CorrectionState, step: Array) -> PyTree:
+        rate = rate_at(step)
+
+        def of_leaf(update: Array, correction: Array) -> Array:
+            dtype = correction.dtype
+            return _finite.cast(update.astype(dtype) + rate.astype(dtype) * correction, update.dtype)
+
+        return jax.tree.map(of_leaf, updates, state.correction)
+
+    def update(
+        updates: PyTree,
+        state: PyTree,
+        params: PyTree = None,
+        *,
+        round: Round | None = None,
+        **_: PyTree,
+    ) -> tuple[PyTree, CorrectionState]:
+        round = _arguments.checked_round(_NAME, params, round, axis_name)
+        if round.is_silent:
+            return correct(updates, state, round.step), state
+        local = at_least_float32(updates)
+        moves, _state = gossip.update(local, optax.EmptyState(), params, round=round)
+        state = learn(state, jax.tree.map(_finite.difference, moves, local), round.step, state.weight)
+        return cast_like(correct(moves, state, round.step), updates), state
+
+    protocol = Protocol(init, update, "after", axis_name)
+    protocol.correcting, protocol.allows_weights = Correcting(gossip, learn, correct), True
+    return protocol
+
+
+def centre(state: PyTree, is_active: ArrayLike = True, axis_name: str = "workers") -> PyTree:
+    """Makes the corrections sum to zero again, after workers have left or joined.
+
+    It runs under the worker axis, and sends as much as one all-reduce.
+
+    Args:
+      state: this worker's `CorrectionState`, or an optimizer's state that holds one.
+      is_active: whether this worker still takes part. If not, or if it has diverged, it does not count,
+        and its correction becomes zero.
+      axis_name: the worker axis.
+    """
+
+    def centred(own: CorrectionState) -> CorrectionState:
+        counts = is_active & axis.on_all_shards(_finite.is_finite(own), axis_name)
+        zeros = optax.tree.zeros_like(own)
+        terms = CorrectionState(optax.tree.scale(own.weight, own.correction), own.weight)
+        mean = exchange.mean(optax.tree.where(counts, terms, zeros), axis_name)
+        found = optax.tree.add_scale(own.correction, -1 / mean.weight, mean.correction)
+        return own._replace(correction=optax.tree.where(counts, found, zeros.correction))
+
+    return jax.tree.map(
+        lambda node: centred(node) if is_correction(node) else node, state, is_leaf=is_correction
+    )
+
+
+def is_correction(node: PyTree) -> bool:
+    """Returns whether a part of an optimizer's state is a `CorrectionState`."""
+    return isinstance(node, CorrectionState)
+
+
+_GAIN = Option(
+    "gain",
+    float,
+    "The part of each pull that a worker adds to its correction for drift.",
+    default=1 / 256,  # stable from p = 1/32 on; the trainer derives its own
+    shown="derived from how often workers exchange, --alpha and --overlap",
+    is_traced=True,
+)
+
+SPEC = dataclasses.replace(
+    elastic_gossip.SPEC,  # it has the same rounds and traffic
+    factory=corrected_gossip,
+    label="corrected gossip",
+    summary="as in Elastic Gossip, and each worker cancels the drift that its pulls reveal",
+    when=(
+        "For non-IID data on a slow network. It sends as much as elastic_gossip, and needs the memory "
+        "of one more replica."
+    ),
+    options=(moving_rate(0.5), _GAIN, WIRE_DTYPE, elastic_gossip.WIRE_BITS),
+    check=functools.partial(elastic_gossip.check_options, owner=_NAME),
+    can_be_late=False,
+    conserved=(CorrectionState,),
+)

@@ -1,0 +1,35 @@
+"""The default gain of corrected gossip: the later a worker learns of its drift, the smaller it is."""
+
+import numpy as np
+from jax.typing import ArrayLike
+
+from gossip_jax.runner.config.resolved import Resolved
+
+_GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about three times this
+
+
+def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
+    """Returns a stable gain for each value of p and α.
+
+    The gain is an eighth of the inverse of the lag. That is the mean number of steps between two
+    exchanges of the worker that has the fewest, plus twice the delay of `--overlap`. An α above 0.5
+    overshoots, and lowers the gain further.
+    """
+    contacts = config.schedule(1.0, 1).contact_probability().sum(axis=1)
+    contacts = min(contacts[contacts > 0], default=0) * np.asarray(p if config.depends_on_p else 1.0)
+    present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
+    frequency = np.minimum(contacts, 1) * present / config["period"]
+    delay = np.minimum(config["overlap"] * frequency, 1)  # the next exchange ends it at the latest
+    return _GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * np.minimum(2 - 2 * np.asarray(alpha), 1)
+
+
+def default(config: Resolved) -> dict[str, float]:
+    """Returns the gain as a setting, if it is missing and the other settings determine it.
+
+    If p or α changes, or a user's code makes the graph, the trainer derives each step's gain.
+    """
+    if "gain" not in config.spec.traced or config["gain"] is not None:
+        return {}
+    if config.has_own_peers or config.has_own_graph or config.varies("p") or config.varies("alpha"):
+        return {}
+    return {"gain": float(f"{derive(config, config['p'], config['alpha']):.3g}")}
