@@ -165,8 +165,9 @@ def train_table(
 def _plan(source: Source, options: TableOptions) -> Plan:
     table, matcher = table_file.with_stored_versions(source.table(), options.out), Matcher(options)
     table = dataclasses.replace(table, seeds=(*sorted({*table.seeds, *options.named_seeds}),))
-    table = matcher.matched(table, {row.label for row in table.select(options.rows)})
-    rows = table.select(options.rows)
+    labels = {row.label for row in table.with_sources(table.select(options.rows))}
+    table = matcher.matched(table, labels)
+    rows = table.with_sources(table.select(options.rows))
     runs = functools.partial(options.runs, table, rows, options.named_seeds)
     paths = {run.record_path(options.out) for run in runs()}  # refuses settings that are out of range
     Results(options.out, [table])  # a table that contradicts a record must not replace its copy

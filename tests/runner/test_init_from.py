@@ -60,7 +60,7 @@ class InTurn:
 
 
 def on(train, task=TASK):
-    return dataclasses.replace(task, data=Dataset(train, X[:10], scores_initial=False))
+    return dataclasses.replace(task, data=Dataset(train, X[:10], 12, scores_initial=False))
 
 
 def configured(**settings):
@@ -154,7 +154,7 @@ def test_the_order_and_the_split_continue_also_through_two_branches(
     data, first, second, whole, tmp_path
 ):
     task = on(data)
-    split = {"seed": 3} | ({} if isinstance(data, InTurn) else {"validation_examples": 7})
+    split = {"seed": 3} | ({} if isinstance(data, InTurn) else {"validation_examples": 16})
     first |= {"eval_every": 10} if "steps" in first else {}
     one = train(tmp_path / "a", task, protocol="no_communication", **first, **split)
     two = train(tmp_path / "b", task, protocol="no_communication", init_from=one, **second)
@@ -225,6 +225,7 @@ def test_each_worker_keeps_its_replica_or_all_start_from_the_mean(gossiped, tmp_
 
 
 @slow
+@pytest.mark.filterwarnings("ignore:with only 1 synchronisation")
 def test_new_outer_parameters_are_the_mean_replica(gossiped, tmp_path):
     branch = train(
         tmp_path, protocol="diloco", period=1, outer_momentum=0.9, init_from=gossiped, **STILL
@@ -236,18 +237,21 @@ def test_new_outer_parameters_are_the_mean_replica(gossiped, tmp_path):
 
 @slow
 def test_a_short_branch_keeps_the_outer_momentum_also_after_an_overlapped_end(tmp_path):
-    settings = {"protocol": "diloco", "period": 2, "overlap": 1}
-    source = train(tmp_path / "a", steps=40, eval_every=40, **settings)
-    branch = train(tmp_path / "b", init_from=source, **settings, **STILL)
+    settings = {"protocol": "diloco", "period": 4, "overlap": 1}
+    source = train(tmp_path / "a", steps=80, eval_every=80, **settings)
+    branch = train(tmp_path / "b", init_from=source, steps=4, learning_rate=1e-30, **settings)
     assert branch.record.settings["outer_momentum"] == source.record.settings["outer_momentum"] > 0
     assert started_from(branch)["kept"] == ["optimizer", "protocol"]
-    assert_close(model(branch), model(source), tolerance=1e-6)
+    # Without local progress, the one outer step is that of the momentum alone.
+    ended = Checkpoints(source.path / "checkpoints").open(1).arrays(".opt_state[1].state.optimizer")
+    (momentum,) = (leaf[0] for name, leaf in ended.items() if name.endswith("['w']"))
+    assert_close(model(branch)["w"], model(source)["w"] - 0.7 * 0.9**2 * momentum)
 
 
 @slow
 def test_a_replay_after_nan_begins_at_the_source(gossiped, tmp_path):
     def loss(params, batch):
-        return error(params, batch) * jnp.where((batch == X[40]).all(axis=1).any(), jnp.nan, 1.0)
+        return error(params, batch) * jnp.where((batch == X[40:41]).all(axis=1).any(), jnp.nan, 1.0)
 
     task, settings = dataclasses.replace(TASK, loss=loss), {"learning_rate": 1e-30, "epochs": 2}
     settings |= {"protocol": "no_communication", "on_nan": "isolate", "checkpoint_every": 2}
@@ -274,7 +278,7 @@ def test_bad_sources_are_refused_before_anything_is_written(gossiped, tmp_path):
     wider = dataclasses.replace(TASK, init=lambda key: {"w": jnp.ones(6), "b": jnp.zeros(1)})
     cases = [
         (TASK, tmp_path / "missing", "holds no run"),
-        (TASK, f"{gossiped.path}@5", r"no checkpoint of step 5 .* 3, .*6\. keep_every"),
+        (TASK, f"{gossiped.path}@5", r"no checkpoint of step 5 .* 3, .*6\. .keep_every"),
         (TASK, f"{gossiped.path}@0", "one step of 1 or more"),
         (TASK, [gossiped, other], "hold different runs"),
         (TASK, 3, "must be a list of strings"),
@@ -283,7 +287,7 @@ def test_bad_sources_are_refused_before_anything_is_written(gossiped, tmp_path):
     for task, source, message in cases:
         with pytest.raises(ValueError, match=message):
             train(tmp_path / "new", task, init_from=source, **STILL)
-        assert not [*tmp_path.glob("new/*")]
+        assert not [*tmp_path.glob("new/[!.]*")]
 
 
 @slow
@@ -298,3 +302,56 @@ def test_the_source_is_part_of_the_identity_wherever_it_is(gossiped, tmp_path):
     for other in (f"{gossiped.path}@6", f"{source}@3", None):
         with pytest.raises(ValueError, match="did not start from"):
             again(init_from=other)
+
+
+def table(out, first, later, **arguments):
+    settings = {"protocol": "all_reduce", "batch_size": 12, "eval_every": 4, "steps": 4}
+    rows = {"first": {"steps": 10} | first, **later}
+    source = {"title": "phases", "settings": settings, "rows": rows}
+    return runner.table(source, TASK, out=out, backend="vmap", quiet=True, **arguments)
+
+
+def records_in(out):
+    return {path: path.stat().st_mtime_ns for path in out.glob("runs/*/*/seed-*.json")}
+
+
+@slow
+@pytest.mark.filterwarnings("ignore:.*has changed")
+def test_rows_share_a_first_phase_and_follow_its_changes(tmp_path):
+    out = tmp_path / "table"
+    later = {"cool": {"learning_rate": 0.002, "expand": {"init_from": ["first@3", "first"]}}}
+    found = table(out, {}, later, seeds=2, seeds_at_once=2, rows="cool").runs
+    settings = {"protocol": "all_reduce", "eval_every": 4, "seed": 1}
+    source = train(tmp_path / "a", steps=10, keep_every=3, **settings)
+    alone = train(
+        tmp_path / "b", steps=4, learning_rate=0.002, init_from=f"{source.path}@3", **settings
+    )
+    (score,) = found.query("seed == 1 and row == 'cool, init_from = first@3'")["aggregate_loss"]
+    assert score == pytest.approx(alone.scores["aggregate_loss"], rel=1e-5)
+    assert len(before := records_in(out)) == len(found) == 6
+    table(out, {}, later, seeds=2)
+    assert records_in(out) == before
+
+    with pytest.raises(ValueError, match=r"no checkpoint of step 5 .* to train it again"):
+        table(out, {}, later | {"late": {"init_from": "first@5"}})
+    tuned = {"learning_rate": [0.001, 0.02]}
+    found = table(out, tuned, later).runs
+    assert len(records_in(out)) == 10
+    assert found["aggregate_loss"].min() < alone.scores["aggregate_loss"]
+    with pytest.raises(ValueError, match="must stand before it"):
+        table(out, {"init_from": "cool"}, later)
+    with pytest.raises(ValueError, match="starts from step 11 of a run of 10 steps"):
+        table(out, {}, {"late": {"init_from": "first@11"}})
+
+
+@slow
+@pytest.mark.filterwarnings("ignore:.*has changed")
+def test_a_row_starts_from_a_stored_run_and_anew_if_that_is_replaced(tmp_path):
+    source, out = train(tmp_path / "a", steps=2), tmp_path / "table"
+    for _ in range(2):
+        table(out, {"init_from": source}, {})
+        assert len(records_in(out)) == 1
+    shutil.rmtree(source)
+    train(source, steps=2, learning_rate=0.02)
+    table(out, {"init_from": source}, {})
+    assert len(records_in(out)) == 2

@@ -10,6 +10,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
+from gossip_jax.runner.storage.recovery.source import with_origin
 from gossip_jax.runner.sweep import claims, table_file
 from gossip_jax.runner.sweep.claims import Claims
 from gossip_jax.runner.sweep.outlook import RESUME_HINT, Entry, Failure, Note, Report, is_bad_input
@@ -168,7 +169,17 @@ class Backlog:
 
     def set_up(self, run: PlannedRun) -> Setup:
         """Sets up a run whose data has been read."""
-        return set_up(run.config, *self.datasets[run.config.source])
+        dataset, programs = self.datasets[run.config.source]
+        try:
+            config = with_origin(run.config, dataset)
+        except ValueError as error:
+            if run.source is None:
+                raise
+            raise ValueError(
+                f"{error}. A row keeps the checkpoints that other rows need while it trains: to train it "
+                f"again, move {run.source} elsewhere"
+            ) from error
+        return set_up(config, dataset, programs)
 
     def awaited(self, run: PlannedRun) -> Download | None:
         """Returns the download that a run waits for, until that has been collected."""

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,9 +14,10 @@ from gossip_jax._base import checks
 from gossip_jax._training.workers import Backend
 from gossip_jax.runner.config import LogName, OnNan, Resolved, resolve
 from gossip_jax.runner.config.groups import StepsPerLaunch
+from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.config.validation import check_steps_per_launch
 from gossip_jax.runner.storage import logs
-from gossip_jax.runner.sweep.planned_run import PlannedRun
+from gossip_jax.runner.sweep.planned_run import PlannedRun, model_path
 from gossip_jax.runner.sweep.table import TUNING_SEED, Row, Table, best_choice
 from gossip_jax.runner.util import cache, escaping
 from gossip_jax.runner.util.cli import make_cpu_devices, require_devices
@@ -130,7 +132,8 @@ class SweepOptions:
         """Returns the runs of these rows and seeds, as far as they are known.
 
         A row with a grid first needs a run of each choice with `TUNING_SEED`. Its other seeds are known
-        once those have finished; until then, `guess` gives them the first choice.
+        once those have finished; until then, `guess` gives them the first choice. A row that starts from
+        another adds the runs of that one. Without `guess`, its own are known once those have finished.
 
         Raises:
           ValueError: a row's settings are out of range, or a record is damaged or has other settings.
@@ -141,25 +144,58 @@ class SweepOptions:
                 f"table: {len(rows):,} rows with {len(seeds):,} seeds are more than the limit of "
                 f"{MAX_RUNS:,} runs; use {flag('rows')}, or fewer {flag('seeds')}"
             )
-        found: list[PlannedRun] = []
+        found, rows = list[PlannedRun](), table.with_sources(rows)
+        # The trials of a tuned row need their source with the same seed.
+        tuned = {one.label for one in table.with_sources(row for row in rows if row.grid)}
         for row in rows:
-            if row.grid:
-                trials = [self._run(table, row.at(choice), TUNING_SEED) for choice in row.choices]
-                records = [one for run in trials if (one := run.record(self.out)) is not None]
-                found += trials
-                if len(records) == len(trials):
-                    row = row.at(best_choice(table.metric, table.validation_scores(row, records)))
-                elif guess:
-                    row = row.at(row.choices[0])
-                else:
-                    continue
-            found += [self._run(table, row, seed) for seed in seeds]
-        return found
+            if not guess and (source := table.source_of(row)) and not self._chosen(table, source):
+                continue
+            found += self._trials(table, row) if row.label in tuned else []
+            if chosen := self._chosen(table, row) or (guess and row.at(row.choices[0])):
+                found += [self._run(table, chosen, seed) for seed in seeds]
+        return [run for run in found if guess or run.source is None or run.source.exists()]
+
+    def source_run(self, table: Table, row: Row, seed: int) -> PlannedRun | None:
+        """Returns the run of the table that a row starts from; of its first choice while it is tuned."""
+        if (source := table.source_of(row)) is None:
+            return None
+        return self._run(table, self._chosen(table, source) or source.at(source.choices[0]), seed)
+
+    def _trials(self, table: Table, row: Row) -> list[PlannedRun]:
+        return [self._run(table, row.at(choice), TUNING_SEED) for choice in row.choices]
+
+    def _chosen(self, table: Table, row: Row) -> Row | None:
+        """Returns a row at the best choice of its grid, or None until all its trials have finished."""
+        if not row.grid:
+            return row
+        trials = self._trials(table, row)
+        records = [one for run in trials if (one := run.record(self.out)) is not None]
+        if len(records) < len(trials):
+            return None
+        return row.at(best_choice(table.metric, table.validation_scores(row, records)))
 
     def _run(self, table: Table, row: Row, seed: int) -> PlannedRun:
         if (run := self._planned.get((table, row))) is None:
             run = self._planned[table, row] = self._plan(table, row)
-        return run._replace(config=run.config.with_seed(seed))
+        config = run.config.with_seed(seed)
+        if (source := self.source_run(table, row, seed)) is None:
+            return run._replace(config=config)
+        record, step = source.record_path(self.out), self._step_of(row, source.config)
+        folder = os.path.abspath(model_path(record)) + f"@{step}" * bool(step)
+        return run._replace(config=Resolved.unchecked(config, init_folders=(folder,)), source=record)
+
+    def _step_of(self, row: Row, source: Resolved) -> int | None:
+        """Returns the step of its source at which a row starts, or None for the last one.
+
+        If the flags shorten the source, it may end earlier. Otherwise that raises ValueError.
+        """
+        step, length = split_step(row.config["init_from"])[1], source.training.steps
+        is_beyond = bool(step and length and step > length)
+        if is_beyond and self.steps is None:
+            raise ValueError(
+                f"table: row {row.label} starts from step {step} of a run of {length} steps"
+            )
+        return None if is_beyond or self.epochs is not None else step
 
     @functools.cached_property
     def _planned(self) -> dict[tuple[Table, Row], PlannedRun]:
@@ -178,7 +214,12 @@ class SweepOptions:
         values = row.tuned_values(row.choice_of(config.settings()))
         choice = "".join(f" {setting} = {value}" for setting, value in values.items())
         config, label = self.placed(config, **dict(row.kept)), escaping.one_line(row.label)
-        return PlannedRun(label, table.group, name, config, choice, (*old_names,))
+        branches = [one for one in table.rows if (of := table.source_of(one)) and of.label == row.label]
+        steps = {step for one in branches if (step := self._step_of(one, config))}
+        config = Resolved.unchecked(
+            config, keep_steps=sorted(steps), init_folders=table.folders_of(row)
+        )
+        return PlannedRun(label, table.group, name, config, choice, (*old_names,), None, bool(branches))
 
     def config_of(self, row: Row) -> Resolved:
         """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""

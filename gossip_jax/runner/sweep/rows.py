@@ -55,14 +55,23 @@ KEYS = {
 """The keys of a table, with their types."""
 
 _ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
-SETTINGS = (
-    {*names_of("result")} - {"seed", "validate_every", "task_info", "protocol_info"} - _ASYNCHRONOUS
-)
+_DERIVED = {"validate_every", "task_info", "protocol_info", "origin"}
+SETTINGS = {*names_of("result")} - {"seed"} - _DERIVED - _ASYNCHRONOUS
 """Those that a table may give."""
 
 _OF_THE_PROBLEM = {
     *(one.name for group in (DataConfig, FaultConfig) for one in dataclasses.fields(group)),
-    *("workers", "epochs", "steps", "eval_every", "context", "protocol", "balance", "shares"),
+    *(
+        "workers",
+        "epochs",
+        "steps",
+        "eval_every",
+        "context",
+        "protocol",
+        "balance",
+        "shares",
+        "init_from",
+    ),
 } - {"augment"}
 """The settings that cannot be tuned: they say what is compared, and under which conditions."""
 
@@ -98,7 +107,8 @@ def expansions(expand: Settings, row: Settings) -> dict[str, Choice]:
 
 def label_of(origin: str, expanded: Values) -> str:
     """Returns the label of an expanded row. It names no folder above the table's."""
-    shown = [(name.rpartition(".")[2], str(one).removeprefix("<python>:")) for name, one in expanded]
+    texts = ((name, " ".join(one) if name == "init_from" else str(one)) for name, one in expanded)
+    shown = [(name.rpartition(".")[2], text.removeprefix("<python>:")) for name, text in texts]
     parts = [f"{name} = {os.path.basename(one) if os.path.isabs(one) else one}" for name, one in shown]
     return ", ".join([origin, *parts])
 

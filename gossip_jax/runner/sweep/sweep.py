@@ -19,7 +19,7 @@ from rich.console import Console
 from gossip_jax.runner.run.display import EpochProgress, Status
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.checkpoints import Checkpoints, folder_name
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
@@ -35,7 +35,7 @@ from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import keywords, ownership
 from gossip_jax.runner.util.awake import Stopwatch
-from gossip_jax.runner.util.files import exists_on_server, require_writable
+from gossip_jax.runner.util.files import copy_contents, exists_on_server, require_writable
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import either, flag
@@ -253,7 +253,7 @@ class Sweep:
             held[run].require_held()
             model = model_path(run.record_path(results))
             ownership.set_aside(model, "is from an earlier run", _rename_over_file)
-            if self._options.keep_models:
+            if self._options.keep_models or run.is_source:
                 _keep_model(model, record, journal, progress)
                 note(f"the model is in {model}")
             records.write(run.record_path(results), record)
@@ -267,11 +267,14 @@ class Sweep:
 
 
 def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress) -> None:
-    """Writes a finished run as a run directory with its last checkpoint. It appears whole."""
+    """Writes a finished run as a run directory with its last and its kept checkpoints, all at once."""
     directory = RunDirectory(path.with_name(f".{path.name}.partial"))
     shutil.rmtree(directory.path, ignore_errors=True)
     directory.make()
-    journal.checkpoints = directory.checkpoints
+    saved, journal.checkpoints = journal.checkpoints, directory.checkpoints
+    journal.checkpoints.path.mkdir()
+    for name in map(folder_name, filter(journal.is_kept, saved.positions())):
+        copy_contents(saved.path / name, journal.checkpoints.path / name)
     journal.start_save(progress)
     journal.checkpoints.finish()
     directory.rewrite(journal)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import OnNan, Resolved, own, resolve
+from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords
@@ -227,6 +228,38 @@ class Table:
                 return other.label
         return None
 
+    def source_of(self, row: Row) -> Row | None:
+        """Returns the row that a row's `init_from` names: of an expanded one, that with its values.
+
+        Raises:
+          ValueError: no such row precedes it, though the table has that label.
+        """
+        if len(row.config["init_from"]) != 1:
+            return None
+        (name,), _ = split_step(row.config["init_from"])
+        if not any(name in (one.label, one.origin) for one in self.rows):
+            return None
+        for other in itertools.takewhile(lambda one: one.label != row.label, self.rows):
+            is_alike = other.origin == name and {*other.expanded} <= {*row.expanded}
+            if is_alike or other.label == name:
+                return other
+        raise ValueError(
+            f"row {row.label} starts from {name}, so that row must stand before it, and be expanded "
+            f"over the same values or named with its own"
+        )
+
+    def folders_of(self, row: Row) -> tuple[str, ...]:
+        """Returns a row's `init_from` as paths, which start at the table's file."""
+        return tuple(os.path.join(self.directory or "", one) for one in row.config["init_from"])
+
+    def with_sources(self, rows: Iterable[Row]) -> tuple[Row, ...]:
+        """Returns some rows and all that they start from, in the table's order."""
+        labels = {row.label for row in rows}
+        for row in reversed(self.rows):
+            if row.label in labels and (source := self.source_of(row)):
+                labels.add(source.label)
+        return tuple(row for row in self.rows if row.label in labels)
+
     def validation_scores(self, row: Row, records: Iterable[Record]) -> dict[Choice, float]:
         """Returns the last validation score of each choice that has a record; NaN if it diverged.
 
@@ -294,6 +327,8 @@ def digest(text: str) -> str:
 
 def _in_name(setting: str, value: Any) -> str:
     """Returns a value as part of a folder name. Stored folders depend on this form."""
+    if setting == "init_from":
+        return slug(" ".join(value))
     text = value.name if isinstance(value, Path) else str(value)
     is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *own.SETTINGS)
     return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

@@ -215,6 +215,8 @@ class Source:
             self._typed_file(import_tasks),
             self.seeds,
         )
+        with prefixed(self._where):
+            table.with_sources(table.rows)  # refuses a source that does not precede its row
         for row in found if baseline else ():
             if row.origin != baseline and table.baseline_of(row) is None:
                 labels = " or ".join(one.label for one in table.select([str(baseline)]))

@@ -16,12 +16,13 @@ from typing import Any, NamedTuple
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Resolved, own, resolve
+from gossip_jax.runner.config import Resolved, own, resolve, typed
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults, upgrade
+from gossip_jax.runner.storage.recovery.source import Source
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
@@ -45,6 +46,7 @@ class _Stored(NamedTuple):
     settings: Mapping[str, Any]
     provenance: Sequence[changes.Start]
     record: Path | None
+    has_other_source: bool = False  # than the row starts from now
 
 
 class Matcher:
@@ -75,6 +77,10 @@ class Matcher:
             row = dataclasses.replace(row, version="")
             stored = self._stored(table, row, folders)
             is_selected = labels is None or row.label in labels
+            if is_selected and row.config["init_from"]:
+                so_far = dataclasses.replace(table, rows=(*rows, row))
+                compare = functools.partial(self._with_source_compared, so_far, row)
+                stored = {version: [*map(compare, runs)] for version, runs in stored.items()}
             version, note = self._version(row, stored, latest.get(row.label), is_selected)
             config = self._options.config_of(row) if is_selected else row.config
             length = Length.of(config) if is_selected else None
@@ -88,6 +94,21 @@ class Matcher:
             self.warnings.append(f"{labelled}: {text}")
         self._frozen.clear()
         return dataclasses.replace(table, rows=(*rows,))
+
+    def _with_source_compared(self, table: Table, row: Row, run: _Stored) -> _Stored:
+        """Notes whether the row now starts from something else than a stored run did."""
+        if source := self._options.source_run(table, row, run.config["seed"]):
+            # The flags may give both rows another length, which names other folders.
+            then = Path(run.provenance[0]["started_from"]["folder"]).parent.name
+            now = source.record_path(self._options.out).parent.name
+            is_comparable = Length.of(run.settings) == Length.of(self._options.config_of(row))
+            return run._replace(has_other_source=is_comparable and then != now)
+        try:
+            found = Source(Resolved.unchecked(row.config, init_folders=table.folders_of(row)))
+        except (ValueError, OSError):  # it may have been deleted since
+            return run
+        origin = run.config["origin"]
+        return run._replace(has_other_source=(found.run, found.step) != (origin.run, origin.step))
 
     def _version(
         self, row: Row, stored: Mapping[str, list[_Stored]], latest: str | None, is_selected: bool
@@ -130,6 +151,8 @@ class Matcher:
         return version
 
     def _changes(self, run: _Stored) -> Changes:
+        if run.has_other_source:
+            return Changes(("run that it starts from",))
         if is_outdated(run.settings, run.provenance):  # also if it has no identity
             return Changes(("built-in task or protocol",))
         if run.settings["task_info"] != run.config.settings()["task_info"]:
@@ -177,7 +200,8 @@ class Matcher:
                         kept = kept_defaults(config, settings)
                         begun = resolve(config.replace(**kept)) if kept else config
                         as_run = {name: settings[name] for name in _OF_EACH_RUN}
-                        begun = Resolved.unchecked(begun, **as_run)
+                        origin = typed("origin", settings["origin"])
+                        begun = Resolved.unchecked(begun, **as_run, origin=origin)
                         run = _Stored(begun, kept, settings, starts, path)
                         found.setdefault(version, []).append(run)
         return found
