@@ -101,7 +101,8 @@ def _outer_momentum_overshoots(setup: Setup) -> str | None:
         )
     synchronisations = setup.steps_after(config.training.epochs) // config.sync_period
     # The oscillation that a momentum β excites shrinks by about √β a step: by e in 2 / (1 - β) steps.
-    if config["resume"] or not (momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
+    has_settled = config["resume"] or (config["origin"] and config["origin"].has_outer_momentum)
+    if has_settled or not (momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
         return None
     return (
         f"with only {synchronisations} synchronisation(s), an outer momentum of {momentum} overshoots, "

@@ -117,6 +117,7 @@ def test_a_process_that_lacks_the_best_checkpoint_does_not_save_alone():
         start_save=saved.append,
         faults=[],
         is_unsaved=False,
+        is_kept=lambda position: False,
     )
     Saver([journal])([SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())])
     assert not saved
@@ -143,6 +144,7 @@ def test_an_epoch_that_only_another_process_finds_best_is_saved_by_all():
             start_save=saved.append,
             faults=[],
             is_unsaved=False,
+            is_kept=lambda position: False,
         )
         Saver([journal])([SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())])
         return bool(saved), votes
@@ -161,8 +163,8 @@ def test_training_continues_during_the_first_save_and_does_not_change_it(tmp_pat
         waits.append(has_trained.wait(PATIENCE))
         write(*arguments)
 
-    def train_and_tell(loop, runs):
-        after = train(loop, runs)
+    def train_and_tell(loop, runs, until):
+        after = train(loop, runs, until)
         if after[0].epoch == 2:
             has_trained.set()
         return after
