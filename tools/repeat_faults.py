@@ -110,7 +110,8 @@ def outcome(out: Path) -> tuple[Any, ...]:
     (progress,) = restore.latest([Journal(setup, directory.checkpoints)])
     state = [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
     metrics = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
-    return state, [line | {"seconds": 0} for line in metrics], result(out)
+    untimed = [{name: line[name] for name in line if "second" not in name} for line in metrics]
+    return state, untimed, result(out)
 
 
 def late(times: int) -> Iterator[tuple[str, bool, str]]:

@@ -4,9 +4,11 @@ import contextlib
 import dataclasses
 import datetime
 import itertools
+import math
 import os
+import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -17,15 +19,34 @@ from rich.text import Text
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.run_directory import SET_ASIDE, RunDirectory
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.results import ACTIVITIES, OF_PROCESSES, EpochMetrics
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.escaping import one_line
 from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.grids import Grid, megabytes
 
-_HEADER = ("run", "progress", "validation", "workers", "consensus", "MB sent", "steps/s", "state")
-_NOTE = "Validation scores: the mean over workers, and the range from the worst worker to the best"
+_RECENT = 20  # validations in which a spike of the loss stays on the screen
+_RUNS = Grid(
+    "",
+    ("run", "progress", "validation", "workers", "consensus", "MB sent", "steps/s", "state"),
+    (),
+    "Validation scores: the mean over workers, and the range from the worst worker to the best",
+)
+_TRAINING = Grid(
+    "",
+    ("run", "examples/s", "units/s", "mean loss", "largest loss", "of worker", "by step", "others"),
+    (),
+    f"Training loss: the range of the workers' means; and, of the last {_RECENT} validations, the one "
+    "in which a worker's largest loss of a step most exceeds the largest of the others",
+)
+_PROCESSES = Grid(
+    "",
+    ("run", "process", "seconds", *(activity.replace("_", " ") for activity in ACTIVITIES)),
+    (),
+    "Time between the last two validations. If all processes wait for peers, the link is slow. If one "
+    "does not, the others wait for that one",
+)
 # A run has probably stopped if it has written nothing for this long, and for this many intervals
 # between validations.
 _STALLED_SECONDS, _STALLED_INTERVALS = 600.0, 3
@@ -35,7 +56,8 @@ _STALLED_SECONDS, _STALLED_INTERVALS = 600.0, 3
 class Options:
     """Show the progress of runs. On a terminal, the table refreshes until all runs have finished.
 
-    The exit code is 2 if there is no readable run.
+    Below it are the workers' losses, and what each process spends its time on. The exit code is 2 if
+    there is no readable run.
     """
 
     directories: Annotated[tuple[Path, ...], tyro.conf.Positional] = (Path("runs"),)
@@ -45,11 +67,13 @@ class Options:
 
 
 class Status(NamedTuple):
-    """A run's row in the table."""
+    """A run's rows in the tables."""
 
     cells: tuple[str, ...]
     is_over: bool = False  # it has finished, or cannot be read
     error: str = ""
+    training: tuple[tuple[str, ...], ...] = ()  # one row; none in a run of an earlier release
+    processes: tuple[tuple[str, ...], ...] = ()
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -123,16 +147,16 @@ def _status(path: Path) -> Status:
 
 
 def _read_status(run: RunDirectory) -> Status:
-    config, lines = run.read_config(), run.last_metrics()  # a resumed run may have become longer
+    config, lines = run.read_config(), run.last_metrics(_RECENT)  # a resumed run may be longer now
     written = run.path / ("metrics.jsonl" if lines else "config.json")
     idle = max(time.time() - written.stat().st_mtime, 0.0)
     if not lines:
         state = _stalled(idle, 0.0) or "not validated yet"
         return Status(_sparse_row(run.path, _progress(config, 0, 0), state))
-    last = lines[-1] or lines[0]  # the last line may be incomplete
+    last = lines[-1] or lines[-2:][0]  # the last line may be incomplete
     if last is None or not (last.epoch >= 1 and 0 < last.seconds < 1e9):
         raise ValueError(f"{written} is damaged")
-    metric = config.task.metric
+    metric, name, recent = config.task.metric, one_line(str(run.path)), [*filter(None, lines)]
     extremes = ("min", "max") if metric.is_higher_better else ("max", "min")
     try:
         mean, worst, best = (
@@ -141,20 +165,66 @@ def _read_status(run: RunDirectory) -> Status:
         )
         is_finished = run.has_result
         cells = (
-            one_line(str(run.path)),
+            name,
             _progress(config, last.epoch, last.updates),
             "diverged" if last.diverged else mean,
             f"{worst}-{best}",
             _consensus(last),
             megabytes(last.bytes_sent_per_worker),
-            f"{last.updates / last.seconds:.1f}",
-            "finished" if is_finished else _running_state(config, last, idle),
+            f"{_steps_per_second(recent):.1f}",
+            "finished" if is_finished else _running_state(config, recent, idle),
         )
+        training = tuple((name, *row) for row in _training(recent))
+        processes = tuple((name, *row) for row in _processes(config, last))
     except KeyError:
         raise ValueError(f"{written} has no score of {metric.name}, its task's main metric") from None
-    except OverflowError:
+    except (OverflowError, ZeroDivisionError):
         raise ValueError(f"{written} is damaged") from None
-    return Status(cells, is_finished)
+    return Status(cells, is_finished, "", training, processes)
+
+
+def _steps_per_second(recent: Sequence[EpochMetrics]) -> float:
+    """Returns the rate between the last two validations, without scoring and saving."""
+    *earlier, last = recent
+    if earlier and last.seconds > earlier[-1].seconds:
+        return (last.updates - earlier[-1].updates) / (last.seconds - earlier[-1].seconds)
+    return last.updates / last.seconds
+
+
+def _training(recent: Sequence[EpochMetrics]) -> Iterator[tuple[str, ...]]:
+    """Yields the cells of a run's throughput and losses, if it has recorded them."""
+    last, speed = recent[-1], recent[-1].speed or {}
+    if last.worker_training_loss is None:
+        return
+    rates = (speed.get(f"{name}_per_second") for name in ("examples", "units"))
+    means = [*filter(math.isfinite, last.worker_training_loss)] or [math.nan]
+    peak = max(filter(None, map(_peak, recent)), default=None)
+    yield (
+        *("" if rate is None else f"{rate:,.{int(rate < 100)}f}" for rate in rates),
+        f"{min(means):.4g} to {max(means):.4g}",
+        *(peak[1] if peak else [""] * 4),
+    )
+
+
+def _peak(metrics: EpochMetrics) -> tuple[float, tuple[str, ...]] | None:
+    """Returns by how much a validation's largest loss exceeds the other workers', and its cells."""
+    losses = enumerate(metrics.worker_largest_loss or ())
+    if not (ranked := sorted((loss, worker) for worker, loss in losses if math.isfinite(loss))):
+        return None
+    (largest, worker), others = ranked[-1], [loss for loss, _ in ranked[-2:-1]]
+    cells = f"{largest:.4g}", str(worker), str(metrics.updates), f"{others[0]:.4g}" if others else ""
+    return largest - (others[0] if others else metrics.training_loss), cells
+
+
+def _processes(config: Resolved, last: EpochMetrics) -> Iterator[tuple[str, ...]]:
+    """Yields the cells of each process's time, if the run has recorded it."""
+    columns = ((last.speed or {}).get(OF_PROCESSES + activity, ()) for activity in ACTIVITIES)
+    for number, seconds in enumerate(zip(*columns, strict=False)):
+        name = f"worker {number}" if config.asynchrony.asynchronous else str(number)
+        if (total := sum(seconds)) > 0:
+            yield name, f"{total:,.1f}", *(f"{one / total:.0%}" for one in seconds)
+        else:
+            yield name, "absent", *[""] * len(seconds)
 
 
 def _consensus(last: EpochMetrics) -> str:
@@ -169,12 +239,17 @@ def _progress(config: Resolved, epoch: int, step: int) -> str:
     return f"step {step}/{training.steps}"
 
 
-def _running_state(config: Resolved, last: EpochMetrics, idle: float) -> str:
-    training, per_epoch = config.training, last.seconds / last.epoch
-    remaining = per_epoch * (training.epochs - last.epoch)
-    if training.steps is not None:
-        remaining = last.seconds / max(last.updates, 1) * (training.steps - last.updates)
-    stalled = _stalled(idle, per_epoch * training.validate_every)
+def _running_state(config: Resolved, recent: Sequence[EpochMetrics], idle: float) -> str:
+    training, last = config.training, recent[-1]
+    # The later half follows a change of speed, and leaves out the first validation, which compiles.
+    speeds = [one.speed or {} for one in recent[len(recent) // 2 :]]
+    paces = [one["wall_seconds_per_update"] for one in speeds if "wall_seconds_per_update" in one]
+    pace = statistics.fmean(paces) if paces else last.seconds / last.updates
+    per_epoch = last.updates / last.epoch
+    remaining = pace * ((training.steps or per_epoch * training.epochs) - last.updates)
+    # Scoring the test set takes about as long as a validation.
+    remaining += max(filter(math.isfinite, speeds[-1].get(f"{OF_PROCESSES}scoring", ())), default=0)
+    stalled = _stalled(idle, pace * per_epoch * training.validate_every)
     return stalled or f"{_duration(max(remaining - idle, 0.0))} left"
 
 
@@ -188,10 +263,17 @@ def _duration(seconds: float) -> str:
 
 
 def _sparse_row(path: Path, progress: str, state: str) -> tuple[str, ...]:
-    return one_line(str(path)), progress, *[""] * (len(_HEADER) - 3), state
+    return one_line(str(path)), progress, *[""] * (len(_RUNS.header) - 3), state
 
 
 def _table(shown: Sequence[Status], statuses: Sequence[Status], console: Console) -> Group:
-    grid = Grid("", _HEADER, tuple(status.cells for status in shown), _NOTE)
-    errors = [Text(one_line(status.error)) for status in statuses if status.error]
-    return Group(grid.rich(console.width), *errors)
+    runs = dataclasses.replace(_RUNS, lines=tuple(status.cells for status in shown))
+    parts: list[Group | Text] = [runs.rich(console.width)]
+    for grid, rows in (
+        (_TRAINING, tuple(row for status in shown for row in status.training)),
+        (_PROCESSES, tuple(row for status in shown for row in status.processes)),
+    ):
+        if rows:
+            filled = dataclasses.replace(grid, lines=rows).without_empty_columns()
+            parts += [Text(), filled.rich(console.width)]
+    return Group(*parts, *(Text(one_line(status.error)) for status in statuses if status.error))

@@ -54,6 +54,11 @@ class DistributedGroup(ProcessGroup):
         self.device_kinds = {number: kind for pairs in kinds for number, kind in pairs}
         self._rank_by_jax_index = {index: rank for rank, index in enumerate(indices)}
 
+    @property
+    @override
+    def seconds_waited(self) -> float:
+        return self._client.seconds_waited
+
     @override
     def all_gather(self, value: Any, name: str) -> list[Any]:
         return self._client.post(name, value, self._barrier_timeout(), self._progress_timeout)()

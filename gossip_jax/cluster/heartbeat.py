@@ -19,6 +19,7 @@ from typing import Any
 from gossip_jax.cluster import messages
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, PEER_LOST, Timeout
+from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.awake import Clock
 
 _SAMPLE_INTERVAL = 1.0  # seconds between two samples
@@ -31,6 +32,9 @@ class HeartbeatClient:
 
     If the supervisor is gone or silent, it ends this process, which would otherwise keep holding
     devices and the run's lock.
+
+    Attributes:
+      seconds_waited: for the values of all barriers so far.
     """
 
     def __init__(self, supervisor: Connection):
@@ -38,6 +42,7 @@ class HeartbeatClient:
         self._released: dict[int, list[Any]] = {}  # the gathered values, by barrier
         self._on_release, self._num_barriers = threading.Condition(), 0
         self._on_stop: Callable[[], object] = lambda: None
+        self.seconds_waited = 0.0
         threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
 
     def set_interruptible(self, resume_hint: str, on_stop: Callable[[], object]) -> None:
@@ -68,7 +73,9 @@ class HeartbeatClient:
 
         def values() -> list[Any]:
             with self._on_release:
+                began = awake.seconds()
                 self._on_release.wait_for(lambda: number in self._released)
+                self.seconds_waited += awake.seconds() - began
                 return self._released.pop(number)
 
         return values

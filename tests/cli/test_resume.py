@@ -30,6 +30,7 @@ from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
 from gossip_jax.runner.util.messages import log, redirected
 from tests.support.commands import stop_train, wait_for
+from tests.support.timings import untimed_metrics
 from tests.support.trainer import set_up
 
 SMALL = Config(width=8, epochs=4, p=0.5, backend="vmap", checkpoint_every=1)
@@ -41,12 +42,6 @@ pytestmark = pytest.mark.usefixtures("compiled_once")
 @pytest.fixture(scope="module")
 def digits():
     return load("digits")
-
-
-def metrics_of(directory: Path) -> list[dict[str, Any]]:
-    """The metrics of each epoch, without its time."""
-    lines = (directory / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
-    return [{k: v for k, v in json.loads(line).items() if k != "seconds"} for line in lines]
 
 
 def result_of(directory: Path) -> dict[str, Any]:
@@ -123,7 +118,7 @@ def test_a_run_resumes_bit_exactly(epoch, stopped, unbroken, train_cli):
     code, shown, _ = train_cli("--resume", str(out))
     assert code == 0
     assert f"see {out}" in shown
-    assert metrics_of(out) == metrics_of(unbroken)
+    assert untimed_metrics(out) == untimed_metrics(unbroken)
     assert result_of(out) == result_of(unbroken)
     assert last_state(out) == last_state(unbroken)
     config = json.loads((out / "config.json").read_text())
@@ -135,11 +130,11 @@ def test_a_run_resumes_on_another_backend_up_to_rounding(stopped, unbroken, trai
     out = stopped(2)
     assert train_cli("--resume", str(out), "--backend", "pmap")[0] == 0
     assert json.loads((out / "config.json").read_text())["backend"] == "pmap"
-    for ours, theirs in zip(metrics_of(out), metrics_of(unbroken), strict=True):
+    for ours, theirs in zip(untimed_metrics(out), untimed_metrics(unbroken), strict=True):
         assert ours["exchanges"] == theirs["exchanges"]
         assert ours["bytes_sent_per_worker"] == theirs["bytes_sent_per_worker"]
         assert ours["training_loss"] == pytest.approx(theirs["training_loss"], rel=1e-4)
-    assert metrics_of(out)[:2] == metrics_of(unbroken)[:2]
+    assert untimed_metrics(out)[:2] == untimed_metrics(unbroken)[:2]
     for ours, theirs in zip(last_state(out), last_state(unbroken), strict=True):
         # Parameters and momenta up to 1 after 18 steps: the documented 1e-6, for float32.
         if len(ours) > 16:  # not the steps that the optimizer counts
@@ -153,7 +148,7 @@ def test_an_extended_run_equals_a_long_one(stopped, digits, train_cli, tmp_path)
     assert train_cli("--resume", str(out), "--epochs", "6")[0] == 0
     whole = tmp_path / "whole"
     assert train_cli(*FLAGS, "--epochs", "6", "--out", str(whole))[0] == 0
-    assert metrics_of(out) == metrics_of(whole)
+    assert untimed_metrics(out) == untimed_metrics(whole)
     assert result_of(out) == result_of(whole)
     assert last_state(out) == last_state(whole)
 
@@ -164,7 +159,7 @@ def test_the_last_two_checkpoints_are_kept_and_the_best(train_cli, tmp_path):
     for epochs in range(1, 7):
         flags = [*FLAGS, "--out", "run"] if epochs == 1 else ["--resume", "run"]
         assert train_cli(*flags, "--epochs", str(epochs))[0] == 0
-        accuracies = [line["validation_accuracy_mean"] for line in metrics_of(tmp_path / "run")]
+        accuracies = [line["validation_accuracy_mean"] for line in untimed_metrics(tmp_path / "run")]
         kept = Checkpoints(tmp_path / "run" / "checkpoints").epochs()
         best = 1 + accuracies.index(max(accuracies))
         assert kept == sorted({max(epochs - 1, 1), epochs, best})
@@ -191,7 +186,7 @@ def test_a_truncated_checkpoint_falls_back_to_the_previous_one(stopped, unbroken
     assert "is damaged; trying the one before it, or starting from epoch 0" in shown
     assert json.loads((out / "config.json").read_text())["resumed"][0]["from_epoch"] == 2
     assert result_of(out) == result_of(unbroken)
-    assert metrics_of(out) == metrics_of(unbroken)
+    assert untimed_metrics(out) == untimed_metrics(unbroken)
 
 
 REFUSED = {
@@ -285,7 +280,7 @@ def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, t
         *FLAGS,
         *("--epochs", "100000", "--checkpoint-every", "0", "--out", str(out)),
         signal=number,
-        when=lambda: (out / "metrics.jsonl").exists() and len(metrics_of(out)) > 1,
+        when=lambda: (out / "metrics.jsonl").exists() and len(untimed_metrics(out)) > 1,
     )
     assert found == code, message
     lines = shown.splitlines()
@@ -294,7 +289,7 @@ def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, t
     command = f"gossip-jax train --resume '{out}'"
     assert message == f"error: interrupted; resume with: {command}\n"
     (epoch,) = Checkpoints(out / "checkpoints").epochs()
-    assert [line["epoch"] for line in metrics_of(out)] == list(range(1, epoch + 1))
+    assert [line["epoch"] for line in untimed_metrics(out)] == list(range(1, epoch + 1))
     # The command that it printed works, and the run resumes where it stopped.
     config = json.loads((out / "config.json").read_text())
     (out / "config.json").write_text(json.dumps(config | {"epochs": epoch + 1}))
@@ -323,7 +318,7 @@ def test_a_second_interrupt_does_not_wait(fork, tmp_path):
     assert (
         f"error: stopped at once: progress since the last checkpoint is lost; {how}\n" in started.output
     )
-    assert metrics_of(out) == []
+    assert untimed_metrics(out) == []
 
 
 @pytest.mark.slow
@@ -370,4 +365,4 @@ def test_a_run_stops_on_a_full_disk_and_resumes_when_there_is_room(
     whole = tmp_path / "whole"
     assert train_cli(*FLAGS, "--width", "64", "--out", str(whole))[0] == 0
     assert result_of(out) == result_of(whole)
-    assert metrics_of(out) == metrics_of(whole)
+    assert untimed_metrics(out) == untimed_metrics(whole)

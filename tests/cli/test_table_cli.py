@@ -20,6 +20,7 @@ from gossip_jax.runner.tasks.images import models
 from gossip_jax.runner.util.interrupts import StopRequest
 from tests.support.commands import PATIENCE
 from tests.support.shallow import ShallowMLP
+from tests.support.timings import untimed
 
 
 def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str]:
@@ -90,8 +91,7 @@ def figures(path: Path) -> dict[str, Any]:
     """Returns a record without its timings."""
     content = json.loads(path.read_text(encoding="utf-8"))
     del content["result"]["updates_per_second"]
-    for metrics in content["metrics"]:
-        del metrics["seconds"]
+    content["metrics"] = [*map(untimed, content["metrics"])]
     return {key: content[key] for key in ("settings", "result", "metrics")}
 
 

@@ -61,6 +61,36 @@ def test_an_incomplete_line_is_ignored_and_the_remaining_time_estimated(watched)
     assert "runs/a epoch 2/3 0.5000 0.5000-0.5000 0.25 2 1.0 0:00:10 left" in watched("runs/a")[1]
 
 
+def timed(epoch, largest=(1.0, 1.5), pace=3.0):
+    """A line of two workers and three processes. The second is absent, and the third reads slowly."""
+    seconds = {"computing": [2, None, 2], "waiting_for_data": [0, None, 6], "saving": [1, None, 1]}
+    seconds |= {"waiting_for_peers": [6, None, 0], "scoring": [1, None, 1]}
+    return line(
+        epoch,
+        worker_training_loss=[0.75, 0.5],
+        worker_largest_loss=largest,
+        examples_per_second=1234.5,
+        wall_seconds_per_update=pace,
+        **{f"process_seconds_{name}": values for name, values in seconds.items()},
+    )
+
+
+def test_each_process_shows_what_it_waits_for(watched):
+    make_run(timed(1))
+    rows = "runs/a 0 10.0 20% 0% 60% 10% 10% runs/a 1 absent runs/a 2 10.0 20% 60% 0% 10% 10%"
+    assert rows in watched()[1]
+
+
+def test_an_earlier_spike_of_one_worker_is_named(watched):
+    make_run(timed(1, largest=(99.0, 98.0)) + timed(2, largest=(1.0, 40.0)) + timed(3, (None, 1.0)))
+    assert "runs/a 1,234 0.5 to 0.75 40 1 20 1 " in watched()[1]
+
+
+def test_the_time_left_follows_the_later_validations_and_includes_the_test(watched):
+    make_run(timed(1, pace=50.0) + timed(2, pace=3.0))
+    assert "0:00:31 left" in watched()[1]
+
+
 def test_a_run_with_steps_is_shown_in_steps(watched):
     make_run(line(1) + line(2), steps=25, eval_every=10)
     assert "runs/a step 20/25 0.5000 0.5000-0.5000 0.25 2 1.0 0:00:05 left" in watched()[1]
@@ -100,6 +130,8 @@ DAMAGED = {
     "no epoch": line(0),
     "text": line(1, updates="many"),
     "huge": line(1, updates=10**400),
+    "text among the seconds": line(1, process_seconds_saving=["long"]),
+    "no list": line(1, worker_largest_loss=3),
     "nested": "[" * 100_000,
     "another metric": line(1).replace("accuracy", "f1"),
 }

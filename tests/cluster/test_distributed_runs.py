@@ -37,6 +37,7 @@ from tests.support import shallow
 from tests.support.commands import PATIENCE, ROOT, wait_for
 from tests.support.forked import Forked
 from tests.support.stored import state_at
+from tests.support.timings import untimed
 from tests.support.trainer import set_up
 from tools.repeat_faults import distance_from_isolated
 
@@ -172,7 +173,7 @@ def results(out: Path) -> list[dict[str, Any]]:
     """Returns the result and the metrics of each epoch, without durations."""
     found = [json.loads((out / "result.json").read_text())["result"]]
     found += map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
-    return [one | {"seconds": 0, "updates_per_second": 0} for one in found]
+    return [*map(untimed, found)]
 
 
 @pytest.fixture

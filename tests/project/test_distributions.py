@@ -17,6 +17,7 @@ import safetensors.numpy
 import gossip_jax as gj
 from gossip_jax.runner.storage import records
 from tests.support import kernel, mirror
+from tests.support.timings import untimed
 
 ROOT = Path(__file__).parents[2]
 NAME = f"gossip_jax-{gj.__version__}"
@@ -172,7 +173,7 @@ def test_the_notebook_installs_the_wheel_survives_interrupts_and_gives_the_comma
         undisturbed.settings,
         undisturbed.result.scores,
     )
-    curves = [[one.flat() | {"seconds": 0} for one in run.metrics] for run in (resumed, undisturbed)]
+    curves = [[untimed(one.flat()) for one in run.metrics] for run in (resumed, undisturbed)]
     assert curves[0] == curves[1]
 
 

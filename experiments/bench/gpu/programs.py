@@ -29,7 +29,7 @@ from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer import capacity, compiler, layout
 from gossip_jax.runner.trainer.program import Program, traces_of
 from gossip_jax.runner.trainer.resident import Indexed, Rows
-from gossip_jax.runner.trainer.step import FROZEN, Shared, Tally
+from gossip_jax.runner.trainer.step import FROZEN, Column, Shared, Tally
 from gossip_jax.runner.trainer.steps.interface import Inputs
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import silent_round
@@ -237,7 +237,7 @@ def _epoch(
         rows = jax.eval_shape(lambda examples: Rows.of(examples, 1), shard)
         batches = Indexed(rows, jax.eval_shape(lambda: jnp.zeros((length, size), jnp.int32)))
     inputs = Inputs(_stacked(placement, batches), Shared(rounds, None, key, traced))
-    tally = Tally(_stacked(placement, jax.ShapeDtypeStruct((), jnp.float32)), None)
+    tally = Tally(_stacked(placement, jax.ShapeDtypeStruct((len(Column),), jnp.float32)))
     steps = way.kind(program.step, placement, states, tally, inputs)
     assert steps.memory is not None
     return Built([*steps.programs.values()], steps.memory, traffic.num_bytes(state.params))

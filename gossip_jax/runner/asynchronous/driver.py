@@ -19,17 +19,20 @@ import numpy as np
 
 from gossip_jax.asynchronous import Event, EventFile
 from gossip_jax.runner.asynchronous.pool import RayPool, ThreadPool
-from gossip_jax.runner.asynchronous.worker import Order, Report, Status
+from gossip_jax.runner.asynchronous.worker import Order, Report, Status, combined
 from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
-from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.tasks.data import number_of
+from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.readings import Reading
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.results import COMPUTING
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
+from gossip_jax.runner.trainer.step import Column
+from gossip_jax.runner.trainer.timesheet import Work
 from gossip_jax.runner.util.messages import log
 from gossip_jax.schedules.traffic import Traffic
 
@@ -74,17 +77,20 @@ def epochs(
     pool = RayPool(setup) if is_on_ray else ThreadPool(setup)
     with _Driver(setup, pool, _checkpoints(setup, progress, counters), events) as driver:
         driver.release()
-        seconds_before = progress.seconds
+        seconds_before, unvalidated = progress.seconds, _Unvalidated(setup, progress.epoch)
         for epoch in range(progress.epoch + 1, settings.epochs + 1):
             enter("training")
+            setup.timesheet.enter(COMPUTING)
             reports = driver.collect(epoch)
             enter("scoring")
+            setup.timesheet.enter("scoring")
             needs_mean = settings.evaluate_mean == "always" and evaluation.is_due(setup, epoch)
             if is_on_ray and (is_saved(epoch) or needs_mean or epoch == settings.epochs):
                 reports = driver.with_states(epoch, reports)
-            after = _evaluate(setup, epoch, reports, seconds_before, progress.metrics)
+            after = _evaluate(setup, progress, reports, seconds_before, unvalidated)
             counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
             progress = after.progress
+            setup.timesheet.enter("saving")
             yield [after]
     # Not at the top, since matplotlib takes a second to import.
     from gossip_jax.runner.asynchronous.timeline import timeline
@@ -106,10 +112,41 @@ def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]
     ]
 
 
+class _Unvalidated:
+    """The workers' steps since the last validation. A report counts once, in whichever epochs it is."""
+
+    def __init__(self, setup: Setup, epoch: int):
+        self._setup, self._epochs = setup, [epoch] * len(setup.workers)
+        self._totals = [combined(setup, [])] * len(setup.workers)
+
+    def add(self, reports: list[Report], before: Progress, after: Progress) -> None:
+        """Counts the reports of the epoch between two states, here and on the run's timesheet."""
+        setup, new = self._setup, list[np.ndarray]()
+        if evaluation.is_due(setup, before.epoch):
+            self._totals = [combined(setup, [])] * len(reports)
+        for worker, report in enumerate(reports):
+            if report.epoch > self._epochs[worker] and report.totals is not None:
+                new.append(report.totals)
+                self._epochs[worker] = report.epoch
+                self._totals[worker] = combined(setup, [self._totals[worker], report.totals])
+        totals, steps = combined(setup, new), setup.steps_done(after) - setup.steps_done(before)
+        examples = int(totals[Column.STEPS]) * number_of(setup.batches.batch)
+        work = Work(steps, examples, float(totals[Column.UNITS]), after.seconds - before.seconds)
+        setup.timesheet.add(setup.config.training.seed, work)
+        setup.timesheet.of_workers = [report.spent for report in reports]
+
+    def loss(self, present: list[Report]) -> EpochLoss:
+        """Returns the loss in the reports of an epoch, with each worker's since the last validation."""
+        totals = np.array([report.totals for report in present if report.totals is not None])
+        loss = loop.loss_of(self._setup, totals, int(totals[:, Column.STEPS].sum()))
+        return loss._replace(of_workers=loop.loss_of(self._setup, np.array(self._totals), 0).of_workers)
+
+
 def _evaluate(
-    setup: Setup, epoch: int, reports: list[Report], seconds_before: float, last: EpochMetrics | None
+    setup: Setup, before: Progress, reports: list[Report], seconds_before: float, steps: _Unvalidated
 ) -> Epoch:
     """Stacks the workers' reports. One whose report is older counts as isolated for this epoch."""
+    epoch = before.epoch + 1
     present, state = [report for report in reports if report.epoch >= epoch], None
     for worker, report in enumerate(reports):
         if not report.is_finite and setup.config.faults.on_nan == "stop":
@@ -127,16 +164,13 @@ def _evaluate(
         ),
         seconds_before + float(np.median([report.seconds for report in present])),
         {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
-        last,
+        before.metrics,
         readings={worker: one.reading for worker, one in enumerate(reports) if one.reading.pieces},
         diverged=not all(report.is_finite for report in present),
+        examples=sum(one.counters.get("steps", 0) for one in reports) * number_of(setup.batches.batch),
     )
-    names, rows = setup.program.measured, [report.sums for report in present if report.loss_count]
-    losses, *measured = (tuple(str(row[index]) for row in rows) for index in range(1 + len(names)))
-    loss = EpochLoss(
-        losses, sum(one.loss_count for one in present), dict(zip(names, measured, strict=True)) or None
-    )
-    return evaluation.measure(setup, progress, loss, _reported_scores(reports, epoch))
+    steps.add(reports, before, progress)
+    return evaluation.measure(setup, progress, steps.loss(present), _reported_scores(reports, epoch))
 
 
 def _reported_scores(reports: list[Report], epoch: int) -> evaluation.Scores | None:

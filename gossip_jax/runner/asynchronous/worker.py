@@ -8,7 +8,7 @@ import math
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -27,9 +27,12 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer import readings
 from gossip_jax.runner.trainer.readings import Reading
+from gossip_jax.runner.trainer.results import ACTIVITIES, COMPUTING, DATA, PEERS
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.step import FROZEN
+from gossip_jax.runner.trainer.step import FROZEN, Column
+from gossip_jax.runner.trainer.timesheet import UNRECORDED
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.files import brief
 from gossip_jax.schedules.rounds import silent_round
 
@@ -85,12 +88,21 @@ class Report(NamedTuple):
     epoch: int
     state: Any  # a WorkerState on the host; None if the worker keeps it until it is asked
     counters: dict[str, int]  # the sums of `asynchronous.Stats` since the start of the run
-    sums: tuple[float, ...] = ()  # of the loss and `Program.measured`, since its previous report
-    loss_count: int = 0
+    totals: np.ndarray | None = None  # like `Tally.totals`, since its previous report
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
     is_finite: bool = True  # its parameters
     validation: tuple[dict[str, float], float] | None = None  # of `LocalTraining.validate`
     reading: Reading = Reading()  # of a user's source or stream
+    spent: tuple[float, ...] = (0.0,) * len(ACTIVITIES)  # its seconds of each, since the driver began
+
+
+def combined(setup: Setup, measured: Sequence[np.ndarray]) -> np.ndarray:
+    """Returns the `Tally.totals` of some steps, given the measurements of each, or totals of parts."""
+    rows = np.array(measured, float).reshape(-1, len(Column) + len(setup.program.measured))
+    totals = rows.sum(axis=0)
+    if totals[Column.STEPS]:
+        totals[Column.LARGEST_LOSS] = rows[rows[:, Column.STEPS] > 0, Column.LARGEST_LOSS].max()
+    return totals
 
 
 class Order(NamedTuple):
@@ -132,7 +144,7 @@ class Worker:
         self._thread: threading.Thread | None = None
         self._order = Order([], 0, 0.0, False, 0)  # wait
         self._steps, self._is_ready, self._is_stopped = 0, False, False
-        self._reading = Reading()
+        self._reading, self._stopwatch = Reading(), Stopwatch(UNRECORDED)
         self._reports: list[Report] = []
         self._kept: dict[int, Report] = {}  # with the states that were not sent, by epoch
         self._events = collections.deque[Event]()
@@ -143,6 +155,7 @@ class Worker:
         """Starts the loop from a checkpoint, with the batch that follows `steps` of its own steps."""
         if self._thread is None:
             self._steps, self._reading = steps, checkpoint.reading
+            self._stopwatch.spent.update(zip(ACTIVITIES, checkpoint.spent, strict=True))
             self._thread = threading.Thread(target=self._run, args=([checkpoint],), daemon=True)
             self._thread.start()
 
@@ -210,10 +223,10 @@ class Worker:
             while reached < last and self._total() >= workers * local.setup.steps_after(reached + 1):
                 reached += 1
             if reached == last:
-                state = state._replace(params=peer.leave(state.params))
+                with self._stopwatch.during(PEERS):
+                    state = state._replace(params=peer.leave(state.params))
             if reached > epoch:
-                measured = tuple(np.sum(losses, axis=0, dtype=float).tolist()) if losses else ()
-                sums = _added(before, peer), measured, len(losses), time.monotonic() - clock
+                sums = _added(before, peer), combined(local.setup, losses), time.monotonic() - clock
                 clock += self._send(local, Report(reached, state, *sums, reading=self._reading), epoch)
                 epoch, losses = reached, []
             if epoch == last:
@@ -223,7 +236,9 @@ class Worker:
                 return
             state, loss = step(state)
             losses.append(loss)
+            self._stopwatch.enter(PEERS)
             state = state._replace(params=peer.exchange(state.params))
+            self._stopwatch.enter(UNRECORDED)  # if it waits for the driver, the driver times why
 
     def _compile(self, local: LocalTraining, like: WorkerState, frozen: Any) -> _Step:
         """Returns the function that makes and counts this worker's next step."""
@@ -236,10 +251,15 @@ class Worker:
 
         def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
             began, own, shared = time.monotonic(), self._steps + 1, self._total() // workers + 1
+            self._stopwatch.enter(DATA)
             batch, self._reading = next(batches)
+            self._stopwatch.enter(COMPUTING)
             state, measured = compiled(state, frozen, batch, index, own, shared)
             measured = np.array(measured)
-            if not math.isfinite(loss := float(measured[0])) and config.faults.on_nan == "stop":
+            if (
+                not math.isfinite(loss := float(measured[Column.LOSS]))
+                and config.faults.on_nan == "stop"
+            ):
                 raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")
             if slowdown > 1:
                 time.sleep((slowdown - 1) * (time.monotonic() - began))
@@ -279,14 +299,16 @@ class Worker:
         is_last, every = report.epoch == settings.epochs, settings.validate_every
         is_on_ray = local.config.asynchrony.ray is not None  # otherwise the driver validates
         if is_on_ray and (is_last or report.epoch // every > previous // every):
-            validation = local.validate(report.state)
+            with self._stopwatch.during("scoring"):
+                validation = local.validate(report.state)
         seconds = time.monotonic() - began
         state = jax.tree.map(host_copy, report.state)  # a view would not survive the next donation
         is_finite = all(
             not np.isnan(leaf).any() if is_mask else np.isfinite(leaf).all()
             for leaf, is_mask in zip(jax.tree.leaves(state.params), self._masks, strict=True)
         )
-        report = report._replace(state=state, is_finite=is_finite, validation=validation)
+        spent = tuple(self._stopwatch.spent[activity] for activity in ACTIVITIES)
+        report = report._replace(state=state, is_finite=is_finite, validation=validation, spent=spent)
         with self._changed:
             if is_on_ray and not is_last:
                 self._kept[report.epoch], report = report, report._replace(state=None)

@@ -98,7 +98,8 @@ def model_of(record: Path) -> Path | None:
 
 def _validation(metrics: EpochMetrics) -> _Line:
     values = metrics.flat()
-    return _without_scores(values, ("validation_", "worker_")) if metrics.diverged else values
+    scores = "validation_", "worker_validation_"
+    return _without_scores(values, scores) if metrics.diverged else values
 
 
 def _without_scores(values: _Line, prefixes: tuple[str, ...]) -> _Line:

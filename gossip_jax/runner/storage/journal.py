@@ -158,6 +158,7 @@ class Journal:
             "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
             "readings": _stored(progress.readings),
             "seconds": progress.seconds,
+            "examples": progress.examples,
             "confirmed": self.confirmed,
             **{name: msgspec.to_builtins(getattr(progress, name)) for name in _TYPED_NOTES},
             "mean_weights": None if weights is None else weights.tolist(),
@@ -235,6 +236,7 @@ class Journal:
         typed["readings"] = msgspec.convert(
             notes.get("readings", {}), dict[int, Reading], str_keys=True
         )
+        typed["examples"] = msgspec.convert(notes.get("examples"), int | None)
         progress = progress._replace(diverged=bool(last and last.diverged), **typed)
         return upgrade_progress(setup, progress, notes)
 

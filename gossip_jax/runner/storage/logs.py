@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_jax.runner.config import LogName, names_that_may_change
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.results import OF_PROCESSES, EpochMetrics, Result
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
@@ -104,6 +104,13 @@ def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[st
     }
     for name, value in (metrics.measurements or {}).items():
         scalars[name.replace("_", "/", name.startswith(("training_", "protocol_")))] = value
+    scalars |= _numbered("worker_loss/mean", metrics.worker_training_loss or ())
+    scalars |= _numbered("worker_loss/largest", metrics.worker_largest_loss or ())
+    for name, value in (metrics.speed or {}).items():
+        if name.startswith(OF_PROCESSES):
+            scalars |= _numbered(f"process_seconds/{name.removeprefix(OF_PROCESSES)}", value)
+        else:
+            scalars[f"speed/{name}"] = value
     if metrics.bytes_needed_per_worker not in (None, metrics.bytes_sent_per_worker):
         scalars["traffic/bytes_needed_per_worker"] = metrics.bytes_needed_per_worker
     if metrics.other_bytes_sent_per_worker:
@@ -117,10 +124,15 @@ def result_scalars(result: Result) -> dict[str, float]:
     scalars = {}
     for name, score in result.scores.items():
         if isinstance(score, list):
-            scalars |= {f"test/{name}/{worker}": value for worker, value in enumerate(score)}
+            scalars |= _numbered(f"test/{name}", score)
         else:
             scalars[f"test/{name}"] = score
     return scalars
+
+
+def _numbered(tag: str, values: Sequence[float]) -> dict[str, float]:
+    """Returns a scalar for each worker or process."""
+    return {f"{tag}/{number}": value for number, value in enumerate(values)}
 
 
 def require_installed(name: LogName | None) -> None:

@@ -185,8 +185,8 @@ class RunDirectory:
             raise ValueError(f"{self.path} holds no finished run: there is no {path}")
         return records.read(path, lambda content: upgrade_result(content, self.path, self.read_config))
 
-    def last_metrics(self) -> list[EpochMetrics | None]:
-        """Returns the last two lines of `metrics.jsonl`, with None for an incomplete or damaged one.
+    def last_metrics(self, count: int = 2) -> list[EpochMetrics | None]:
+        """Returns the last lines of `metrics.jsonl`, with None for an incomplete or damaged one.
 
         Raises:
           OSError: the file exists, but cannot be read.
@@ -199,7 +199,7 @@ class RunDirectory:
             return []
         except OSError as error:
             raise OSError(f"the run in {self.path} cannot be read: {reason(error)}") from error
-        return [_parse_metrics(line) for line in lines[-2:]]
+        return [_parse_metrics(line) for line in lines[-count:]]
 
     def require_checkpoints(self) -> None:
         """Checks that a run to be resumed has checkpoints, if it has trained long enough to have some.
@@ -376,7 +376,9 @@ class RunDirectory:
 def _parse_metrics(line: bytes) -> EpochMetrics | None:
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
         stored = strict_json.loads(line)
-        values = (one for name, one in stored.items() if not name.startswith("worker_"))
+        lists = [stored[name] for name in stored if name.startswith(("worker_", "process_"))]
+        values = [stored[name] for name in stored if not name.startswith(("worker_", "process_"))]
+        values += [value for one in lists for value in one]
         if all(value is None or isinstance(value, int | float) for value in values):
             return records.metrics_from(stored)
     return None

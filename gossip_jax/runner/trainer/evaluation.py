@@ -36,7 +36,7 @@ from gossip_jax.runner.trainer import (
     plan,
     resident,
 )
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.results import EpochMetrics, Result, Speed
 from gossip_jax.runner.trainer.scoring import Model
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, init_arguments
 from gossip_jax.runner.trainer.state import (
@@ -79,7 +79,7 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
         scored = _score(setup, progress.state, mean, setup.validation)
     else:
         scored = reported._replace(of_mean=mean and _score(setup, None, mean, setup.validation).of_mean)
-    by_metric, counts, _ = scored
+    by_metric, counts = scored.by_metric, scored.counts
     rows, steps = setup.rows(progress.workers), setup.steps_after(progress.epoch)
     found = {}
     for name, values in by_metric.items():
@@ -91,6 +91,7 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
     found |= {f"validation_{name}_aggregate": score for name, score in of_mean.items()}
     last = progress.metrics
     last_mean_at = 0 if last is None else last.updates - last.mean_age
+    losses = [one.mean_and_largest() for one in loss.of_workers]
     measured = EpochMetrics(
         epoch=progress.epoch,
         updates=steps,
@@ -106,11 +107,22 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
         worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
         measurements=(loss.means | _of_state(setup, progress, mean is not None)) or None,
         diverged=progress.diverged,
+        examples=progress.examples,
+        worker_training_loss=[mean for mean, _ in losses] or None,
+        worker_largest_loss=[largest for _, largest in losses] or None,
+        speed=_speed(setup, progress, scored),
     )
     is_costly = setup.program.placement.has_several_processes  # otherwise memory counts for more
     is_kept = is_costly or progress.epoch == setup.config.training.epochs
     progress = progress._replace(mean=mean if is_kept else None, scores=None if reported else scored)
     return Epoch(progress._replace(metrics=measured), measured)
+
+
+def _speed(setup: Setup, progress: Progress, scored: Scores) -> Speed | None:
+    """Returns the speed since the last validation. An epoch that is validated again keeps its own."""
+    totals = scored.timesheets if setup.group.size > 1 else [setup.timesheet.totals()]
+    speed, last = setup.timesheet.report(setup.config.training.seed, totals), progress.metrics
+    return speed or (last.speed if last is not None and last.epoch == progress.epoch else None)
 
 
 def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, float]:
@@ -255,7 +267,8 @@ def check_grouping(setup: Setup, progress: Progress, count: int) -> None:
     ):
         return
     models = progress.state.params, progress.state.model_state
-    _require_means(setup, lambda: _row_of(setup, setup.program.to_local(models), 0), seed=count)
+    with setup.timesheet.during("scoring"):
+        _require_means(setup, lambda: _row_of(setup, setup.program.to_local(models), 0), seed=count)
 
 
 def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
@@ -309,9 +322,10 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
         share = program.scorer.of_one(mean[:2], examples, batches).tolist()
     if are_all_equal:
         workers = [share] * len(setup.local_workers)
-    every = group.barrier("the scores", [workers, share])
-    sums = [np.array(row, float) for rows, _ in every for row in rows]
-    total = sum(np.array(share, float) for _, share in every)
+    every = group.barrier("the scores", [workers, share, setup.timesheet.totals()])
+    of_processes, shares, timesheets = zip(*every, strict=True)
+    sums = [np.array(row, float) for rows in of_processes for row in rows]
+    total = sum(np.array(share, float) for share in shares)
     if are_all_equal and not has_own_data:
         sums = [np.asarray(total)] * len(sums)
     elif equals and not share:
@@ -319,7 +333,7 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
     finish = functools.partial(_finished, setup)
     of_workers = [*map(finish, sums)]
     counts = np.array([row[-1] for row in sums]) if has_own_data else None
-    return Scores(by_name(of_workers), counts, mean and finish(np.asarray(total)))
+    return Scores(by_name(of_workers), counts, mean and finish(np.asarray(total)), timesheets)
 
 
 def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:

@@ -1,6 +1,8 @@
 """Runs the exchanges of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
 
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 import jax
@@ -14,7 +16,6 @@ from typing_extensions import override
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer import capacity, layout, plan
 from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
-from gossip_jax.runner.trainer.group import Polls
 from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress, Shares
@@ -22,6 +23,9 @@ from gossip_jax.runner.trainer.statistics import Averager
 from gossip_jax.runner.trainer.step import FROZEN, Apart, Traced
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.util import awake, xla
+
+Waiting = Callable[[], AbstractContextManager[None]]
+"""Times what depends on other processes."""
 
 
 class Replicas(NamedTuple):
@@ -166,9 +170,10 @@ class Exchanging(Wrapper):
     The carry lacks the protocol's state until `close`, except for `Replicas.drift`.
     """
 
-    def __init__(self, inner: Steps, setup: Setup, plan: Plan, polls: Polls, exchanges: Exchanges):
+    def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, exchanges: Exchanges):
         super().__init__(inner)
-        self._program, self._plan, self._polls, self._exchanges = setup.program, plan, polls, exchanges
+        self._program, self._plan = setup.program, plan
+        self._waiting, self._exchanges = waiting, exchanges
         self._delay = setup.config.communication.overlap
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
@@ -189,7 +194,7 @@ class Exchanging(Wrapper):
         params, (local, drift), model_state = jax.block_until_ready(carry.state)
         replicas = program.of_all(Replicas(params, drift))
         communicates = planned.communicates_at(change)
-        with self._polls.waiting():
+        with self._waiting():
             # With several exchanges in flight, replicas diverge.
             if exchange and (communicates or change == exchange.due):
                 replicas, exchange = (
@@ -214,9 +219,9 @@ class Exchanging(Wrapper):
 class Sharing(Wrapper):
     """Averages the model states after each step at which the protocol acts."""
 
-    def __init__(self, inner: Steps, setup: Setup, plan: Plan, polls: Polls, averager: Averager):
+    def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, averager: Averager):
         super().__init__(inner)
-        self._setup, self._plan, self._polls, self._averager = setup, plan, polls, averager
+        self._setup, self._plan, self._waiting, self._averager = setup, plan, waiting, averager
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
@@ -226,7 +231,7 @@ class Sharing(Wrapper):
             return carry
         weights = setup.participant_weights(carry.shares, carry.step)[[*setup.workers]]
         stacked = program.of_all(jax.block_until_ready(carry.state.model_state))
-        with self._polls.waiting():
+        with self._waiting():
             mean = program.for_steps(self._averager(stacked, weights))
         return carry._replace(state=carry.state._replace(model_state=mean))
 

@@ -21,6 +21,7 @@ from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.read_ahead import Key, ReadAhead
 from gossip_jax.runner.trainer.readings import Reading, Readings
 from gossip_jax.runner.trainer.resident import Indexed, Rows
+from gossip_jax.runner.trainer.results import DATA
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
@@ -143,15 +144,21 @@ class Feed:
         """Returns the block that holds the next step, and starts to prepare the block after it."""
         if self._block is None or carry.step not in self._block.steps or carry.shares != self._shares:
             self._shares, self._block, sent, self._next = carry.shares, None, self._next, None
-            block = sent and sent.result()
-            self._read_ahead(carry.step, carry.shares)
-            self._block = block or self._from(carry.step)
+            with self._setup.timesheet.during(DATA):
+                block = sent and sent.result()
+                self._read_ahead(carry.step, carry.shares)
+                self._block = block or self._from(carry.step)
         # With shares, it is not known yet what the next block holds.
         if self._sender and self._next is None and self._shares is None:
             sender, end = self._sender
             if self._block.steps.stop < end:
                 self._next = sender.submit(xla.as_here(self._from), self._block.steps.stop)
         return self._block
+
+    def for_cohort(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
+        """Returns the inputs of the workers that train together under --participation. See `Block`."""
+        with self._setup.timesheet.during(DATA):
+            return self._send(steps, rows, trains)
 
     def _steps_done(self, step: int, shares: Shares | None) -> dict[int, int]:
         """Returns the own steps of this process's workers."""
@@ -186,7 +193,7 @@ class Feed:
         communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
         trains = plan.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
         trains, rows = trains.max(axis=0)[:, self._local], np.arange(len(self._local))
-        inputs = None if self._is_sampled else self.send(steps, rows, trains)
+        inputs = None if self._is_sampled else self._send(steps, rows, trains)
         return Block(steps, communicates, trains, inputs)
 
     def _end(self, step: int) -> int:
@@ -201,7 +208,7 @@ class Feed:
         epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
         return step + int((own_steps[1:] <= epoch_ends).all(axis=1).sum())
 
-    def send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
+    def _send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
         """Puts the inputs of some of this process's workers on the devices. See `Block`."""
         setup, program, (key, traced) = self._setup, self._setup.program, self._constants
         numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)

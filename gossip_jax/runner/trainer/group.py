@@ -76,6 +76,11 @@ class ProcessGroup:
         """Whether the processes are on several machines."""
         return len({*self.hosts.values()}) > 1
 
+    @property
+    def seconds_waited(self) -> float:
+        """How long this process has waited for the others at all barriers so far."""
+        return 0.0
+
     def all_gather(self, value: Any, name: str) -> list[Any]:
         """Returns a small JSON value of each process, in the order of their IDs."""
         return [value]

@@ -1,5 +1,6 @@
 """The synchronous training loop, from pause to pause. Where it pauses has no effect on the result."""
 
+import contextlib
 import dataclasses
 import functools
 import threading
@@ -10,6 +11,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.trainer import (
     balance,
     corrections,
@@ -24,11 +26,14 @@ from gossip_jax.runner.trainer.compiler import Arguments, Compiler
 from gossip_jax.runner.trainer.exchange_state import InFlight
 from gossip_jax.runner.trainer.feed import Feed, stack
 from gossip_jax.runner.trainer.group import Polls, Wish
+from gossip_jax.runner.trainer.results import COMPUTING, DATA
 from gossip_jax.runner.trainer.setup import Setup, infinite
-from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
-from gossip_jax.runner.trainer.step import Tally
+from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress, WorkerLoss
+from gossip_jax.runner.trainer.step import Column, Tally
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps
+from gossip_jax.runner.trainer.steps.observed import Observed
+from gossip_jax.runner.trainer.timesheet import Work
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic
@@ -76,6 +81,8 @@ def epochs(
       recover: handles workers that became non-finite since the pause at `began`.
       hooks: follow the training, and pause it.
     """
+    timesheet = setups[0].timesheet
+    setups = [setup._replace(timesheet=timesheet) for setup in setups]
     loop, last = Loop(setups, hooks, evaluates=True), setups[0].config.training.epochs
     while runs[0].epoch < last:
         kept = setups[0].config.next_kept(setups[0].steps_done(runs[0]))
@@ -84,9 +91,11 @@ def epochs(
             after = [Epoch(progress, None) for progress in runs]
         else:
             hooks.on_phase("scoring")
-            after = [*map(end if runs[0].epoch == last else _validate, setups, runs)]
+            with timesheet.during("scoring"):
+                after = [*map(end if runs[0].epoch == last else _validate, setups, runs)]
         runs = [epoch.progress._replace(mean=None) for epoch in after]
-        yield after
+        with timesheet.during("saving"):
+            yield after
 
 
 def end(setup: Setup, progress: Progress) -> Epoch:
@@ -166,22 +175,24 @@ class Loop:
         epoch = f"epoch {plans[0].epoch}"
         with setup.group.synchronised_epoch(compiled, plans, epoch):
             hooks.on_phase("training")
+            setup.timesheet.enter(COMPUTING)
             began = awake.seconds()
             take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
             carry, stepped, wish = self.feed.serve(
                 take_steps, end, stopped, lambda: hooks.wish() is Wish.STOP
             )
             ended = awake.seconds()
+            setup.timesheet.enter(COMPUTING)
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
-            own = _local_sums(setup, carry).astype(str).tolist()
+            own = _local_totals(setup, carry).astype(str).tolist()
             collect = setup.group.post([own, seconds], f"the losses of {epoch}")
         wish = max(wish, Wish.of_all(self._polls.read()))
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
         setup.trim(setup.program.temporary_bytes)
         rows, times = zip(*collect(), strict=True)
-        losses = [row for of_process in rows for row in of_process]
+        totals = np.array([row for of_process in rows for row in of_process], np.float32)
         # All wait for the slowest process, also while that one only reads.
-        after = _progress_of(self._setups, runs, plans, carry, losses, max(times), watch)
+        after = _progress_of(self._setups, runs, plans, carry, totals, max(times), watch)
         after = [
             one._replace(readings=read)
             for one, read in zip(after, self.feed.readings(carry), strict=True)
@@ -197,7 +208,8 @@ class Loop:
         setup.trim()
         plans = plan.of_next_epoch(self._setups, runs, watch and watch.muted)
         began = awake.seconds()
-        self.feed.seek(plans, runs)
+        with setup.timesheet.during(DATA):
+            self.feed.seek(plans, runs)
         if self._has_prepared:  # the first examples belong to the start, like compiling
             self._read_before = awake.seconds() - began
         self._has_prepared = True
@@ -219,25 +231,33 @@ class Loop:
         def arguments(block: Block) -> Arguments:
             if block.inputs is not None:
                 return carry.state, carry.tally, block.inputs
-            rows, block = next(participation.divided(block, program.cohorts, feed.send))
+            rows, block = next(participation.divided(block, program.cohorts, feed.for_cohort))
             state, tally = program.cohorts.take((carry.state, carry.tally), rows)
             assert block.inputs is not None
             return state, tally, block.inputs
 
         steps = compiled = self._compiler(carry, arguments, apart and apart.memory)
+        if setup.group.size > 1:
+            steps = Observed(compiled, setup.timesheet)
         if config.communication.participation < 1:
-            steps = participation.Sampling(steps, program.cohorts, feed.send)
+            steps = participation.Sampling(steps, program.cohorts, feed.for_cohort)
         if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
             steps = balance.Skipping(steps)
         if is_timed := setup.group.size > 1 or carry.shares is not None:
             steps = balance.Timed(steps, self._balancer, polls)
         if apart is not None:
-            steps = exchanges.Exchanging(steps, setup, planned, polls, apart)
+            steps = exchanges.Exchanging(steps, setup, planned, self._exchanging, apart)
         if averager is not None:
-            steps = exchanges.Sharing(steps, setup, planned, polls, averager)
+            steps = exchanges.Sharing(steps, setup, planned, self._exchanging, averager)
         if is_timed:
             steps = balance.Balancing(steps, self._balancer, polls, feed)
         return steps, carry, compiled
+
+    @contextlib.contextmanager
+    def _exchanging(self) -> Iterator[None]:
+        """Times an exchange that runs apart from the steps, for --balance and for the record."""
+        with self._polls.waiting(), self._setup.timesheet.waiting_for_peers():
+            yield
 
     def _take_steps(
         self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
@@ -260,8 +280,11 @@ class Loop:
                 break  # such a pause waits for no message
         report.send(carry)
         with polls.waiting():
+            jax.block_until_ready(carry.state)
+        with self._exchanging():
             carry = steps.close(carry)
         polls.vote(carry.step)
+        self._setup.timesheet.enter(DATA)  # until the feed has finished the piece that it is reading
         return carry, awake.seconds(), wish
 
 
@@ -289,31 +312,29 @@ class _LossReport:
         self._step, self._loss, self._sent_at = carry.step, loss, awake.seconds()
 
     def _total(self, carry: Carry) -> float:
-        return sum(_local_sums(self._setup, carry)[..., 0].ravel().tolist())
+        return sum(_local_totals(self._setup, carry)[..., Column.LOSS].ravel().tolist())
 
 
 def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
     """Takes over the states of runs that differ only in their seed."""
     assert len({progress.position for progress in runs}) == 1
     setup, program, first = setups[0], setups[0].program, runs[0]
-    sums = stack([_sums(setup, _loss_before(setup, one))[[*setup.workers]] for one in runs], axis=1)
-    tally = Tally(sums[..., 0], None, sums[..., 1:] if program.measured else None)
+    rows = [*setup.workers]
+    totals = stack([_totals(setup, _loss_before(setup, one))[rows] for one in runs], axis=1)
+    tally = Tally(totals)
     if is_watched:
-        never = np.zeros(sums.shape[:-1], np.int32)
+        never = np.zeros(totals.shape[:-1], np.int32)
         tally = tally._replace(first_nonfinite=never, infinite=infinite(setup))
     state = stack([one.state for one in runs], axis=1)
     state, tally = program.for_steps(program.placement.scatter((state, tally)))
     return Carry(state, tally, setup.steps_done(first), first.shares, first.exchange)
 
 
-def _local_sums(setup: Setup, carry: Carry) -> np.ndarray:
-    """Waits for the steps, and returns this process's sums, the loss first: [rows, seeds, 1 + n]."""
-    program, tally = setup.program, carry.tally
-    found = program.local.gather(
-        layout.view((tally.loss, tally.measurements), program.stepping, program.local)
-    )
-    shape = program.local.num_workers, found[0].size // program.local.num_workers, -1
-    return np.concatenate([one.reshape(shape) for one in found if one is not None], axis=2)
+def _local_totals(setup: Setup, carry: Carry) -> np.ndarray:
+    """Waits for the steps, and returns this process's `Tally.totals`: [workers, seeds, columns]."""
+    program = setup.program
+    found = program.local.gather(layout.view(carry.tally.totals, program.stepping, program.local))
+    return found.reshape(len(found), -1, found.shape[-1])
 
 
 def _progress_of(
@@ -321,11 +342,11 @@ def _progress_of(
     runs: Sequence[Progress],
     plans: Sequence[plan.Plan],
     carry: Carry,
-    losses: list[list[list[str]]],
+    totals: np.ndarray,
     seconds: float,
     watch: Watch | None,
 ) -> list[Progress]:
-    """Returns the runs after their steps, given the present workers' `_local_sums`."""
+    """Returns the runs after their steps, given the present workers' `_local_totals`."""
     program, after = setups[0].program, list[Progress]()
     state, start = program.of_all(carry.state), setups[0].steps_done(runs[0])
     taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
@@ -336,22 +357,24 @@ def _progress_of(
         earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
         watch.first_nonfinite = np.where(earlier > 0, earlier, found)
     for seed, (setup, before) in enumerate(zip(setups, runs, strict=True)):
-        present = {worker: row[seed] for worker, row in zip(setup.workers, losses, strict=True)}
         earlier = _loss_before(setup, before)
-        kept = _sums(setup, earlier).astype(str).tolist()  # for the lost workers
-        rows = [present.get(worker, row) for worker, row in enumerate(kept)]
-        sums, *measured = zip(*rows, strict=True)
-        named = dict(zip(program.measured, measured, strict=True)) or None
+        of_all = _totals(setup, earlier)  # a lost worker keeps its row
+        of_all[[*setup.workers]] = totals[:, seed]
+        examples = int(taken[seed]) * number_of(setup.batches.batch)
+        units = float(of_all[:, Column.UNITS].sum())
+        work = Work(carry.step - start, examples, units, seconds / len(runs))
+        setup.timesheet.add(setup.config.training.seed, work)
         after.append(
             before._replace(
                 state=state if len(runs) == 1 else jax.tree.map(itemgetter(np.s_[:, seed]), state),
                 epoch=before.epoch + is_complete,
                 offset=0 if is_complete else before.offset + carry.step - start,
-                loss=EpochLoss(sums, earlier.steps + int(taken[seed]), named),
+                loss=loss_of(setup, of_all, earlier.steps + int(taken[seed])),
                 exchange=carry.exchange,
                 shares=carry.shares,
                 traffic=before.traffic + plan.sent(setup, plans[seed], exchanged),
-                seconds=before.seconds + seconds / len(runs),
+                seconds=before.seconds + work.seconds,
+                examples=None if before.examples is None else before.examples + examples,
                 mean=None,
                 scores=None,
             )
@@ -371,11 +394,28 @@ def _with_reported_traffic(
 
 
 def _loss_before(setup: Setup, progress: Progress) -> EpochLoss:
-    return progress.loss if progress.offset else EpochLoss(("0",) * setup.config["workers"])
+    """Returns the sums that the next steps add to. An epoch or a validation starts them again."""
+    if progress.offset:
+        return progress.loss
+    of_workers = () if evaluation.is_due(setup, progress.epoch) else progress.loss.of_workers
+    return EpochLoss(("0",) * setup.config["workers"], of_workers=of_workers)
 
 
-def _sums(setup: Setup, loss: EpochLoss) -> np.ndarray:
-    """Returns float32 [W, 1 + n]. What an edited task has not measured so far in the epoch is NaN."""
-    missing = ("nan" if loss.steps else "0",) * len(loss.sums)
+def _totals(setup: Setup, loss: EpochLoss) -> np.ndarray:
+    """Returns the `Tally.totals` of all W workers, with the units at 0: float32 [W, columns].
+
+    A measurement is NaN if the task was edited to add it within this epoch.
+    """
+    count = len(loss.sums)
+    own = zip(*loss.of_workers or [WorkerLoss()] * count, strict=True)
+    missing = ("nan" if loss.steps else "0",) * count
     measured = ((loss.measurements or {}).get(name, missing) for name in setup.program.measured)
-    return np.array([loss.sums, *measured], np.float32).T
+    return np.array([loss.sums, ("0",) * count, *own, *measured], np.float32).T
+
+
+def loss_of(setup: Setup, totals: np.ndarray, steps: int) -> EpochLoss:
+    """Returns the loss in the `Tally.totals` of all W workers, who together took so many steps."""
+    columns = [*map(tuple, totals.T.astype(str).tolist())]
+    measured = dict(zip(setup.program.measured, columns[len(Column) :], strict=True))
+    of_workers = map(WorkerLoss, *columns[Column.OWN_LOSS : len(Column)])
+    return EpochLoss(columns[Column.LOSS], steps, measured or None, (*of_workers,))

@@ -5,6 +5,15 @@ from typing import Any, NamedTuple
 _OF_WORKERS = "worker_validation_"
 _MEASURED = ("training_", "protocol_", "gradient_norm", "consensus_distance/")
 
+COMPUTING, DATA, PEERS = "computing", "waiting_for_data", "waiting_for_peers"
+ACTIVITIES = (COMPUTING, DATA, PEERS, "scoring", "saving")
+"""What a process spends its time on. Saving includes the trackers and the callback."""
+OF_PROCESSES = "process_seconds_"
+_SPEED = ("examples_per_second", "units_per_second", "wall_seconds_per_update", OF_PROCESSES)
+
+Speed = dict[str, Any]
+"""See `EpochMetrics.speed`."""
+
 
 class EpochMetrics(NamedTuple):
     """A line of metrics.jsonl."""
@@ -34,6 +43,24 @@ class EpochMetrics(NamedTuple):
     `--layer-metrics` `gradient_norm`, `gradient_norm/LAYER` and `consensus_distance/LAYER`."""
     diverged: bool = False
     """Whether an active worker held NaN or infinity. The scores then mean nothing, even if finite."""
+    examples: int | None = None
+    """The examples that all workers have trained on. None in a run begun before release 0.10.0."""
+    worker_training_loss: list[float] | None = None
+    """Each worker's mean loss on its own batches since the previous validation; NaN without a step."""
+    worker_largest_loss: list[float] | None = None
+    """Each worker's largest loss in one of those steps."""
+    speed: Speed | None = None
+    """What the clocks have measured since the previous validation, or since the run was resumed.
+
+    Like `seconds`, these values differ between equal runs, and their names contain "second":
+
+    - `examples_per_second` of all workers in a second of training, and `units_per_second` of the
+      task's `count`, if it has one.
+    - `wall_seconds_per_update`, which includes scoring and saving.
+    - `process_seconds_computing`, and likewise `_waiting_for_data`, `_waiting_for_peers`, `_scoring`
+      and `_saving`: lists by process ID, with NaN for an absent process. An asynchronous run lists
+      its workers instead.
+    """
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""
@@ -41,10 +68,12 @@ class EpochMetrics(NamedTuple):
         step = self.updates - values.pop("mean_age")
         values["mean_updates"] = None if self.other_bytes_sent_per_worker is None else step
         by_worker, measured = values.pop("worker_scores") or {}, values.pop("measurements") or {}
+        speed = values.pop("speed") or {}
         return (
             _flat(values)
             | measured
             | {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
+            | speed
         )
 
     @classmethod
@@ -58,6 +87,7 @@ class EpochMetrics(NamedTuple):
         } or None
         names = [name for name in flat if name.startswith(_MEASURED) and name not in cls._fields]
         values["measurements"] = {name: values.pop(name) for name in names} or None
+        values["speed"] = {name: values.pop(name) for name in flat if name.startswith(_SPEED)} or None
         return cls(**_divided(values, cls._fields, ("validation_",)))
 
 

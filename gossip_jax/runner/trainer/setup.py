@@ -37,6 +37,7 @@ from gossip_jax.runner.trainer.program import Program, Programs
 from gossip_jax.runner.trainer.resident import Resident
 from gossip_jax.runner.trainer.state import Bill, Progress, Shares
 from gossip_jax.runner.trainer.step import FROZEN
+from gossip_jax.runner.trainer.timesheet import Timesheet
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
@@ -68,6 +69,7 @@ class Setup(NamedTuple):
     bill: Bill
     control: Control
     resident: Resident  # the examples that are on the devices
+    timesheet: Timesheet
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
     group: ProcessGroup = SINGLE_PROCESS
     examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
@@ -220,6 +222,7 @@ def set_up(
         bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
         control=Control(config, batches.num_steps),
         resident=Resident(),
+        timesheet=Timesheet(group),
         group=group,
         examples=_count_examples(batches, settings.workers, group) if is_weighted else None,
         warnings=batches.warnings,

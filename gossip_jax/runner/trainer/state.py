@@ -98,6 +98,20 @@ class Scores(NamedTuple):
     by_metric: dict[str, np.ndarray]  # each [W]
     counts: np.ndarray | None = None  # [W]: what each was averaged over, if their data differ
     of_mean: dict[str, float] | None = None
+    timesheets: Sequence[list[float]] = ()  # each process's `Timesheet.totals`, which travel with them
+
+
+class WorkerLoss(NamedTuple):
+    """A worker's loss on its own batches since the last validation. See `step.Column`."""
+
+    total: str = "0"  # as text, since JSON has no infinity
+    steps: str = "0"
+    largest: str = "0"
+
+    def mean_and_largest(self) -> tuple[float, float]:
+        """Returns the mean and the largest loss of a step; NaN if the worker took none."""
+        total, steps, largest = map(float, self)
+        return (total / steps, largest) if steps else (math.nan, math.nan)
 
 
 class EpochLoss(NamedTuple):
@@ -106,6 +120,7 @@ class EpochLoss(NamedTuple):
     sums: tuple[str, ...] = ()  # of each of the W workers; as text, since JSON has no infinity
     steps: int = 0  # in these sums
     measurements: dict[str, tuple[str, ...]] | None = None  # like `sums`, by recorded name
+    of_workers: tuple[WorkerLoss, ...] = ()  # of all W; also over earlier epochs without a validation
 
     @property
     def mean(self) -> float:
@@ -141,6 +156,8 @@ class Progress(NamedTuple):
     """Whether an active worker held NaN or infinity at the last pause; see `--on-nan continue`."""
     readings: Readings = MappingProxyType({})
     """The digests of what each worker has read from a user's source or stream."""
+    examples: int | None = 0
+    """How many all workers have trained on. None if an earlier release began the run."""
 
     @property
     def resumable(self) -> "Progress":

@@ -4,6 +4,7 @@
 """
 
 import dataclasses
+import enum
 import functools
 import math
 from collections.abc import Callable
@@ -45,12 +46,21 @@ FROZEN = "frozen"  # the task's frozen parameters, if it has any
 Traced = dict[str, PyTree]
 
 
+class Column(enum.IntEnum):
+    """What a step measures, by its place in a vector. The values of `Program.measured` follow."""
+
+    LOSS = 0  # of the batches of all workers, if their gradients are averaged by their counts
+    UNITS = 1  # the task's `count` of the worker's batch; 0 without one
+    OWN_LOSS = 2  # of the worker's batch
+    STEPS = 3  # 1; in a step that the worker skips, all columns are 0
+    LARGEST_LOSS = 4  # the own loss again, of which a tally keeps the maximum instead of the sum
+
+
 class Tally(NamedTuple):
     """What a worker notes while it trains."""
 
-    loss: Array  # float32: the sum over its steps in this epoch
-    first_nonfinite: Array | None  # int32: that step, or 0; None if the state is not watched
-    measurements: Array | None = None  # float32 [n]: likewise the sums of `Program.measured`
+    totals: Array  # float32: the sum of each `Column` and of each further measurement over its steps
+    first_nonfinite: Array | None = None  # int32: that step, or 0; None if the state is not watched
     infinite: Infinite | None = None  # if the state is watched
 
 
@@ -228,7 +238,7 @@ class Step:
         round: gj.Round,
         key: Array,
     ) -> tuple[WorkerState, Array]:
-        """Takes a step, whatever its round. Returns float32 [1 + n]: the loss and the measurements."""
+        """Computes a batch's gradient and applies it. Returns the state and the step's `Column`s."""
         learner, parts = self.learner(traced.get(FROZEN)), self.config.training.accumulate
 
         def gradient_at(params: PyTree) -> Gradient:
@@ -375,7 +385,7 @@ class Step:
     ) -> tuple[WorkerState, Array]:
         """Applies the optimizer and the protocol. An optimizer may call the loss by `gradient_at`."""
         params, opt_state = trained_params(state), state.opt_state
-        norms = self.gradient_norms(found.grads).values()
+        norms, own = self.gradient_norms(found.grads).values(), found
         found, weight = (found, None) if is_silent else self._pooled(found, round)
         if self.shared and not is_silent:
             found = found._replace(model_state=self._with_shared_mean(found.model_state, weight, round))
@@ -416,8 +426,9 @@ class Step:
         if has_two:
             model = optimizer.eval_params(self.config, self.usage, params, opt_state)
             params, opt_state = model, Trained(params, opt_state)
+        columns = found.loss, 0 if own.units is None else own.units, own.loss, 1, own.loss
         measured = [
-            one.astype(jnp.float32) for one in (found.loss, found.values, *norms) if one is not None
+            jnp.asarray(one, jnp.float32) for one in (*columns, found.values, *norms) if one is not None
         ]
         return WorkerState(params, opt_state, found.model_state), jnp.hstack(measured)
 
@@ -522,13 +533,18 @@ def _tallied(
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
     state, measured = update(state, given, round, key)
-    tally = tally._replace(loss=tally.loss + measured[0])
-    if tally.measurements is not None:
-        tally = tally._replace(measurements=tally.measurements + measured[1:])
+    tally = tally._replace(totals=_added(tally.totals, measured))
     if (first := tally.first_nonfinite) is not None:
         is_first = (first == 0) & ~is_healthy(state, tally.infinite or Infinite())
         tally = tally._replace(first_nonfinite=jnp.where(is_first, round.step, first))
     return state, tally
+
+
+def _added(totals: Array, measured: Array) -> Array:
+    """Adds a step's measurements. Before a first step the largest loss is 0, so it is added too."""
+    is_largest = np.arange(len(totals)) == Column.LARGEST_LOSS
+    have_steps = (totals[Column.STEPS] > 0) & (measured[Column.STEPS] > 0)
+    return jnp.where(is_largest & have_steps, jnp.maximum(totals, measured), totals + measured)
 
 
 def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:

@@ -1,10 +1,13 @@
 """A clock that stands still while the process is suspended, as by Ctrl-Z, and a stopwatch."""
 
+import contextlib
 import functools
 import math
 import os
 import threading
 import time
+from collections import defaultdict
+from collections.abc import Iterator
 
 _TICK = 0.25  # seconds
 _SHORTEST_SUSPENSION = 1.0  # seconds; twice the longest interval at which a clock is updated
@@ -67,20 +70,35 @@ os.register_at_fork(after_in_child=_ticking.cache_clear)  # a child does not inh
 
 
 class Stopwatch:
-    """Adds up the seconds spent in consecutive phases."""
+    """Adds up the seconds spent in consecutive phases.
+
+    Attributes:
+      phase: the present one.
+      spent: the seconds of each phase, up to the last call of `enter`.
+    """
 
     def __init__(self, phase: str):
-        self._spent = dict[str, float]()
-        self._phase, self._since = phase, seconds()
+        self.spent = defaultdict[str, float](float)
+        self.phase, self._since = phase, seconds()
 
     def enter(self, phase: str) -> None:
         """Switches to another phase."""
         now = seconds()
-        self._spent[self._phase] = self._spent.get(self._phase, 0.0) + now - self._since
-        self._phase, self._since = phase, now
+        self.spent[self.phase] += now - self._since
+        self.phase, self._since = phase, now
+
+    @contextlib.contextmanager
+    def during(self, phase: str) -> Iterator[None]:
+        """Switches to another phase, and back at the end."""
+        before = self.phase
+        self.enter(phase)
+        try:
+            yield
+        finally:
+            self.enter(before)
 
     def __str__(self) -> str:
         """Formats all phases, as in "3.0 s: compiling 2.0, training 1.0"."""
-        self.enter(self._phase)
-        parts = ", ".join(f"{what} {spent:.1f}" for what, spent in self._spent.items())
-        return f"{sum(self._spent.values()):.1f} s: {parts}"
+        self.enter(self.phase)
+        parts = ", ".join(f"{what} {spent:.1f}" for what, spent in self.spent.items())
+        return f"{sum(self.spent.values()):.1f} s: {parts}"

@@ -38,6 +38,7 @@ from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.spec._delayed import InFlight
 from tests.support.stored import state_at
+from tests.support.timings import untimed_metrics
 from tests.support.trainer import set_up, shards_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
@@ -141,13 +142,6 @@ def checkpoint(path, dataset, epoch: int, **changes: Any) -> Progress:
     return state_at(setup, RunDirectory(path).checkpoints, epoch)
 
 
-def lines(path) -> list[dict[str, Any]]:
-    return [
-        json.loads(line) | {"seconds": 0}
-        for line in (path / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
-    ]
-
-
 def result(path) -> dict[str, Any]:
     return json.loads((path / "result.json").read_text())["result"] | {"updates_per_second": 0}
 
@@ -171,7 +165,7 @@ def test_stop_names_the_worker_and_the_step_and_saves_the_run_as_it_was(
         error.value
     )
     assert not (tmp_path / "result.json").exists()
-    assert [line["epoch"] for line in lines(tmp_path)] == [1]
+    assert [line["epoch"] for line in untimed_metrics(tmp_path)] == [1]
     assert RunDirectory(tmp_path).checkpoints.epochs() == [1]
     assert np.asarray(health.finite_workers(checkpoint(tmp_path, digits, 1).state)).all()
     # It stops there again, and continues with another policy.
@@ -241,7 +235,7 @@ def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digit
     assert result(tmp_path)["consensus_distance"] == distance
     sent = last.traffic.bytes_sent
     assert sent[2] == first.traffic.bytes_sent[2] < sent[0]
-    assert all(line["training_loss"] is not None for line in lines(tmp_path))
+    assert all(line["training_loss"] is not None for line in untimed_metrics(tmp_path))
 
 
 def test_a_worker_that_only_received_the_nan_is_not_isolated(poison, digits, tmp_path):
@@ -292,7 +286,7 @@ def test_a_run_with_a_diverged_worker_resumes_bit_exactly(epoch, policy, poison,
     train(whole, digits, on_nan=policy)
     train(pieces, digits, on_nan=policy, epochs=epoch)
     train(pieces, digits, on_nan=policy)
-    assert lines(pieces) == lines(whole)
+    assert untimed_metrics(pieces) == untimed_metrics(whole)
     assert result(pieces) == result(whole)
 
 
@@ -313,7 +307,7 @@ def test_how_often_a_run_is_saved_does_not_change_the_recovery(every, poison, di
     poison((1, 12), (3, 15), (0, 30))
     train(tmp_path / "often", digits)
     train(tmp_path / "seldom", digits, checkpoint_every=every)
-    assert lines(tmp_path / "seldom") == lines(tmp_path / "often")
+    assert untimed_metrics(tmp_path / "seldom") == untimed_metrics(tmp_path / "often")
     assert result(tmp_path / "seldom") == result(tmp_path / "often")
 
 
@@ -329,7 +323,7 @@ def test_a_worker_that_diverges_in_an_epoch_that_is_not_validated_is_found(
     for text in shown:
         assert "worker 1 became NaN or infinite at step 12, in epoch 2" in text
         assert "worker 3 became NaN or infinite at step 22, in epoch 3" in text
-    assert lines(tmp_path / "None") == lines(tmp_path / "1")
+    assert untimed_metrics(tmp_path / "None") == untimed_metrics(tmp_path / "1")
     assert result(tmp_path / "None") == result(tmp_path / "1")
 
 
@@ -401,7 +395,9 @@ def test_a_worker_restarts_at_the_end_of_its_epoch_wherever_the_run_pauses(
     assert "step 12, in epoch 2: restarted" in train(
         tmp_path / "paused", digits, on_nan="restart", epochs=3
     )
-    for found, expected in zip(lines(tmp_path / "paused"), lines(tmp_path / "whole"), strict=True):
+    for found, expected in zip(
+        untimed_metrics(tmp_path / "paused"), untimed_metrics(tmp_path / "whole"), strict=True
+    ):
         assert found == {name: pytest.approx(value, rel=1e-5) for name, value in expected.items()}
 
 
@@ -409,7 +405,7 @@ def test_a_healthy_run_is_the_same_under_every_policy(digits, tmp_path):
     outcomes = []
     for policy in ("stop", "isolate", "restart", "continue"):
         train(tmp_path / policy, digits, on_nan=policy, epochs=2)
-        outcomes.append((lines(tmp_path / policy), result(tmp_path / policy)))
+        outcomes.append((untimed_metrics(tmp_path / policy), result(tmp_path / policy)))
     assert all(outcome == outcomes[0] for outcome in outcomes)
 
 
@@ -449,7 +445,9 @@ def test_a_run_whose_workers_drop_out_is_the_same_on_every_backend(digits, tmp_p
     assert ours["exchanges"] == theirs["exchanges"]
     # Of 360 images, an accuracy may differ by one.
     assert ours["worker_accuracy"] == pytest.approx(theirs["worker_accuracy"], abs=1.5 / 360)
-    losses = [[line["training_loss"] for line in lines(tmp_path / n)] for n in ("pmap", "vmap")]
+    losses = [
+        [line["training_loss"] for line in untimed_metrics(tmp_path / n)] for n in ("pmap", "vmap")
+    ]
     np.testing.assert_allclose(*losses, rtol=1e-4)
 
 
@@ -461,7 +459,7 @@ def test_workers_that_drop_out_communicate_less_and_resume_bit_exactly(digits, t
     assert 0.1 < share < 0.5
     train(tmp_path / "pieces", digits, drop_rate=0.5, epochs=2)
     train(tmp_path / "pieces", digits, drop_rate=0.5)
-    assert lines(tmp_path / "pieces") == lines(tmp_path / "whole")
+    assert untimed_metrics(tmp_path / "pieces") == untimed_metrics(tmp_path / "whole")
     assert result(tmp_path / "pieces") == result(tmp_path / "whole")
 
 

@@ -100,13 +100,13 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     jax.tree.map(functools.partial(same, rtol=2**-23), left.state, theirs)
     assert own is not None
     assert metrics is not None
-    free: dict[str, Any] = {"seconds": 0}
+    free: dict[str, Any] = {"seconds": 0, "speed": None}
     if config.communication.peers == "graph":  # its routes are active even without their workers
         free["bytes_sent_per_worker"] = 0
     found, expected = own._replace(**free).flat(), metrics._replace(**free).flat()
     expected["worker_validation_accuracy"][GONE] = np.nan  # an isolated worker still has a score
     assert found == {
-        name: pytest.approx(value, rel=1e-5, nan_ok=name == "worker_validation_accuracy")
+        name: pytest.approx(value, rel=1e-5, nan_ok=name.startswith("worker_"))
         for name, value in expected.items()
     }
     (here, there) = evaluation.result(three, left), evaluation.result(whole, isolated)

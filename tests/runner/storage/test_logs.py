@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from gossip_jax.runner.storage import logs
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.results import ACTIVITIES, EpochMetrics, Result
 
 RUN = ("--width", "8", "--epochs", "3", "--backend", "vmap", "--checkpoint-every", "1")
 TAGS = {
@@ -66,8 +66,20 @@ def test_tensorboard_shows_what_a_run_measured():
     for worker, accuracy in enumerate(result()["worker_accuracy"]):
         assert shown[f"test/worker_accuracy/{worker}"] == [(27, pytest.approx(accuracy))]
     assert shown["test/rank0_accuracy"] == [(27, pytest.approx(result()["rank0_accuracy"]))]
+    recorded = {
+        "worker_loss/mean/3": [line["worker_training_loss"][3] for line in metrics],
+        "worker_loss/largest/3": [line["worker_largest_loss"][3] for line in metrics],
+        "process_seconds/scoring/0": [line["process_seconds_scoring"][0] for line in metrics],
+        "speed/examples_per_second": [line["examples_per_second"] for line in metrics],
+    }
+    for tag, values in recorded.items():
+        assert [value for _, value in shown[tag]] == pytest.approx(values)
     assert {*shown} - {*TAGS} == {
         "speed/updates_per_second",
+        "speed/examples_per_second",
+        "speed/wall_seconds_per_update",
+        *(f"process_seconds/{activity}/0" for activity in ACTIVITIES),
+        *(f"worker_loss/{of}/{worker}" for of in ("mean", "largest") for worker in range(4)),
         "test/rank0_accuracy",
         "test/aggregate_accuracy",
         *(f"test/worker_accuracy/{worker}" for worker in range(4)),

@@ -1,7 +1,5 @@
 """A run resumes bit-exactly in the middle of a period, or with a message in flight."""
 
-import json
-
 import jax
 import jax.numpy as jnp
 import optax
@@ -9,6 +7,7 @@ import pytest
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.storage import leaves
+from tests.support.timings import untimed_metrics
 
 # An epoch has nine steps, so it ends inside a period of four, and inside a delay of one.
 SMALL = ["--width", "8", "--p", "0.5", "--backend", "vmap"]
@@ -45,12 +44,4 @@ def test_a_run_resumes_bit_exactly(protocol, shallow_mlp, train_cli, tmp_path):
     ):
         code, _, message = train_cli(*arguments)
         assert code == 0, message
-    assert figures(parts) == figures(whole)
-
-
-def figures(out) -> list[dict]:
-    lines = (out / "metrics.jsonl").read_text().splitlines()
-    found = [json.loads(line) for line in lines]
-    for line in found:
-        del line["seconds"]
-    return found
+    assert untimed_metrics(parts) == untimed_metrics(whole)

@@ -91,7 +91,10 @@ def read(run: PlannedRun, results: Path) -> Record:
 def outcome(result: Result, metrics: Sequence[EpochMetrics]) -> str:
     """Returns a run's exact results without its timings, as text so that NaN equals NaN."""
     return repr(
-        (result._replace(updates_per_second=0.0), [one._replace(seconds=0.0) for one in metrics])
+        (
+            result._replace(updates_per_second=0.0),
+            [one._replace(seconds=0.0, speed=None) for one in metrics],
+        )
     )
 
 

@@ -33,16 +33,13 @@ def test_each_exchange_takes_effect_once_and_on_time_however_the_workers_change(
         config=SimpleNamespace(communication=SimpleNamespace(overlap=delay)),
     )
     inner = SimpleNamespace(take=lambda carry, block, limit: carry._replace(step=limit))
-    polls, block = (
-        SimpleNamespace(waiting=contextlib.nullcontext),
-        Block(range(0), np.zeros(0), None, None),
-    )
+    block = Block(range(0), np.zeros(0), None, None)
     carry, after_pause = Carry(WorkerState(None, (None, None), None), None, 0), False
     for step, (at_its_step, then) in enumerate(rounds, 1):  # it pauses after every step
         communicates = np.array([after_pause, at_its_step])
         plan = Plan(SimpleNamespace(step=[step - 1]), None, communicates, 1, step, None, {})
         carry, after_pause = (
-            Exchanging(inner, setup, plan, polls, exchanges).take(carry, block, step),
+            Exchanging(inner, setup, plan, contextlib.nullcontext, exchanges).take(carry, block, step),
             then,
         )
     drawn = [step for step, (at_its_step, _) in enumerate(rounds, 1) if at_its_step]

@@ -46,16 +46,22 @@ def streaming(example):
 
 @pytest.mark.slow
 def test_the_next_interval_is_read_during_the_steps():
-    has_stepped, waits = threading.Event(), []
+    has_stepped, has_read, waits = threading.Event(), threading.Event(), []
 
     def example(worker, first_step):
         if first_step > 1:
             waits.append(has_stepped.wait(60))
+        if len(waits) == 2:
+            has_read.set()
         return 0
 
+    def on_step(step, loss):
+        has_stepped.set()
+        assert has_read.wait(60)  # reading ends with the steps
+
     setup = set_up(streaming(example), **TWO, shares=(2, 1))
-    Loop([setup], Hooks(on_step=lambda *_: has_stepped.set())).train([initial_progress(setup)])
-    assert waits == [True, True]
+    Loop([setup], Hooks(on_step=on_step)).train([initial_progress(setup)])
+    assert waits[:2] == [True, True]
 
 
 @pytest.mark.slow

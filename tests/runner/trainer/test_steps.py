@@ -1,7 +1,6 @@
 """The host's loop gives the library's epoch, however it dispatches the steps and wherever it pauses."""
 
 import dataclasses
-import json
 import signal
 from types import SimpleNamespace
 
@@ -26,6 +25,7 @@ from gossip_jax.runner.trainer.steps.workload import Workload
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import hlo
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
+from tests.support.timings import untimed_metrics
 from tests.support.trainer import shards_of
 
 
@@ -198,12 +198,6 @@ def test_pauses_and_a_shorter_last_interval_change_no_bit_and_compile_nothing(op
     assert len(setup.program.steps) == 1
 
 
-def lines(out):
-    return [
-        json.loads(line) | {"seconds": 0} for line in (out / "metrics.jsonl").read_text().splitlines()
-    ]
-
-
 @pytest.mark.slow
 def test_a_signal_saves_the_next_step_from_which_the_run_resumes_bit_exactly(
     heavy, monkeypatch, tmp_path, capsys
@@ -217,7 +211,7 @@ def test_a_signal_saves_the_next_step_from_which_the_run_resumes_bit_exactly(
     resumed = runner.train(TASK, runner.Config(resume=tmp_path / "run", checkpoint_seconds=0.0))
     assert "resumed at step 1 of 20" in capsys.readouterr().out
     assert_close(runner.load_model(resumed), runner.load_model(whole), 0)
-    assert lines(resumed.path) == lines(whole.path)
+    assert untimed_metrics(resumed.path) == untimed_metrics(whole.path)
 
 
 @pytest.mark.slow_but_one

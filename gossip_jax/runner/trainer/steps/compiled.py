@@ -4,8 +4,10 @@
 """
 
 import abc
+import contextlib
 import functools
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 
 import jax
 import numpy as np
@@ -29,7 +31,10 @@ class Compiled(abc.ABC):
     Attributes:
       programs: by name.
       memory: what a device needs, by the compiler's figures; None if it gives none.
+      fastest_step: the fewest seconds that a fused step has taken, as far as `Observed` has seen.
     """
+
+    fastest_step = math.inf
 
     def __init__(
         self,
@@ -230,6 +235,17 @@ class Looped(Fused):
 class Split(Compiled):
     """The program "gradient", and then "exchange", or "silent", which holds no collective."""
 
+    _on_gradient: Callable[[jax.Array], object] | None = None
+
+    @contextlib.contextmanager
+    def observed(self, on_gradient: Callable[[jax.Array], object]) -> Iterator[None]:
+        """Meanwhile passes on each step's loss, which is ready when the step's gradient is."""
+        self._on_gradient = on_gradient
+        try:
+            yield
+        finally:
+            self._on_gradient = None
+
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
         total = self._compile_gradient(state, inputs)
@@ -242,6 +258,8 @@ class Split(Compiled):
     ) -> tuple[WorkerState, Tally, int]:
         index, update = self._number(indices.start), "exchange" if communicates else "silent"
         total = self._gradient(state, inputs, index)
+        if self._on_gradient is not None:
+            self._on_gradient(total.loss)
         state, tally = self._run(update, state, tally, total, inputs.shared, index)
         return state, tally, 1
 

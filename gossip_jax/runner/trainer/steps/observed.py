@@ -1,0 +1,82 @@
+"""Measures how long the devices wait for other processes within compiled steps.
+
+A thread notes when each program ends, so the steps themselves wait for nothing more. Split steps have
+a program of their own for the exchange and the optimizer, and its whole time counts as waiting.
+
+In a fused program the exchange cannot be timed alone. The wait is then what a launch takes beyond its
+computation, which lasted no longer than the fastest steps so far, nor, on a CPU, longer than the CPU
+time used. So if every step on an accelerator is fused with an exchange, the exchange's shortest
+duration counts as computing.
+"""
+
+import contextlib
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import jax
+from jax import Array
+from typing_extensions import override
+
+from gossip_jax._base import axis
+from gossip_jax.runner.trainer.results import COMPUTING
+from gossip_jax.runner.trainer.steps.compiled import Compiled, Split
+from gossip_jax.runner.trainer.steps.interface import Block, Carry, Wrapper
+from gossip_jax.runner.trainer.timesheet import Timesheet
+from gossip_jax.runner.util import awake
+
+
+class Observed(Wrapper):
+    """Moves the seconds in which compiled steps wait from a timesheet's computing to its peers."""
+
+    def __init__(self, inner: Compiled, timesheet: Timesheet):
+        super().__init__(inner)
+        self._compiled, self._timesheet = inner, timesheet
+        self._computed_before, self._is_on_cpu = timesheet.spent[COMPUTING], axis.is_on_cpu()
+        self._thread = ThreadPoolExecutor(1)
+        self._began, self._waited = (0.0, 0.0), 0.0
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        compiled, first = self._compiled, carry.step - block.steps.start
+        if isinstance(compiled, Split):
+            if not block.communicates[first]:
+                return compiled.take(carry, block, limit)
+            with compiled.observed(lambda loss: self._thread.submit(self._begin, loss)):
+                after = compiled.take(carry, block, limit)
+        else:
+            self._thread.submit(self._begin, carry.tally.totals)
+            after = compiled.take(carry, block, limit)
+        steps = after.step - carry.step
+        communicates = bool(block.communicates[first : first + steps].any())
+        self._thread.submit(self._end, after.tally.totals, steps, communicates)
+        return after
+
+    @override
+    def close(self, carry: Carry) -> Carry:
+        carry = super().close(carry)
+        self._thread.shutdown()
+        # The devices may also have waited while the host was waiting for data.
+        computed = self._timesheet.spent[COMPUTING] - self._computed_before
+        self._timesheet.move_to_peers(COMPUTING, min(self._waited, computed))
+        return carry
+
+    def _begin(self, result_before: Array) -> None:
+        self._began = _clocks_after(result_before)
+
+    def _end(self, result: Array, steps: int, communicates: bool) -> None:
+        ended, compiled, computed = _clocks_after(result), self._compiled, 0.0
+        seconds, used = ended[0] - self._began[0], ended[1] - self._began[1]
+        if not isinstance(compiled, Split):
+            compiled.fastest_step = min(compiled.fastest_step, seconds / steps)
+            computed = min(steps * compiled.fastest_step, used if self._is_on_cpu else math.inf)
+        if communicates:
+            self._waited += seconds - computed
+
+
+def _clocks_after(result: Array) -> tuple[float, float]:
+    """Waits for a result, and returns the time and the process's CPU time."""
+    # A later step may have taken over its buffer. And if a program has failed, the loop raises that.
+    with contextlib.suppress(RuntimeError, ValueError):
+        jax.block_until_ready(result)
+    return awake.seconds(), time.process_time()
