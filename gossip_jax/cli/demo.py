@@ -2,18 +2,18 @@
 
 import dataclasses
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import tyro
-from matplotlib.figure import Figure
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, ProtocolName, Resolved, resolve
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
-from gossip_jax.runner.report.document import COLORS, MARKERS
+from gossip_jax.runner.report.document import COLORS, MARKERS, Axis, Figure, Panel, Series, chart
+from gossip_jax.runner.report.static_charts import write_png
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.display import result_grid
 from gossip_jax.runner.run.run import Run
@@ -38,6 +38,7 @@ SETTINGS = Config(
     backend="vmap",  # programs compile and warm up concurrently, which could deadlock on several GPUs
 )
 _FREQUENCY = 1 / 32  # of communication, for the protocols that can communicate rarely
+_BASELINES = {"all_reduce": "with All-reduce", "no_communication": "without communication"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,7 +88,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 announce(f"{len(results)}/{len(setups)} {name}: done")
         finally:
             compiler.shutdown(cancel_futures=True)
-        plot(results).savefig(out / "accuracy.png", dpi=150)
+        write_png(plot(results), out / "accuracy.png")
     console.print(result_grid(results, resolve(SETTINGS).task.metric).rich(console.width))
     announce(conclusion(results))
     announce(f"plot: {out / 'accuracy.png'}")
@@ -111,32 +112,30 @@ def _accuracy(result: Result) -> float:
 
 
 def conclusion(results: Mapping[str, Result]) -> str:
-    """Compares the most accurate protocol that saves bytes with All-reduce and no communication."""
-    saving = [name for name, one in results.items() if 0 < one.share_of_all_reduce_bytes < 1]
-    best = max(saving or results, key=lambda name: _accuracy(results[name]))
-    others = "".join(
-        f"; {name} reaches {_accuracy(results[name]):.4f}"
-        for name in ("all_reduce", "no_communication")
-        if name in results and name != best
-    )
-    return (
-        f"With {percent(results[best].share_of_all_reduce_bytes)} of All-reduce's bytes, the workers "
-        f"of {best} reach a test accuracy of {_accuracy(results[best]):.4f} on average{others}."
-    )
+    """Returns a sentence with the range of the protocols' results, and the two baselines."""
+    shown = [one for name, one in results.items() if name not in _BASELINES] or [*results.values()]
+    sent = _span(percent, [one.share_of_all_reduce_bytes for one in shown])
+    reached = _span("{:.3f}".format, [*map(_accuracy, shown)])
+    baselines = [
+        f"{_accuracy(results[name]):.3f} {text}" for name, text in _BASELINES.items() if name in results
+    ]
+    against = f", against {' and '.join(baselines)}" if baselines else ""
+    return f"With {sent} of All-reduce's bytes, workers reach an accuracy of {reached}{against}."
+
+
+def _span(to_text: Callable[[float], str], values: Sequence[float]) -> str:
+    return " to ".join(dict.fromkeys(map(to_text, (min(values), max(values)))))
 
 
 def plot(results: Mapping[str, Result]) -> Figure:
     """Plots each protocol's accuracy against its bytes. One that sends nothing is a line."""
-    figure = Figure(figsize=(8, 4.5), layout="constrained")
-    axes = figure.add_subplot(xscale="log", title="Four workers on handwritten digits")
-    axes.set(xlabel="MB sent by a worker (log scale)", ylabel="test accuracy, mean over the workers")
-    styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
+    series, styles = [], zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
     for (name, result), (color, marker) in zip(results.items(), styles, strict=False):
-        if sent := result.bytes_sent_per_worker / 1e6:
-            axes.plot(sent, _accuracy(result), marker, color=color, markersize=9, label=name)
-        else:
-            axes.axhline(_accuracy(result), color=color, linestyle="--", label=name)
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.grid(alpha=0.3)
-    figure.legend(loc="outside right upper", frameon=False)
-    return figure
+        sent = result.bytes_sent_per_worker / 1e6
+        x, dash, marker = ([sent], "", marker) if sent else ([], "--", "")
+        series.append(Series(name, x, [_accuracy(result)], color, dash, marker))
+    axes = (
+        Axis("MB sent by a worker (log scale)", is_log=True),
+        Axis("test accuracy, mean over workers"),
+    )
+    return Figure(chart(*axes, [Panel("Four workers on handwritten digits", series)]), caption="")

@@ -318,9 +318,9 @@ def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, capsys, t
         assert accuracy[protocol] > accuracy["all_reduce"] - 0.02
         assert result[protocol]["share_of_all_reduce_bytes"] < 0.06
     assert accuracy["no_communication"] < accuracy["elastic_gossip"] - 0.03
-    best, shown = max(names[1:3], key=accuracy.get), " ".join(capsys.readouterr().out.split())
-    assert f"of {best} reach a test accuracy of {accuracy[best]:.4f}" in shown
-    assert f"no_communication reaches {accuracy['no_communication']:.4f}." in shown
+    everyone, *gossip, alone = (f"{accuracy[name]:.3f}" for name in names)
+    conclusion = f"{max(gossip)}, against {everyone} with All-reduce and {alone} without communication."
+    assert conclusion in " ".join(capsys.readouterr().out.split())
 
 
 @pytest.mark.slow

@@ -11,7 +11,10 @@ import numpy as np
 import pytest
 
 from gossip_jax import cli, graphs
+from gossip_jax.cli import train
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.schedules import GraphName
+from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import sources
@@ -132,6 +135,15 @@ def test_the_commands_of_the_manual_have_the_flags_that_it_gives_them(capsys, mo
     assert len(lines) > 10
     for _, command, *arguments in lines:
         assert {one for one in arguments if one.startswith("--")} <= flags[command], arguments
+
+
+def test_the_manual_trains_built_in_tasks_with_valid_settings():
+    script = "".join(block for page in PAGES if "results" not in page for block in blocks(page, "sh"))
+    lines = re.findall(r"^gossip-jax train (.*)", script.replace("\\\n", " "), re.MULTILINE)
+    lines = [line for line in lines if not re.search(r"--(task|resume|workers auto|init-from)", line)]
+    assert len(lines) > 5
+    for line in lines:
+        require_effect(resolve(train.parse(shlex.split(line, comments=True)).run))
 
 
 def test_the_headline_of_the_readme_is_that_of_the_report():
