@@ -176,8 +176,8 @@ class Backlog:
             if run.source is None:
                 raise
             raise ValueError(
-                f"{error}. A row keeps the checkpoints that other rows need while it trains: to train it "
-                f"again, move {run.source} elsewhere"
+                f"{error}. A row keeps the checkpoints that other rows need while it trains: to train "
+                f"it again, move {run.source} elsewhere"
             ) from error
         return set_up(config, dataset, programs)
 

@@ -156,7 +156,7 @@ class SweepOptions:
         return [run for run in found if guess or run.source is None or run.source.exists()]
 
     def source_run(self, table: Table, row: Row, seed: int) -> PlannedRun | None:
-        """Returns the run of the table that a row starts from; of its first choice while it is tuned."""
+        """Returns the run that a row starts from. While that row is tuned, this is a guess."""
         if (source := table.source_of(row)) is None:
             return None
         return self._run(table, self._chosen(table, source) or source.at(source.choices[0]), seed)
@@ -192,9 +192,7 @@ class SweepOptions:
         step, length = split_step(row.config["init_from"])[1], source.training.steps
         is_beyond = bool(step and length and step > length)
         if is_beyond and self.steps is None:
-            raise ValueError(
-                f"table: row {row.label} starts from step {step} of a run of {length} steps"
-            )
+            raise ValueError(f"row {row.label} starts from step {step} of a run of {length} steps")
         return None if is_beyond or self.epochs is not None else step
 
     @functools.cached_property

@@ -40,11 +40,18 @@ def how_to_branch(run: Path) -> str:
     return f"start a new run from it with {flag('init_from', str(run))}"
 
 
+def _steps_before(setup: Setup, stored: Mapping[str, Any]) -> int:
+    return stored.get("steps") or stored["epochs"] * setup.updates_per_epoch
+
+
+def is_extended(setup: Setup, stored: Mapping[str, Any]) -> bool:
+    """Returns whether the run is now longer than by its `stored` settings."""
+    return setup.batches.num_steps > _steps_before(setup, stored)
+
+
 def refusal(setup: Setup, stored: Mapping[str, Any]) -> str | None:
     """Returns why the steps that were added to a run with the `stored` settings are useless, if so."""
-    config = setup.config
-    before = stored.get("steps") or stored["epochs"] * setup.updates_per_epoch
-    now = setup.steps_after(config["epochs"])
+    config, before, now = setup.config, _steps_before(setup, stored), setup.batches.num_steps
     if now <= before or config["schedule"] != OWN or (schedule := config.task.own().schedule) is None:
         return None
     counts = np.linspace(before, min(now, 2**31) - 1, min(now - before, _SAMPLED_STEPS))

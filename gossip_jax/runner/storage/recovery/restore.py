@@ -222,11 +222,9 @@ class _Survey:
     def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
         """Raises ValueError if the code or the data have changed, unless the user accepts that."""
         setup, group, checkpoints = self._setup, self._group, self._journal.checkpoints
-        start_over = (
-            f"{extension.how_to_branch(checkpoints.path.parent)}; or {checkpoints.how_to_start_over}"
-        )
-        if not self._journal.has_directory:
-            start_over = checkpoints.how_to_start_over
+        start_over = checkpoints.how_to_start_over
+        if self._journal.has_directory:
+            start_over = f"{extension.how_to_branch(checkpoints.path.parent)}; or {start_over}"
         is_survivor = any(part.name is None for part in self.own(self.parts))
         starts = changes.starts_in(notes)
         own = changes.since(starts, setup.identity, setup.local_workers, replays=not is_survivor)
@@ -240,6 +238,10 @@ class _Survey:
             if one and not is_accepted
         ]:
             message = found.refusal(f"the run in {checkpoints.path.parent}", start_over)
+            if "controller" in found.changed and extension.is_extended(setup, notes["settings"]):
+                message += (
+                    ". A controller that reads the run's length decides otherwise in a longer run"
+                )
             agreement.refuse(group, message, culprits)
         if found and any(one["updates"] != setup.steps_after(one["epoch"]) for one in notes["metrics"]):
             agreement.refuse(group, f"{found}, and with it the length of an epoch: {start_over}", ())
