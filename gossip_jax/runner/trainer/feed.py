@@ -1,4 +1,9 @@
-"""The trainer's input: puts the batches of consecutive steps on the devices, a block at a time."""
+"""The trainer's input: puts the batches of consecutive steps on the devices, a block at a time.
+
+A block holds what some consecutive steps read: each worker's batches, and the communication rounds.
+While the steps use one block, a thread sends the next to the devices. Arrays are indexed directly.
+A source or a stream is read in pieces by `ReadAhead`, and blocks are cut from those pieces.
+"""
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -31,23 +36,23 @@ from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")
 
-_BLOCKS_AHEAD = 3  # that are read, with the present one
-_FIRST_STEPS = 8  # of the first block that has to be read
+_BLOCKS_AHEAD = 3  # blocks for which a source or a stream is read, including the present one
+_FIRST_STEPS = 8  # steps in the first block of a source or a stream
 
 
 class Form(NamedTuple):
-    """What blocks are like."""
+    """The size of the blocks, and where their examples are. `Compiler` chooses it for the steps."""
 
-    steps: int  # at most
+    steps: int  # the most steps in a block
     size: int  # the most bytes that are sent for one worker, unless a single step needs more
-    is_resident: bool = False  # whether the examples stay on the devices
+    is_resident: bool = False  # whether the shards stay on the devices, and blocks hold indices
 
 
 class Feed:
-    """The inputs of runs that differ only in their seed. Call `seek` and `use` first.
+    """Provides the blocks of runs that differ only in their seed. Call `seek` and `use` first.
 
     Attributes:
-      plans: of each run, for the present epoch.
+      plans: each run's rounds in the present epoch.
       batch: the shapes of that epoch's batches.
     """
 
@@ -76,7 +81,11 @@ class Feed:
         self._constants = program.stepping.share((stack([one.step_key for one in setups]), traced))
 
     def seek(self, plans: Sequence[plan.Plan], runs: Sequence[Progress]) -> None:
-        """Prepares the steps after a pause. Raises ValueError if the task's source or stream fails."""
+        """Moves to the runs' next step after a pause, and shuffles or reads the data for that step.
+
+        Raises:
+          ValueError: the task's source or stream failed.
+        """
         step, shares = self._setup.steps_done(runs[0]), runs[0].shares
         self.plans, self._block, self._next = [*plans], None, None
         self._first_step = step if self._first_step is None else self._first_step
@@ -91,7 +100,7 @@ class Feed:
         self._read_ahead(step, shares)
         first = [*self._pieces(step, step + 1, shares)]
         pieces = [*map(self._ahead.get, first)]
-        if pieces and self._batches[0].is_streamed:  # its shapes may change with the epoch
+        if pieces and self._batches[0].is_streamed:  # a stream may pad each epoch differently
             self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
 
     def serve(
@@ -103,8 +112,8 @@ class Feed:
     ) -> T:
         """Returns the result of `take_steps`, and meanwhile prepares the blocks up to the step `end`.
 
-        See `ReadAhead.serve`. Sending takes a thread too, since a GPU runs a compiled loop in the
-        thread that launches it.
+        `ReadAhead.serve` explains the other arguments. Blocks are sent to the devices from a further
+        thread, since a GPU blocks the thread that launches a compiled loop.
         """
         with ThreadPoolExecutor(1) as sender:
             self._sender = sender, end
@@ -129,7 +138,7 @@ class Feed:
         return [*found]
 
     def use(self, form: Form) -> bool:
-        """Gives the next blocks a form. Returns False if the examples cannot stay on the devices."""
+        """Sets the form of the next blocks. Returns False if resident shards do not fit in memory."""
         self._rows, self._block = self._resident_rows() if form.is_resident else None, None
         each = 4 * number_of(self.batch) if form.is_resident else num_bytes(self.batch)
         self._length = min(form.steps, self._setup.updates_per_epoch, form.size // each or 1)
@@ -148,7 +157,7 @@ class Feed:
                 block = sent and sent.result()
                 self._read_ahead(carry.step, carry.shares)
                 self._block = block or self._from(carry.step)
-        # With shares, it is not known yet what the next block holds.
+        # With --balance the shares may change before the next block, so it cannot be sent ahead.
         if self._sender and self._next is None and self._shares is None:
             sender, end = self._sender
             if self._block.steps.stop < end:
@@ -161,7 +170,7 @@ class Feed:
             return self._send(steps, rows, trains)
 
     def _steps_done(self, step: int, shares: Shares | None) -> dict[int, int]:
-        """Returns the own steps of this process's workers."""
+        """Returns how many of the run's first steps each local worker takes: fewer, with --balance."""
         (done,) = plan.own_steps(self._setup, shares, np.array([step]))[:, self._local].tolist()
         return dict(zip(self._setup.local_workers, done, strict=True))
 
@@ -189,6 +198,7 @@ class Feed:
         return (key for _, key in sorted(found))
 
     def _from(self, step: int) -> Block:
+        """Returns the block that begins after a number of steps."""
         steps, part = range(step, self._end(step)), slice(1 + step - self.plans[0].first_step, None)
         communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
         trains = plan.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
@@ -197,13 +207,14 @@ class Feed:
         return Block(steps, communicates, trains, inputs)
 
     def _end(self, step: int) -> int:
+        """Returns the last step of the block that begins after a number of steps."""
         setup = self._setup
         end = min(step + self._length, self.plans[0].last_step)
         if self._ahead is not None:  # blocks grow, so that the first steps need not wait for a long one
             end = min(end, step + max(step - (self._first_step or 0), _FIRST_STEPS))
         if self._is_sampled:  # the next period has other cohorts
             end = min(end, (step // setup.config.sync_period + 1) * setup.config.sync_period)
-        # A block ends before a slow worker's next epoch, which has another order.
+        # A block ends before a slow worker's next epoch, which shuffles its shard anew.
         own_steps = plan.own_steps(setup, self._shares, np.arange(step, end + 1))
         epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
         return step + int((own_steps[1:] <= epoch_ends).all(axis=1).sum())
@@ -251,7 +262,7 @@ class Feed:
     def _read(
         self, seed: int, worker: int, steps: np.ndarray
     ) -> Iterator[tuple[np.ndarray | slice, PyTree]]:
-        """Yields a worker's batches in parts, each with its places among the steps."""
+        """Yields a worker's batches piece by piece, each with an index into `steps`."""
         batches = self._batches[seed]
         if self._ahead is None:
             yield slice(None), batches.read(worker, steps)
@@ -292,7 +303,7 @@ class Feed:
 
 
 def _require_like(batch: PyTree, batches: PyTree) -> None:
-    """Raises ValueError unless the batches of several steps can be put into a block of such a batch."""
+    """Raises ValueError unless each step's batch in `batches` has the shapes and dtypes of `batch`."""
     expected, found = jax.tree.leaves(batch), jax.tree.leaves(batches)
     if jax.tree.structure(batch) != jax.tree.structure(batches) or not all(
         one.shape == other.shape[1:]

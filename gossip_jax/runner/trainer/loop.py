@@ -1,4 +1,12 @@
-"""The synchronous training loop, from pause to pause. Where it pauses has no effect on the result."""
+"""The synchronous training loop.
+
+It trains from one pause to the next. At a pause all steps have ended, so the run can be checked for
+NaN, validated and saved. Each epoch ends with a pause, and a signal or a due checkpoint can cause one
+within an epoch. Where the loop pauses has no effect on the result.
+
+Between two pauses, `Loop.prepare` draws the communication rounds and finds or compiles the steps. Then
+`Loop._take_steps` gets blocks of batches from the feed, and launches the steps on them.
+"""
 
 import contextlib
 import dataclasses
@@ -42,13 +50,14 @@ _SECONDS_BETWEEN_REPORTS = 0.5
 
 
 class Hooks(NamedTuple):
-    """How a caller follows the training. All but `on_phase` may be called in another thread."""
+    """Callbacks that follow and pause the training. All but `on_phase` may be called in another thread."""
 
     on_phase: Callable[[str], object] = lambda phase: None
     """Gets "compiling", "training", "scoring" or "saving"."""
     on_step: Callable[[int, float], object] = lambda step, loss: None
     """Gets the steps done, and the recent mean loss of this process's workers."""
     wish: Callable[[], Wish] = lambda: Wish.NONE
+    """Returns whether this process requests a checkpoint or a stop. The loop polls it."""
 
 
 NO_HOOKS = Hooks()
@@ -56,10 +65,10 @@ NO_HOOKS = Hooks()
 
 @dataclasses.dataclass
 class Watch:
-    """Has the state of a single run checked after every step.
+    """Asks the loop to check a single run for NaN after every step, to find where it diverged.
 
     Attributes:
-      muted: workers that do not communicate at one step.
+      muted: workers to exclude from one step's exchange, which shows whether they diverge alone.
       first_nonfinite: the result, int32 [W]: the step at which each worker became non-finite, or 0.
     """
 
@@ -114,7 +123,7 @@ def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
 
 
 def train_to(setup: Setup, progress: Progress, step: int) -> Progress:
-    """Trains up to a step without evaluating, by the shares that `progress` has recorded."""
+    """Replays a run up to a step, without validating. --balance uses the shares in `progress`."""
     loop = Loop([setup], is_replay=True)
     while setup.steps_done(progress) < step:
         (progress,) = loop.train([progress], step)
@@ -135,7 +144,14 @@ class Loop:
         is_replay: bool = False,
         evaluates: bool = False,
     ):
-        """A replay does not change the shares. If the caller `evaluates`, that too must fit memory."""
+        """Creates the loop. It compiles nothing until it trains.
+
+        Args:
+          setups: the runs.
+          hooks: follow the training, and pause it.
+          is_replay: makes --balance keep the recorded shares instead of following the measured speeds.
+          evaluates: includes validation in the check that the programs fit in memory.
+        """
         self._setups, self._setup, self._hooks = setups, setups[0], hooks
         self.feed, self._polls = Feed(setups), Polls(self._setup.group, hooks.wish)
         on_compile = functools.partial(hooks.on_phase, "compiling")
@@ -167,7 +183,11 @@ class Loop:
     def _train_to(
         self, runs: Sequence[Progress], end: int, watch: Watch | None
     ) -> tuple[list[Progress], Wish]:
-        """Trains to a step of the next epoch, or to a pause. Also returns the wish for one."""
+        """Trains up to the step `end` of the current epoch, unless a pause is requested earlier.
+
+        Returns:
+          The runs, and whether the processes have requested a stop or a checkpoint.
+        """
         setup, hooks, stopped = self._setup, self._hooks, threading.Event()
         before = [*map(evaluation.reported_traffic, self._setups, runs)]
         steps, carry, compiled = self.prepare(runs, watch)
@@ -191,7 +211,7 @@ class Loop:
         setup.trim(setup.program.temporary_bytes)
         rows, times = zip(*collect(), strict=True)
         totals = np.array([row for of_process in rows for row in of_process], np.float32)
-        # All wait for the slowest process, also while that one only reads.
+        # The run's time is the slowest process's, including the time in which that one only reads.
         after = _progress_of(self._setups, runs, plans, carry, totals, max(times), watch)
         after = [
             one._replace(readings=read)
@@ -202,7 +222,11 @@ class Loop:
     def prepare(
         self, runs: Sequence[Progress], watch: Watch | None = None
     ) -> tuple[Steps, Carry, Compiled]:
-        """Plans the epoch, and returns its steps with their first carry, and without their options."""
+        """Draws the epoch's rounds, reads its first batches, and finds or compiles its steps.
+
+        Returns:
+          The steps with the wrappers of the run's options, the initial carry, and the unwrapped steps.
+        """
         setup = self._setup
         self._hooks.on_phase("training" if setup.program.steps else "compiling")
         setup.trim()
@@ -216,7 +240,7 @@ class Loop:
         return self._with_options(_carry_of(self._setups, runs, is_watched=watch is not None))
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
-        """Wraps the compiled steps in the run's options. Returns what `prepare` does."""
+        """Compiles the steps, and adds a wrapper for each option, such as --overlap. See `prepare`."""
         setup, program, feed, polls = self._setup, self._setup.program, self.feed, self._polls
         config, planned, state = setup.config, feed.plans[0], carry.state
         apart = averager = None
@@ -262,7 +286,13 @@ class Loop:
     def _take_steps(
         self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
     ) -> tuple[Carry, float, Wish]:
-        """Returns the carry at the next pause, the time at which the steps ended, and the wish."""
+        """Launches steps until the step `end`, a requested pause, or `stopped` is set.
+
+        With a source or a stream, this runs in a second thread: see `ReadAhead`.
+
+        Returns:
+          The last carry, the time at which the steps ended, and the request for a pause, if any.
+        """
         polls, feed, wish = self._polls, self.feed, Wish.NONE
         report = _LossReport(self._setup, feed.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
@@ -277,7 +307,7 @@ class Loop:
             if wish is Wish.STOP:
                 stopped.set()
             elif wish is Wish.CHECKPOINT and not isinstance(carry.exchange, InFlight):
-                break  # such a pause waits for no message
+                break  # with an exchange in flight, the checkpoint would have to wait for it
         report.send(carry)
         with polls.waiting():
             jax.block_until_ready(carry.state)
@@ -302,7 +332,7 @@ class _LossReport:
         self._step, self._loss, self._sent_at = carry.step, self._total(carry), awake.seconds()
 
     def send(self, carry: Carry, after: float = 0.0) -> None:
-        """Reports, if so many seconds have passed."""
+        """Reports the loss, unless the last report was less than `after` seconds ago."""
         if awake.seconds() - self._sent_at < after:
             return
         setup, loss = self._setup, self._total(carry)
@@ -316,7 +346,7 @@ class _LossReport:
 
 
 def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
-    """Takes over the states of runs that differ only in their seed."""
+    """Returns the first carry of runs that train together. The steps will donate their states."""
     assert len({progress.position for progress in runs}) == 1
     setup, program, first = setups[0], setups[0].program, runs[0]
     rows = [*setup.workers]
@@ -385,7 +415,7 @@ def _progress_of(
 def _with_reported_traffic(
     setup: Setup, before: Progress, after: Progress, reported: np.ndarray | None
 ) -> Progress:
-    """Counts by the protocol's own state, given what that had `reported` before the steps."""
+    """Corrects the traffic of a protocol that counts its own. `reported` is its count at `before`."""
     if reported is None or (now := evaluation.reported_traffic(setup, after)) is None:
         return after
     count, sent = (now - reported).T

@@ -1,7 +1,10 @@
 """Reads a source or a stream a few blocks ahead of the steps, and digests what the steps have used.
 
-The user's code may be bound to the thread that made it, as a database connection is. So that thread
-reads, and it is the steps that get a new one.
+It reads in pieces: a piece is one worker's batches for some consecutive steps. The digests let a
+resumed run find out whether its data has changed.
+
+The user's code may be bound to the thread that created it, as a database connection is. So the calling
+thread reads, and the steps run in a new thread.
 """
 
 import threading
@@ -21,9 +24,9 @@ T = TypeVar("T")
 
 
 class Key(NamedTuple):
-    """Names a piece. See `Batches`."""
+    """Identifies a piece. `Batches.piece_of` numbers a worker's pieces."""
 
-    seed: int  # the place of the run among those that train together
+    seed: int  # the index of the run among those that train together
     worker: int
     piece: int
 
@@ -31,31 +34,36 @@ class Key(NamedTuple):
 class _Piece(NamedTuple):
     batches: PyTree = None
     sketch: Sketch | None = None
-    error: ValueError | None = None  # which is raised only if the steps get this far
+    error: ValueError | None = None  # of reading; it is raised only if a step needs this piece
 
 
 class ReadAhead:
     """Holds the pieces that the next steps need.
 
     Args:
-      batches: those of each run.
+      batches: the data of each run.
       is_digested: whether to record what the workers read.
 
     Attributes:
-      readings: of each run, up to the steps of the last call of `advance`.
+      readings: each run's digests, up to the steps that `advance` was last given.
     """
 
     def __init__(self, batches: Sequence[Batches], is_digested: bool):
         self._batches, self._is_digested = batches, is_digested
         self.readings: list[Readings] = [{} for _ in batches]
         self._pieces: dict[Key, _Piece] = {}
-        self._wanted: list[Key] = []  # in the order of their steps
-        self._needed: list[Key] = []  # by a thread that waits for them
+        self._wanted: list[Key] = []  # still to be read ahead; the next one is the last
+        self._needed: list[Key] = []  # a thread is waiting for these, so they are read first
         self._changed, self._is_serving = threading.Condition(), False
         self._reader = threading.current_thread()
 
     def advance(self, steps_done: Mapping[int, int], wanted: Iterable[Key]) -> None:
-        """Digests the pieces that each worker has begun, and replaces those held by the wanted ones."""
+        """Adds the pieces that the steps have begun to the digests, and sets what to read next.
+
+        Args:
+          steps_done: the number of steps that each worker has taken.
+          wanted: the pieces of the next steps, in order. All other pieces are freed.
+        """
         with self._changed:
             for key in sorted(self._pieces) if self._is_digested else ():
                 (seed, worker, number), piece = key, self._pieces[key]
@@ -93,8 +101,11 @@ class ReadAhead:
     ) -> T:
         """Calls `take_steps` in a new thread, reads until it has ended, and returns its result.
 
-        Once the steps have `stopped` or `must_stop`, only the pieces that they wait for are read. An
-        error in this thread sets `stopped`.
+        Args:
+          take_steps: runs the steps, which call `get`.
+          stopped: is set when the steps are about to end. An error in this thread sets it too.
+          must_stop: returns whether a stop was requested. After that, or once `stopped` is set, only
+            the pieces that the steps are waiting for are read.
         """
         self._is_serving = True
         with ThreadPoolExecutor(1) as thread:
