@@ -38,6 +38,12 @@ class Timing(NamedTuple):
     exchange: float  # of a step in which the workers exchange their replicas in pairs
     latency: float  # what an exchange adds to a step, if the replica is tiny
 
+    @classmethod
+    def of_link(cls, mbit: float, latency: float) -> "Timing":
+        """Returns the timing of a link with so many Mbit/s, and a latency in seconds."""
+        transfer = 1 + latency  # any time will do that the latency does not dwarf
+        return cls(math.ceil(mbit * 1e6 / 8 * transfer), 0.0, transfer + latency, latency)
+
     @property
     def transfer(self) -> float:
         """The part of an exchange that grows with the replica. Noise cannot make it vanish."""

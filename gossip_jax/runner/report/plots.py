@@ -6,6 +6,8 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.doctor.timing import Timing
 from gossip_jax.runner.report import labels, results
 from gossip_jax.runner.report.document import DASHES, Axis, Figure, Panel, Series, chart
 from gossip_jax.runner.report.results import SCORES, RowRuns, grouped, is_number, plotted_volume
@@ -15,13 +17,21 @@ from gossip_jax.runner.util.grids import fraction
 
 Band = Literal["seeds", "interval", "workers"]
 
-_PROGRESS = ("steps", "epochs", "seconds", "bytes", "share")
+_PROGRESS = ("steps", "epochs", "examples", "seconds", "bytes", "share")
 _NAMES = {"p": "communication probability p", "alpha": "moving rate α", "period": "period τ"}
 _LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide range get a log scale
 _MAX_TICKS = 9  # whose labels fit side by side
 _ROUNDING = 1e-4  # a consensus distance below this is rounding error
 _FAR = 20  # times the range of the better rows, beyond which a score is an outlier
 _MANY = 4  # fewer rows may be close together by chance, so the gap must also be half of their score
+
+
+class Link(NamedTuple):
+    """A network link of each worker, behind which to estimate a run's seconds."""
+
+    mbit: float  # a second, in each direction
+    latency_ms: float = 0.0  # of a message
+    step_seconds: float | None = None  # of computing; None for the time that the run has recorded
 
 
 class _Quantity(NamedTuple):
@@ -52,6 +62,7 @@ def plot(
     of: str | None = None,
     band: Band | None = "seeds",
     in_panels: bool = True,
+    link: Link | None = None,
 ) -> Figure:
     """Returns a figure of rows of one table. `TableResults.plot` describes the arguments.
 
@@ -69,7 +80,7 @@ def plot(
     if y and not quantity.metric:  # such as a measurement of some protocols only
         rows = [runs for runs in rows if y in _at_end(runs.records[0])]
     shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
-    axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x)
+    axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x, link)
     is_points = bool(setting) or quantity.is_final or x == "share"
     curves = [_curve(runs, place, axis.is_log, quantity, band, is_points) for runs in shown]
     unknown = [one.runs.row.label for one in curves if np.isnan(one.x[-1:]).any()]
@@ -84,7 +95,11 @@ def plot(
     ]
     note = _note(curves, band, is_points)
     y_axis = _y_axis(curves, quantity, is_late=not is_points and not axis.is_log)
-    remarks = [f"Left out, since their bytes are unknown: {', '.join(unknown)}"] * bool(unknown)
+    counted = "examples" if x == "examples" else "bytes"
+    remarks = [f"Left out, since their {counted} are unknown: {', '.join(unknown)}"] * bool(unknown)
+    if link is not None:
+        computing = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
+        remarks.append(f"The estimate is {computing}, and the transfers that the steps do not hide")
     if x in ("bytes", "share") and plotted_volume(rows) is results.NEEDED:
         remarks.append("Only the bytes that the protocol's contacts need are counted")
     if is_tuned and any(runs.row.grid[1:] for runs in rows):
@@ -159,8 +174,14 @@ _Place = Callable[[RowRuns, Mapping[str, Any]], float | None]
 """Returns the x of a row at a validation; None if the row does not use the setting."""
 
 
-def _over_progress(rows: Sequence[RowRuns], x: str) -> tuple[Axis, _Place]:
+def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[Axis, _Place]:
     volume = plotted_volume(rows)
+    if link is not None:
+        latency = f", {link.latency_ms:g} ms" * bool(link.latency_ms)
+        axis = Axis(f"estimated seconds behind {link.mbit:,g} Mbit/s{latency}")
+        return axis, lambda runs, values: _seconds_behind(link, runs.config, values)
+    if x == "examples":
+        return Axis("examples of all workers"), _examples
     if x == "share":
         axis = Axis(f"bytes {volume.word}, in % of All-reduce's (log scale)", is_log=True)
         return axis, lambda runs, _: 100 * volume.share(runs)
@@ -169,6 +190,28 @@ def _over_progress(rows: Sequence[RowRuns], x: str) -> tuple[Axis, _Place]:
         return axis, lambda _, values: values.get(volume.key, math.nan) / 1e6
     key = {"steps": "updates", "epochs": "epoch", "seconds": "seconds"}[x]
     return Axis("seconds of training" if x == "seconds" else x), lambda _, values: values[key]
+
+
+def _examples(runs: RowRuns, values: Mapping[str, Any]) -> float:
+    """Before 0.10.0, examples were not recorded. They are known if every worker took every step."""
+    config = runs.config
+    skips = config.skips_steps or config["participation"] < 1 or config["balance"]
+    is_known = not (skips or any(run.gone for run in runs.records))
+    return values.get("examples", values["updates"] * config["batch_size"] if is_known else math.nan)
+
+
+def _seconds_behind(link: Link, config: Resolved, values: Mapping[str, Any]) -> float:
+    """Estimates the seconds of training up to a validation, with `doctor`'s time of a transfer."""
+    steps, workers = values["updates"], config["workers"]
+    computing = values["seconds"] if link.step_seconds is None else steps * link.step_seconds
+    if config.spec.needs_schedule:  # each exchange is counted once for its two workers
+        messages = exchanges = min(2 * values["exchanges"] / workers, steps)
+    else:  # a ring all-reduce
+        exchanges, messages = values["exchanges"], values["exchanges"] * (workers - 1)
+    timing = Timing.of_link(link.mbit, link.latency_ms / 1000)
+    transfers = timing.seconds(messages, values["bytes_sent_per_worker"])
+    overlapped = steps if config["asynchronous"] else min(exchanges * config["overlap"], steps)
+    return computing + float(np.maximum(transfers - computing * overlapped / steps, 0))
 
 
 def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:

@@ -4,6 +4,7 @@ import base64
 import functools
 import importlib
 import io
+import math
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +14,7 @@ import numpy as np
 from rich.console import Console
 
 from gossip_jax.runner.report import comparison, lines
-from gossip_jax.runner.report.results import Results, RowRuns
+from gossip_jax.runner.report.results import Results, RowRuns, is_number
 from gossip_jax.runner.util.spelling import in_python
 
 if TYPE_CHECKING:
@@ -112,6 +113,9 @@ class TableResults:
         rows: Sequence[str] | str | None = None,
         table: str | None = None,
         ax: Any = None,
+        link_mbit: float | None = None,
+        latency_ms: float | None = None,
+        step_seconds: float | None = None,
     ) -> Any:
         """Plots a recorded quantity, with a figure for each table. Without arguments: the report's.
 
@@ -120,8 +124,9 @@ class TableResults:
         Args:
           names: instead of the other arguments, the report's figures whose names end so, such as
             "against-p", "against-bytes", "consensus", or the metric's name for its curves.
-          x: "steps" (the default), "epochs", "seconds", "bytes", "share" (of All-reduce's bytes), or a
-            setting, such as "p" or an entry of `optimizer_args`. A tuned one shows the tuning runs.
+          x: "steps" (the default), "epochs", "examples", "seconds", "bytes", "share" (of All-reduce's
+            bytes), or a setting, such as "p" or an entry of `optimizer_args`. A tuned one shows the
+            tuning runs.
           y: a metric's name, also after "test_" or "validation_", or a column of `curves` or `runs`,
             such as "training_loss". A test score gives a point for each row. Default: the first
             metric; its test score against "share" or an untuned setting, else its validation score.
@@ -132,6 +137,11 @@ class TableResults:
           rows: the labels of the rows to draw. Default: all.
           table: the name of the table, if the folder has several.
           ax: matplotlib axes to draw all rows on, or an array with axes for each panel.
+          link_mbit: makes x the estimated seconds if each worker had a link of so many Mbit/s: the time
+            of computing, plus that of the bytes sent, as far as `overlap` does not hide them.
+          latency_ms: that link's latency. Default: 0.
+          step_seconds: a worker's time of computing a step. Default: the run's recorded time, in which
+            its workers may have shared a device.
 
         Returns:
           `ax` if it is given; else a list of matplotlib figures, which a notebook shows.
@@ -144,12 +154,14 @@ class TableResults:
         for name, value in {"x": x, "y": y, "of": of, "band": band, "table": table}.items():
             if not isinstance(value, str | None):
                 raise ValueError(f"plot: {name} must be one name; got {value!r}")
-        is_default = band == "seeds" and all(one is None for one in (x, y, of, rows, table, ax))
+        _check_link(x, link_mbit=link_mbit, latency_ms=latency_ms, step_seconds=step_seconds)
+        link = None if link_mbit is None else plots.Link(link_mbit, latency_ms or 0.0, step_seconds)
+        is_default = band == "seeds" and all(one is None for one in (x, y, of, rows, table, ax, link))
         if names and not is_default:
             raise ValueError("plot takes the names of the report's figures or x, y and so on, not both")
         if not is_default:
             groups = self._selected([rows] if isinstance(rows, str) else rows, table)
-            plot = functools.partial(plots.plot, x=x or "steps", y=y, of=of, band=band)
+            plot = functools.partial(plots.plot, x=x or "steps", y=y, of=of, band=band, link=link)
             if ax is None:
                 return Figures(static_charts.draw(plot(one)) for one in groups)
             static_charts.draw_on(ax, plot(_only(groups), in_panels=np.size(ax) > 1))
@@ -221,6 +233,17 @@ class TableResults:
             )
             groups += [*filter(None, chosen)][:1]
         return groups
+
+
+def _check_link(x: str | None, **numbers: float | None) -> None:
+    """Raises ValueError unless the arguments of `plot` that describe a link are valid."""
+    for name, value in numbers.items():
+        if value is None or (name == "latency_ms" and value == 0):
+            continue
+        if not (is_number(value) and 0 < value < math.inf):
+            raise ValueError(f"plot: {name} must be a positive number; got {value!r}")
+        if numbers["link_mbit"] is None or x not in (None, "seconds"):
+            raise ValueError("plot: an estimate behind a link needs link_mbit, and x='seconds' or no x")
 
 
 def _only(groups: Sequence[list[RowRuns]]) -> list[RowRuns]:

@@ -11,7 +11,7 @@ import pytest
 from experiments import tables
 from gossip_jax.runner.report import build, labels
 from gossip_jax.runner.report.document import Series
-from gossip_jax.runner.report.plots import plot
+from gossip_jax.runner.report.plots import Link, plot
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage import records
@@ -61,10 +61,38 @@ def test_bars_and_the_bands_of_reference_lines_mean_what_the_legend_says(band, h
 
 
 def test_curves_have_the_same_band_over_steps_and_over_bytes(seeded):
-    for x, place in (("steps", 400), ("epochs", 1), ("seconds", 8), ("bytes", 2000)):
+    for x, place in (
+        ("steps", 400),
+        ("epochs", 1),
+        ("examples", 400 * 128),
+        ("seconds", 8),
+        ("bytes", 2000),
+    ):
         found = series_of(seeded, x)["A"]
         assert (*found.x, *found.y, *found.band[0]) == pytest.approx((place, 79, 79 - 2**0.5), 1e-5)
     assert series_of(seeded, band="workers")["A"].band == ((78,), (80,))
+
+
+def test_the_seconds_behind_a_link_add_the_transfers_that_overlap_does_not_hide(tmp_path):
+    """Each row takes 400 steps in 8 seconds, and its records say what it has sent."""
+    diloco = "protocol = 'diloco', period = 10"
+    rows = rows_of(tmp_path, "A.p = 0.5", f"B = {{ {diloco} }}", f"C = {{ {diloco}, overlap = 5 }}")
+    sent = [runs.records[0].metrics[0] for runs in rows]
+    transfers = [8 * one.bytes_sent_per_worker / 1e9 for one in sent]
+    latencies = [0.002 * one.exchanges * each for one, each in zip(sent, (2 / 4, 3, 3), strict=True)]
+    hidden = 0, 0, min(5 * sent[2].exchanges, 400) / 400
+    for step_seconds, computing in ((None, 8), (0.001, 0.4)):
+        found = series_of(rows, link=Link(1000, 2, step_seconds))
+        expected = computing * (1 - np.array(hidden)) + transfers + latencies
+        assert [found[name].x[0] for name in "ABC"] == pytest.approx(expected, 1e-5)
+    assert series_of(rows, link=Link(1e9))["C"].x == (8,)
+    (figure,) = TableResults(Results(tmp_path, [rows[0].table])).plot(link_mbit=1000, latency_ms=2)
+    assert figure.axes[0].get_xlabel() == "estimated seconds behind 1,000 Mbit/s, 2 ms"
+
+
+def test_examples_that_an_earlier_release_did_not_count_are_not_guessed(tmp_path):
+    rows = rows_of(tmp_path, "A.p = 0.5", "B = { p = 0.5, drop_rate = 0.5 }")
+    assert "their examples are unknown: B" in plot(rows, "examples").caption
 
 
 def test_any_recorded_quantity_is_drawn_over_training_or_a_setting(found):
@@ -87,6 +115,9 @@ def test_any_recorded_quantity_is_drawn_over_training_or_a_setting(found):
         ({"rows": ["A", "Z"]}, r"no runs of the rows \['Z'\]"),
         ({"y": ["accuracy"]}, "y must be one name"),
         ({"ax": [1, 2]}, r"one for each of the panels \['W = 4'\]"),
+        ({"link_mbit": 0}, "link_mbit must be a positive number"),
+        ({"link_mbit": 10, "x": "bytes"}, "x='seconds'"),
+        ({"step_seconds": 1.0}, "needs link_mbit"),
         ({"table": "other"}, "there are mine"),
     ],
 )
