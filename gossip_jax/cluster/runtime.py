@@ -140,6 +140,8 @@ def _join_network(
     # JAX reads this setting once, for all backends, at its first compilation.
     if not is_compilation_cache_safe(platform, group.device_kinds.values(), uses_gloo):
         jax.config.update("jax_enable_compilation_cache", False)
+    elif platform == "cpu":
+        transport.cache_programs_in_every_process()
     if uses_gloo:
         warm_up = transport.compile_warm_up(group.sort_devices(jax.devices("cpu")))
         group.all_gather(None, "the first connection")

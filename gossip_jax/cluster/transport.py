@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_address
 from pathlib import Path
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import jax
@@ -52,6 +53,17 @@ def detected_service(method: str | None, timeout: int) -> str | None:
 def distributed_state() -> Any:
     """Returns the `process_id`, `num_processes` and key-value `client` of JAX, without a backend."""
     return importlib.import_module("jax._src.distributed").global_state
+
+
+def cache_programs_in_every_process() -> None:
+    """Lets this process write to the compilation cache, as JAX lets only the first one do.
+
+    On CPUs, each process needs entries of its own. Without them it compiles again after every change of
+    members, while all wait. JAX has no option, so its private writer is told that this is process 0.
+    """
+    private: Any = importlib.import_module("jax._src.compiler")
+    write, as_first = private._cache_write, SimpleNamespace(global_state=SimpleNamespace(process_id=0))
+    private._cache_write = FunctionType(write.__code__, write.__globals__ | {"distributed": as_first})
 
 
 def configure_nccl(host: str) -> bool:

@@ -9,7 +9,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.cluster import division, hardware
 from gossip_jax.cluster.options import ProcessOptions
-from gossip_jax.cluster.runtime import supervise
+from gossip_jax.cluster.runtime import is_compilation_cache_safe, supervise
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.address import free_port
@@ -83,6 +83,24 @@ def test_all_processes_have_as_many_threads_as_the_largest_needs(fork):
     port = free_port()
     for process in [fork(with_cpu_devices, 0, port, 3), fork(with_cpu_devices, 1, port, 1)]:
         process.expect("3 threads")
+
+
+def with_own_cache(process, port, cache):
+    jax.config.update("jax_num_cpu_devices", 1)
+    jax.config.update("jax_enable_compilation_cache", True)
+    jax.config.update("jax_compilation_cache_dir", str(cache))
+    jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
+    options = ProcessOptions(f"localhost:{port}", 2, process, peer_timeout=PATIENCE)
+    supervise(lambda *_: None, options, {})
+
+
+@pytest.mark.slow
+def test_every_process_caches_its_programs_if_that_is_safe(fork, tmp_path):
+    port, caches = free_port(), [tmp_path / "first", tmp_path / "second"]
+    for process in [fork(with_own_cache, number, port, one) for number, one in enumerate(caches)]:
+        assert process.wait() == 0, process.output
+    is_safe = is_compilation_cache_safe("cpu", ["cpu"], uses_gloo=True)
+    assert [any(one.glob("*communicate*")) for one in caches] == [is_safe] * 2
 
 
 def with_gpu(process, port, kind):
