@@ -18,7 +18,9 @@ from gossip_jax.finetune.splits import Text, Texts
 from gossip_jax.finetune.task import Finetuning, with_template_text
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.groups import OutputConfig
+from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.run import resume
+from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.data import Dataset, number_of
 from gossip_jax.runner.tasks.records import hub as datasets
@@ -40,7 +42,7 @@ def new_run(request: Request, machines: passes.Machines | None = None) -> Config
       OSError: a file cannot be read or written.
     """
     begun = _stored_settings(request.output)
-    request = _as_begun(request, begun)
+    request = _as_begun(request, begun) if begun else _as_its_source(request)
     if not request.model or request.text.text_file is None:
         raise ValueError("give a model and a text: gossip-jax finetune MODEL --text-file FILE")
     text_file, eval_file = request.text.text_file, request.finetuning.eval_file
@@ -155,6 +157,21 @@ def _as_begun(request: Request, begun: Mapping[str, Any] | None) -> Request:
     unset = [name for name in ("revision", "chat_date", "drop") if not getattr(own, name)]
     kept = {name: getattr(before, name) for name in (*unset, *settings.KEPT)} | _settled(own, before)
     return _with_warmup(request, begun["warmup"]).changed("finetuning", **kept)
+
+
+def _as_its_source(request: Request) -> Request:
+    """Takes the date in the chats and the model's revision from the run that `--init-from` names.
+
+    On a later day, the same command would otherwise give other tokens, or other frozen weights.
+    """
+    directories = (RunDirectory(Path(one)) for one in split_step(request.training.init_from)[0])
+    source = next((one.read_config() for one in directories if one.has_config), None)
+    if source is None or source.data.task != settings.TASK:
+        return request
+    model, before = settings.from_task_args(source.data.task_args)
+    names = ["chat_date"] + ["revision"] * (model == request.model)
+    unset = (name for name in names if not getattr(request.finetuning, name))
+    return request.changed("finetuning", **{name: getattr(before, name) for name in unset})
 
 
 def _settled(given: FinetuneConfig, before: FinetuneConfig) -> dict[str, Any]:

@@ -124,6 +124,20 @@ def test_lora_lowers_the_loss_which_the_export_and_a_run_that_is_resumed_in_a_pe
 
 
 @pytest.mark.slow
+def test_a_branch_continues_the_adapters_the_order_and_the_date_of_its_source(command, tmp_path):
+    flags = [*CHATS, "--lora-rank", 2, "--protocol", "all_reduce", "--workers", 2, "--warmup", 0]
+    flags += ["--schedule", "constant", "--eval-every", 2]
+    first = ["--chat-date", "2020-02-02", "--steps", 4, "--keep-every", 2, "--out", "whole"]
+    for own in (first, ["--init-from", "whole@2", "--steps", 2, "--out", "branch"]):
+        code, printed, error = command(*flags, *own)
+        assert code == 0, error
+    assert "2020-02-02" in printed
+    assert "continues in the source's order" in printed
+    found, expected = (load_model(tmp_path / name, frozen=False) for name in ("branch", "whole"))
+    jax.tree.map(np.testing.assert_array_equal, found, expected)
+
+
+@pytest.mark.slow
 def test_full_fine_tuning_in_bfloat16_with_fsdp_and_accumulation_exports_its_model(trained, exported):
     sharded = ["--devices-per-worker", 2, "--accumulate", 2, "--dtype", "bfloat16"]
     run, _ = trained(
