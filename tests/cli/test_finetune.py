@@ -125,6 +125,8 @@ def test_lora_lowers_the_loss_which_the_export_and_a_run_that_is_resumed_in_a_pe
 
 @pytest.mark.slow
 def test_a_branch_continues_the_adapters_the_order_and_the_date_of_its_source(command, tmp_path):
+    dated = "{{ strftime_now('%d') }}" + chats.TEMPLATES["bracketed"]
+    (tmp_path / "template.jinja").write_text(dated)
     flags = [*CHATS, "--lora-rank", 2, "--protocol", "all_reduce", "--workers", 2, "--warmup", 0]
     flags += ["--schedule", "constant", "--eval-every", 2]
     first = ["--chat-date", "2020-02-02", "--steps", 4, "--keep-every", 2, "--out", "whole"]
