@@ -179,6 +179,18 @@ def test_the_order_and_the_split_continue_also_through_two_branches(
 
 @slow
 @pytest.mark.parametrize("data", [X, Rows(X), InTurn(X)], ids=["arrays", "source", "stream"])
+def test_four_workers_then_six_then_three_end_where_four_would(data, tmp_path):
+    task, source = on(data), None
+    settings = {"protocol": "all_reduce", "eval_every": 9, "checkpoint_every": 1}
+    for workers, steps in ((4, 9), (6, 2), (3, 3)):  # a pass has 7 steps
+        source = train(
+            tmp_path / str(workers), task, workers=workers, steps=steps, init_from=source, **settings
+        )
+    assert_close(model(source, task), model(train(tmp_path / "all", task, steps=14, **settings), task))
+
+
+@slow
+@pytest.mark.parametrize("data", [X, Rows(X), InTurn(X)], ids=["arrays", "source", "stream"])
 def test_a_branch_resumes_without_its_source_and_sees_a_change_of_its_data(data, tmp_path):
     task, settings = (
         on(data),

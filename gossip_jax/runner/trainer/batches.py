@@ -1,5 +1,6 @@
 """The batches of one seed on the host, whether the data is arrays, an indexed source or a stream."""
 
+import dataclasses
 import functools
 import math
 from typing import Any
@@ -10,6 +11,7 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.origin import Cursor
 from gossip_jax.runner.tasks import data, hashing, sketches
 from gossip_jax.runner.tasks.data import Dataset, LazyExamples
 from gossip_jax.runner.tasks.loading import user_code
@@ -47,6 +49,8 @@ class Batches:
         key = keys.run_key(self.settings.seed)
         parts = partition(config, dataset, key)
         self.shards, self.validation, self.label_counts = parts[:3]
+        if cursor and cursor.resized:
+            self.shards, self.label_counts = _dealt(config, dataset, *cursor.resized), None
         self.updates_per_epoch, self.warnings = parts.updates_per_epoch, parts.warnings
         self.is_streamed = isinstance(dataset.train, Stream)
         self.is_in_memory = not (self.is_streamed or isinstance(dataset.train, LazyExamples))
@@ -145,6 +149,16 @@ class Batches:
                     f"{shape}; got {leaf.shape}"
                 )
         return batches
+
+
+def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> np.ndarray:
+    """Returns the shards with which a run continues the order of another number of workers."""
+    origin = dataclasses.replace(config["origin"], cursor=cursor)
+    before = Batches(
+        Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin), dataset
+    )
+    assert before.shards is not None
+    return before.order.dealt(before.shards, config.training.workers)
 
 
 def _are_equal(one: PyTree, other: PyTree) -> bool:

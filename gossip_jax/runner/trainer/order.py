@@ -27,7 +27,7 @@ class Order:
     cycles through its shard and shuffles each pass, so the order does not depend on the validations.
 
     A run that starts from another on the same data always cycles. It begins at its `Cursor`, and if the
-    first run had epochs, those are its passes.
+    first run had epochs, those are its passes. Shards that were `dealt` are not shuffled at first.
 
     Attributes:
       interval: the steps of an epoch.
@@ -39,6 +39,7 @@ class Order:
         self._is_asynchronous = config.asynchrony.asynchronous
         self.interval = _ASYNCHRONOUS_STEPS if self._is_asynchronous else updates_per_epoch
         self._cursor = config.cursor or Cursor(self._settings.seed)
+        self._read_before = -(-self._cursor.examples // self._settings.workers)  # by each worker
         self._cycles = config.cursor is not None or not has_epochs(config)
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
         self._epochs: dict[int, tuple[int, np.ndarray]] = {}  # each worker's latest, and its places
@@ -82,24 +83,41 @@ class Order:
             places = self._in_turn(worker, steps).ravel()[order] if self._cycles else order[:count]
             self._epochs[worker] = epoch, places.reshape(len(steps), size)
 
+    def dealt(self, shards: np.ndarray, count: int) -> np.ndarray:
+        """Returns `count` equal shards whose workers together read on in this order, from its cursor.
+
+        The examples that the present pass has read already come last.
+        """
+        rows = []
+        for worker, shard in enumerate(shards):
+            number, start = divmod(self._read_before, self._pass_length(len(shard)))
+            rows.append(shard[np.roll(self._pass(worker, number, len(shard)), -start)])
+        in_turn = np.stack(rows, axis=1).ravel()
+        return in_turn[: len(in_turn) // count * count].reshape(-1, count).T
+
     def _in_turn(self, worker: int, steps: range) -> np.ndarray:
         """Returns the places of a worker that cycles through its shard."""
         size = self._settings.local_batch
         start, count = (steps.start - 1) * size, len(steps) * size
         if self._sizes is None:
             return start % (self.interval * size) + np.arange(count).reshape(-1, size)
-        workers, length = self._settings.workers, int(self._sizes[worker])
-        start += -(-self._cursor.examples // workers)
-        if self._cursor.epoch is not None:
-            length = min(length, -(-self._cursor.epoch[1] // workers))
+        whole = int(self._sizes[worker])
+        start, length = start + self._read_before, self._pass_length(whole)
         numbers = range(start // length, (start + count - 1) // length + 1)
-        passes = [self._pass(worker, number, int(self._sizes[worker]))[:length] for number in numbers]
+        passes = [self._pass(worker, number, whole)[:length] for number in numbers]
         passes[0] = passes[0][start % length :][:count]
         return np.concatenate(passes)[:count].reshape(-1, size)
 
+    def _pass_length(self, size: int) -> int:
+        """Returns how much of a shard a pass reads. An epoch leaves out an incomplete batch."""
+        epoch = self._cursor.epoch
+        return size if epoch is None else min(size, -(-epoch[1] // self._settings.workers))
+
     def _pass(self, worker: int, number: int, length: int) -> np.ndarray:
         if self._passes.get(worker, (-1,))[0] != number:
-            if self._cursor.epoch is None:
+            if self._cursor.resized and not number:
+                order = np.arange(length)
+            elif self._cursor.epoch is None:
                 order = np.random.default_rng([self._settings.seed, worker, number]).permutation(length)
             else:
                 indices = np.array([(number * self._cursor.epoch[0] + 1, worker)])

@@ -255,7 +255,8 @@ def _describe(config: Resolved, source: Source, note: Mapping[str, Any]) -> list
     data = "the training data is not that of the source, and is read from its start"
     if config.cursor is not None:
         data = "the data continues in the source's order, with its validation split"
-        if config["workers"] != source.config["workers"]:
+        division = ("workers", "shards", "dirichlet_alpha", "train_examples")
+        if config.select(division) != source.config.select(division):
             data += f", and is divided anew among {config['workers']} workers"
     then, now = (portable(one.settings()) for one in (source.config, config))
     hidden = _NOT_SHOWN | config.unused | {"task_info", "protocol_info"}

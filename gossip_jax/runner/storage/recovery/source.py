@@ -208,7 +208,13 @@ def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
         steps = max(steps, -(-examples // config["batch_size"]))
         examples = steps * config["batch_size"]
     held_out = then["validation_examples"] or first.validation_examples
-    return dataclasses.replace(first, validation_examples=held_out, steps=steps, examples=examples)
+    cursor = dataclasses.replace(first, validation_examples=held_out, steps=steps, examples=examples)
+    are_iid = then["shards"] == config["shards"] == "iid" and not isinstance(dataset.train, Stream)
+    if not are_iid or then["train_examples"] != config["train_examples"]:
+        return dataclasses.replace(cursor, resized=None)
+    if then["workers"] == config["workers"]:
+        return cursor
+    return dataclasses.replace(cursor, examples=0, epoch=None, resized=(then["workers"], cursor))
 
 
 def is_origin_of(stored: Resolved, given: Sequence[str]) -> bool:
