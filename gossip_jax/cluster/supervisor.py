@@ -153,8 +153,8 @@ class Supervisor:
         self._trainer: _Trainer | None = None
         self._clock = Clock()
         self._last_heard = self._last_heartbeat = 0.0
-        # The snapshot when the coordinator was last lost, or when the trainers stopped for a signal.
-        self._interrupted_at: Position | None = None
+        self._reconnected_at: Position | None = None  # the last snapshot when the coordinator was lost
+        self._is_stopped = False  # the run was saved after a signal, and has not continued yet
         self._resume_hint = ""
         self._survivors: dict[int, str] = {}  # if the coordinator's machine is lost: their addresses
         self._is_rescued = False  # no trainer has started since the snapshot was saved
@@ -211,8 +211,8 @@ class Supervisor:
     def _is_leaving(self) -> bool:
         """Whether SIGTERM has asked this process to end, while the others may continue."""
         request = self._stop_request
-        is_alone = request.signal == signal.SIGTERM and signal.SIGINT not in request.received
-        return is_alone and self._options.on_lost == "continue"
+        is_terminated = request.signal == signal.SIGTERM and signal.SIGINT not in request.received
+        return is_terminated and self._options.on_lost == "continue"
 
     # The coordinator
 
@@ -231,9 +231,10 @@ class Supervisor:
         position = self._snapshots.position or Position()
         if self._options.on_lost == "stop":
             self._abort(reason, PEER_LOST, saves=False)
-        if position == self._interrupted_at or (self._trainer and self._trainer.is_done):
+        is_over = self._is_stopped or (self._trainer and self._trainer.is_done)
+        if is_over or position == self._reconnected_at:
             self._abort(reason, LEFT_BEHIND)
-        self._interrupted_at = position
+        self._reconnected_at = position
         announce(f"{reason}; waiting for it")
         self._coordinator.close()
         self._kill_trainer()
@@ -353,7 +354,9 @@ class Supervisor:
                     if message.name == BARRIER:
                         trainer.snapshot_barrier = message.number
                     elif message.name == STOP_BARRIER:
-                        self._interrupted_at = self._snapshots.position
+                        self._is_stopped = True
+                    elif message.is_epoch_start:
+                        self._is_stopped = False
                     self._coordinator.send(message)
                 case messages.Transferring():
                     self._coordinator.send(message)

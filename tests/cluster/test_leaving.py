@@ -4,11 +4,13 @@ import json
 import os
 import random
 import signal
+import time
 
 import pytest
 
 from experiments.links import namespaces
 from gossip_jax.cluster import coordinator
+from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.messages import LEFT_BEHIND
 from gossip_jax.runner.storage.parts import began_at
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -59,6 +61,11 @@ def with_window(seconds, fork):
 
 def script_with_window(seconds, faults, arguments):
     coordinator._SIGNAL_WINDOW = coordinator._MAX_LEAVE_DELAY = seconds
+    if "never_restarts" in faults:
+        exchange = DistributedGroup.exchange_jax_indices
+        DistributedGroup.exchange_jax_indices = lambda group: (
+            time.sleep(PATIENCE) if group.has_restarted else exchange(group)
+        )
     script(faults, arguments)
 
 
@@ -89,7 +96,7 @@ def test_signals_to_all_at_different_steps_give_one_checkpoint(flags, fork, tmp_
 
 def test_the_run_stops_if_the_coordinator_ends_with_a_process_that_has_left(flags, fork, tmp_path):
     """As in a container on the host's network."""
-    faults = machines(tmp_path, {"signal": (1, signal.SIGTERM)}, {})
+    faults = machines(tmp_path, {"signal": (1, signal.SIGTERM)}, {"never_restarts": True})
     leaves, stays = Run(with_window(0, fork), f"{flags} --eval-every 10000", RUN, *faults)
     leaves.expect("stopping once")
     daemon = leaves.children[0]
