@@ -109,7 +109,9 @@ def epochs(
 
 def end(setup: Setup, progress: Progress) -> Epoch:
     """Ends a run after an epoch: completes its last exchange, and validates it."""
-    return _validate(setup, exchanges.ended(setup, progress))
+    with setup.timesheet.waiting_for_peers():
+        progress = exchanges.ended(setup, progress)
+    return _validate(setup, progress)
 
 
 def _validate(setup: Setup, progress: Progress) -> Epoch:

@@ -61,13 +61,8 @@ def test_bars_and_the_bands_of_reference_lines_mean_what_the_legend_says(band, h
 
 
 def test_curves_have_the_same_band_over_steps_and_over_bytes(seeded):
-    for x, place in (
-        ("steps", 400),
-        ("epochs", 1),
-        ("examples", 400 * 128),
-        ("seconds", 8),
-        ("bytes", 2000),
-    ):
+    places = {"steps": 400, "epochs": 1, "examples": 400 * 128, "seconds": 8, "bytes": 2000}
+    for x, place in places.items():
         found = series_of(seeded, x)["A"]
         assert (*found.x, *found.y, *found.band[0]) == pytest.approx((place, 79, 79 - 2**0.5), 1e-5)
     assert series_of(seeded, band="workers")["A"].band == ((78,), (80,))
