@@ -144,9 +144,10 @@ def checked(stored: Config, config: Config) -> Config:
                 f"{differs}: give that run's settings, or name another {flag('out')}, and perhaps "
                 f"{how_to_branch(path)}"
             )
+        allowed = ", ".join(map(flag, sorted(may_change)))
         raise ValueError(
             f"{differs}, and {flag('resume')} cannot change it: leave it out, or "
-            f"{how_to_branch(path)}. {flag('resume')} can change {', '.join(map(flag, sorted(may_change)))}"
+            f"{how_to_branch(path)}. {flag('resume')} can change {allowed}"
         )
     _check_length(stored, config, path)
     return config

@@ -132,8 +132,8 @@ class SweepOptions:
         """Returns the runs of these rows and seeds, as far as they are known.
 
         A row with a grid first needs a run of each choice with `TUNING_SEED`. Its other seeds are known
-        once those have finished; until then, `guess` gives them the first choice. A row that starts from
-        another adds the runs of that one. Without `guess`, its own are known once those have finished.
+        once those have finished; until then, `guess` gives them the first choice. A row that starts
+        from another adds the runs of that one. Without `guess`, its own wait for those to finish.
 
         Raises:
           ValueError: a row's settings are out of range, or a record is damaged or has other settings.

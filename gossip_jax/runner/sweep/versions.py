@@ -79,8 +79,8 @@ class Matcher:
             is_selected = labels is None or row.label in labels
             if is_selected and row.config["init_from"]:
                 so_far = dataclasses.replace(table, rows=(*rows, row))
-                compare = functools.partial(self._with_source_compared, so_far, row)
-                stored = {version: [*map(compare, runs)] for version, runs in stored.items()}
+                for of_version in stored.values():
+                    of_version[:] = [self._with_source_compared(so_far, row, one) for one in of_version]
             version, note = self._version(row, stored, latest.get(row.label), is_selected)
             config = self._options.config_of(row) if is_selected else row.config
             length = Length.of(config) if is_selected else None

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Resolved, outer, typed
+from gossip_jax.runner.config import Config, Resolved, outer, typed
 from gossip_jax.runner.config.origin import Cursor, Origin, split_step
 from gossip_jax.runner.storage import changes, leaves, states
 from gossip_jax.runner.storage.checkpoints import BEFORE_END, WHOLE, Checkpoints
@@ -139,11 +139,11 @@ def _choose(
         raise ValueError(f"{where} hold different runs; give the folders of one run")
     if not (saved := history.states_of(steps)):
         raise ValueError(f"there is no checkpoint in {where}")
+    wanted = saved
     if origin is not None:
-        wanted = [one for one in saved if one.parts[0].run == origin.run]
-        wanted, step = [one for one in wanted if one.history[-1].start == origin.start], origin.step
-    else:
-        wanted = saved
+        if saved[0].parts[0].run != origin.run:
+            raise ValueError(f"{where} now holds another run than this one has started from")
+        wanted, step = [one for one in saved if one.history[-1].start == origin.start], origin.step
     if not (wanted := [one for one in wanted if step in (None, steps[one.parts[0]])]):
         listed = ", ".join(map(str, sorted({*steps.values()})))
         raise ValueError(
@@ -217,7 +217,7 @@ def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
     return dataclasses.replace(cursor, examples=0, epoch=None, resized=(then["workers"], cursor))
 
 
-def is_origin_of(stored: Resolved, given: Sequence[str]) -> bool:
+def is_origin_of(stored: Config, given: Sequence[str]) -> bool:
     """Returns whether `--init-from` names a stored run's source, which may be moved or deleted."""
     folders, step = split_step(given)
     names = {RunDirectory(Path(folder)).read_name() for folder in folders} - {None, ""}
