@@ -188,6 +188,7 @@ def test_a_row_accepts_the_settings_that_affect_a_synchronous_result():
         "validate_every",
         "task_info",
         "protocol_info",
+        "origin",
         "asynchronous",
         "ray",
         "straggler",
@@ -283,7 +284,7 @@ MISTAKES = {
     ),
     "an unknown protocol": (
         table_of('A = { protocol = "gossip" }'),
-        [ROW, "protocol", "'gossip'", "elastic_gossip, gossiping_sgd, elastic_averaging"],
+        [ROW, "protocol", "'gossip'", "gossiping_sgd, elastic_averaging"],
     ),
     "an unknown model": (table_of('A = { model = "vgg" }'), [ROW, "model", "'vgg'", "mlp, resnet18"]),
     "an unknown figure": (
