@@ -281,6 +281,10 @@ def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
     processes.finish(0, 0, 0)
     processes[0].expect("(?s)process 1 joined; all 3 processes continue.*resumed at epoch 4")
     assert None not in processes.record["result"]["worker_accuracy"]
+    for line in processes.record["metrics"]:
+        is_absent = [False, line["epoch"] in (3, 4), False]
+        assert [one is None for one in line["worker_largest_loss"]] == is_absent
+        assert [not one for one in line["process_seconds_waiting_for_peers"]] == is_absent
 
     directory = RunDirectory(processes.out)
     config = resolve(directory.read_config().replace(backend="vmap"))
