@@ -155,7 +155,7 @@ EDITS = {  # the old and the new text, and the parts that change
     "the validation split": ("x, test, validation=held_out", "x, test, 8", {"validation data"}),
     "the labels": ("0] > 0.5)", "0] > 0.25)", {"shards"}),
     "a stream's argument": ("Sites(())", "Sites((3,))", {"stream"}),
-    "a stream's method": ("-rows if", "2 * rows if", {"stream"}),
+    "a stream's method": ("else rows", "else 2 * rows", {"stream"}),
     "a stream's base class": ("return 0.0", "return 1.0", {"stream"}),
     "a global that a stream reads later": ('{"late": 0}', '{"late": 1}', {"stream"}),
     "the file that a stream reads": ('"rows.npy"', '"other.npy"', {"stream"}),
@@ -402,7 +402,7 @@ def test_a_stream_that_logs_its_calls_is_unchanged_and_a_random_one_needs_a_vers
     with pytest.warns(UserWarning, match="the training data has changed"):
         assert run() == 1
     noise = np.random.default_rng(0)
-    stream.batches = lambda *_: noise.random((1, 32), np.float32)
+    stream.batches = lambda *call: noise.random(call[3:5], np.float32)
     with pytest.raises(ValueError, match=r"the training data cannot be compared.*Dataset\(about="):
         run()
     with pytest.warns(UserWarning, match="data has changed"):

@@ -65,10 +65,15 @@ TASK = runner.Task(
     data=runner.Dataset(X[:32], X[32:39], validation=X[39:]),
     init=lambda key: jnp.full(3, READ["init"], jnp.float32),
     loss=loss,
+    score=loss,
     count=lambda batch: READ["count"] + jnp.sum(batch[:, 0] > 0, dtype=float),
     optimizer=optimizer,
     eval_batch_size=6,
 )
+
+
+def with_loss(other):
+    return dataclasses.replace(TASK, loss=other, score=other)
 
 
 @pytest.fixture
@@ -136,7 +141,7 @@ def test_a_later_call_does_not_read_the_arrays_of_an_earlier_one(train, wrap):
     def train_and_delete():
         table = jnp.full((512, 3), 2.0)
         scale = wrap(lambda params: (params[None] * table).mean(axis=0))
-        score = train(dataclasses.replace(TASK, loss=lambda params, x: loss(scale(params), x)))
+        score = train(with_loss(lambda params, x: loss(scale(params), x)))
         table.delete()
         return score
 
@@ -157,7 +162,7 @@ def test_a_callback_of_an_earlier_call_does_not_run(train):
             jax.debug.callback(seen.append, params[0])
             return loss(params, batch)
 
-        return dataclasses.replace(TASK, loss=logged)
+        return with_loss(logged)
 
     train()
     for seen in (both := ([], [])):
@@ -168,7 +173,7 @@ def test_a_callback_of_an_earlier_call_does_not_run(train):
 @pytest.mark.parametrize("kind", [np.array, jnp.array])
 def test_a_table_that_the_loss_reads_is_copied_into_the_kept_programs(kind, train, compiled):
     def reading(table):
-        return dataclasses.replace(TASK, loss=lambda p, x: loss(p, x) * jnp.mean(table * x[0, 0]) ** 2)
+        return with_loss(lambda p, x: loss(p, x) * jnp.mean(table * x[0, 0]) ** 2)
 
     values = np.linspace(0, 1, 1000, dtype=np.float32)
     first = train(reading(table := kind(values)))

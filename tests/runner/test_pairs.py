@@ -209,10 +209,17 @@ class Life:
             exported.pop("params.coded", None)
             self.assert_close(exported, final.model)
             path.unlink()
+        keeps_nan = self.policy not in ("isolate", "restart")
+        healthy = [one for one in validated if not (keeps_nan and np.isnan(expected[one].params).any())]
+        assert [one.epoch for one in record.metrics if not one.diverged] == healthy
+        rivals = [one for one in healthy if one in saved or self.config["checkpoint_every"] != 0]
+        if not rivals:
+            with pytest.raises(ValueError, match="all have diverged"):
+                TrainedModel(RUN, best=True)
+            return
         best = TrainedModel(RUN, best=True)
         self.assert_close(exact_arrays(best), expected[best.position.epoch].model)
-        rivals = [one for one in validated if one in saved or self.config["checkpoint_every"] != 0]
-        scores = {one: np.nan_to_num(expected[one].score, nan=np.inf) for one in rivals}
+        scores = {one: expected[one].score for one in rivals}
         self.assert_close(scores[best.position.epoch], min(scores.values()))
 
     def check_coded(self, coded, right):

@@ -16,6 +16,7 @@ from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.asynchronous.timeline import timeline
 from gossip_jax.runner.asynchronous.worker import LocalTraining
 from gossip_jax.runner.config import resolve
+from gossip_jax.runner.trainer.readings import Reading
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.runner.asynchronous import line
 from tests.support.commands import PATIENCE, wait_for
@@ -53,6 +54,10 @@ def steps_of_workers(finished):
     return [counters["steps"] for counters in finished.record.provenance[-1][driver.COUNTERS]]
 
 
+def batches_of(local, worker, steps_done):
+    return (batch for batch, _ in local.batches(worker, steps_done, Reading()))
+
+
 def first_state(setup):
     return jax.tree.map(lambda leaf: np.array(leaf[0]), initial_progress(setup).state)
 
@@ -88,7 +93,7 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path, monkeypatch):
     local = LocalTraining(setup)
     workers = {f"worker-{i}": i for i in range(3)}
     states = {name: first_state(setup) for name in workers}
-    batches = {name: local.batches(i, 0) for name, i in workers.items()}
+    batches = {name: batches_of(local, i, 0) for name, i in workers.items()}
     frozen = jax.device_get(setup.program.frozen)
 
     def step(name, index, params):
@@ -123,9 +128,9 @@ def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps()
     config = Config(asynchronous=True, task=TASK, workers=2, batch_size=8, steps=100, warmup=10)
     setup = set_up(config.replace(backend="vmap"), resolve(config).load())
     local = LocalTraining(setup)
-    batches = local.batches(1, 0)
+    batches = batches_of(local, 1, 0)
     first_70 = [next(batches) for _ in range(70)]
-    np.testing.assert_array_equal(next(local.batches(1, 69))[0], first_70[-1][0])
+    np.testing.assert_array_equal(next(batches_of(local, 1, 69))[0], first_70[-1][0])
 
     def change(own, shared):
         return local.step(first_state(setup), None, first_70[0], 1, own, shared)[0].params["w"]
@@ -142,7 +147,7 @@ def test_a_worker_on_ray_sets_up_only_itself_and_steps_and_scores_like_a_thread(
     assert alone.setup.workers == (2,)
     frozen, params = jax.device_get(alone.setup.program.frozen), []
     for local in (among, alone):
-        state, _ = local.step(first_state(among.setup), frozen, next(local.batches(2, 5)), 2, 6, 6)
+        state, _ = local.step(first_state(among.setup), frozen, next(batches_of(local, 2, 5)), 2, 6, 6)
         params.append(state.params["w"])
     np.testing.assert_array_equal(*params)
     loss = line.task().loss(state.params, among.setup.validation)
@@ -155,8 +160,8 @@ def test_a_worker_on_ray_sets_up_only_itself_and_steps_and_scores_like_a_thread(
 def test_a_run_finishes_without_a_worker_that_hangs(tmp_path, monkeypatch):
     hangs, may_continue, batches = threading.Event(), threading.Event(), LocalTraining.batches
 
-    def hanging(self, worker, steps_done):
-        for number, batch in enumerate(batches(self, worker, steps_done)):
+    def hanging(self, worker, *position):
+        for number, batch in enumerate(batches(self, worker, *position)):
             if worker == 1 and number == 1:
                 hangs.set()
                 may_continue.wait()

@@ -14,7 +14,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import cli, runner
 from gossip_jax.runner import Config
-from gossip_jax.runner.config import resolve, to_stored
+from gossip_jax.runner.config import outer, resolve, to_stored
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.migrations.settings import from_stored
@@ -60,7 +60,7 @@ def rows(text):
 
 
 def as_release_0_6_stored(config):
-    stored = to_stored(config)
+    stored = to_stored(config) | outer.open_defaults(config)
     if info := stored["protocol_info"]:
         stored["protocol_info"] = {name: one for name, one in info.items() if name not in NEW_FIELDS}
     return stored

@@ -93,7 +93,7 @@ def test_a_signal_saves_the_snapshots_while_the_data_stalls(flags, both, fork, t
     processes[1].expect("stalled")
     processes[1].signal(signal.SIGTERM)
     processes[1].expect("saved this machine's workers")
-    assert last_epoch(tmp_path / "1" / RUN) >= 3
+    assert last_epoch(tmp_path / "1" / RUN) >= 2  # it reads three intervals ahead
 
 
 def test_of_two_histories_the_user_chooses_one_and_the_other_can_continue(flags, both, fork, tmp_path):

@@ -65,7 +65,7 @@ def drawn_task(rng):
     def init(key):
         return {"w": jnp.zeros(size), "b": jnp.ones(())}, jnp.zeros(())
 
-    return Task(data=Dataset(EqualRows(), ROWS), init=init, loss=loss)
+    return Task(data=Dataset(EqualRows(), ROWS), init=init, loss=loss, score=loss)
 
 
 def own_protocol(piece):

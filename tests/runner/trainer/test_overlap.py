@@ -80,6 +80,8 @@ def by_hand(setup):
     ],
 )
 def test_a_run_follows_the_rule_and_a_pause_after_any_step_changes_no_bit(settings):
+    if settings.get("protocol") == "diloco":  # so short a run has no outer momentum by default
+        settings = settings | {"outer_momentum": 0.9}
     setup = set_up(TASK, **settings)
     whole, paused = trained(setup).progress, initial_progress(setup)
     assert_close(whole.state.params, by_hand(setup))

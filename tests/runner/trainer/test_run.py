@@ -302,7 +302,7 @@ def test_the_next_batches_are_read_during_an_epoch_and_their_error_waits_for_its
     setup = set_up(config, dataset := resolve(config).load(), Programs(dataset))
     epochs = loop.epochs_of_one(setup, initial_progress(setup))
     next(epochs)
-    assert calls[-1] == (3, threading.current_thread())
+    assert {thread for _, thread in calls} == {threading.current_thread()}
     assert next(epochs).progress.epoch == 2
     assert [step for step, _ in calls].count(3) == 2  # once for each worker
     with pytest.raises(ValueError, match="gone"):

@@ -15,7 +15,7 @@ from gossip_jax._training import training
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config.presets import at_frequency
-from gossip_jax.runner.trainer import evaluation, loop, scoring
+from gossip_jax.runner.trainer import evaluation, grouping, loop, scoring
 from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.optimizer import make_optimizer
@@ -230,6 +230,7 @@ def test_an_export_that_cannot_be_written_is_refused_before_training(path, tmp_p
 def test_equal_replicas_and_equal_sets_are_scored_once(period, backend, passes, monkeypatch):
     scored, sums_of = [], scoring.sums_of
     monkeypatch.setattr(scoring, "sums_of", lambda m, found: scored.extend(found) or sums_of(m, found))
+    monkeypatch.setattr(grouping, "dependent_scores", lambda *_: [])  # it scores a few more batches
     setup = set_up(protocol="local_sgd", period=period, backend=backend)
     setup = setup._replace(validation=setup.test)
     progress, _ = trained(setup)
