@@ -5,6 +5,7 @@ import functools
 import hashlib
 import json
 import shutil
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -209,6 +210,26 @@ def test_a_branch_resumes_without_its_source_and_sees_a_change_of_its_data(data,
     runner.train(task, Config(resume=branch), quiet=True)
     assert_close(model(branch, task), model(whole, task), tolerance=0)
     assert train(tmp_path / "b", task, **settings).scores == whole.scores
+
+
+class Named(NamedTuple):
+    """Parameters whose fields are named like those of a state that starts anew."""
+
+    periods: jax.Array
+    hyperparams: jax.Array
+
+
+@slow
+def test_the_names_of_the_parameters_do_not_decide_what_is_kept(tmp_path):
+    def loss(params, batch):
+        return error({"w": params.periods, "b": params.hyperparams}, batch)
+
+    task = dataclasses.replace(
+        TASK, init=lambda key: Named(jnp.ones(6), jnp.zeros(())), loss=loss, score=None
+    )
+    whole = train(tmp_path / "a", task, protocol="all_reduce", steps=4, keep_every=2)
+    branch = train(tmp_path / "b", task, protocol="all_reduce", steps=2, init_from=f"{whole.path}@2")
+    assert_close(model(branch, task), model(whole, task), tolerance=0)
 
 
 @pytest.fixture(scope="module")

@@ -103,15 +103,22 @@ def _parts_of_state(setup: Setup) -> tuple[Shapes, Shapes]:
     schedules = jax.tree.leaves_with_path(like, is_leaf=_is_schedule)
     restarted = (*pending, *(keystr(path) for path, node in schedules if _is_schedule(node)))
     stored = jax.eval_shape(leaves.raw, WorkerState((), like.opt_state, ()))
+    params = leaves.by_name(like.params)
     names = [
         name
         for name in leaves.by_name(like)
-        if name in stored and not (name.startswith(restarted) or _RESTARTED.search(name))
+        if name in stored
+        and not (name.startswith(restarted) or _RESTARTED.search(_fields_of(name, params)))
     ]
     return (
         {name: stored[name] for name in names if not name.startswith(prefix)},
         {name: stored[name] for name in names if name.startswith(prefix)},
     )
+
+
+def _fields_of(name: str, params: Collection[str]) -> str:
+    """Returns a leaf's name without the path of its parameter, whose fields the user has named."""
+    return name.removesuffix(max(filter(name.endswith, params), key=len, default=""))
 
 
 def _is_schedule(node: object) -> bool:
@@ -156,7 +163,8 @@ def _match_protocol(setup: Setup, source: Source, wanted: Shapes, stored: Arrays
     if source.notes["exchange"] is None:
         return found
     # In the middle of an exchange of --overlap, the outer parameters do not belong to the replicas.
-    return {name: old for name, old in found.items() if PARAMS not in name}
+    params = leaves.by_name(setup.worker_state.params)
+    return {name: old for name, old in found.items() if PARAMS not in _fields_of(name, params)}
 
 
 def _fits(stored: np.ndarray, wanted: jax.ShapeDtypeStruct) -> bool:
