@@ -24,6 +24,7 @@ from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util import ownership
 
 _STUDIES = (
+    "corrected",
     "heterogeneous",
     "heterogeneous_mnist",
     "language",

@@ -86,7 +86,7 @@ def test_the_indexed_dataset_gives_inputs_and_their_next_tokens(monkeypatch, tmp
 def test_the_table_is_trained_reported_and_plotted(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     page = "docs/comparing.md"
-    (table,) = blocks(page, "toml")
+    table, _ = blocks(page, "toml")
     Path("mine.toml").write_text(table.replace("epochs = 20", "epochs = 1\nwidth = 8"))
     run_commands(blocks(page, "sh")[0])
     run_programs(page, {})
@@ -95,12 +95,12 @@ def test_the_table_is_trained_reported_and_plotted(monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_is_resumed_and_extended(monkeypatch, tmp_path):
+def test_a_run_is_extended_and_another_is_branched(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    run_commands(
-        "".join(blocks("docs/reliability.md", "sh")).replace("--if-exists", "--width 8 --if-exists")
-    )
+    script = "".join(blocks("docs/reliability.md", "sh"))
+    run_commands(script.replace("--out", "--width 8 --backend vmap --out"))
     assert len(Path("runs/job/metrics.jsonl").read_text(encoding="utf-8").splitlines()) == 4
+    assert RunDirectory(Path("runs/cool")).read_result().result.updates == 50
 
 
 def anchors(path):
@@ -140,7 +140,11 @@ def test_the_commands_of_the_manual_have_the_flags_that_it_gives_them(capsys, mo
 def test_the_manual_trains_built_in_tasks_with_valid_settings():
     script = "".join(block for page in PAGES if "results" not in page for block in blocks(page, "sh"))
     lines = re.findall(r"^gossip-jax train (.*)", script.replace("\\\n", " "), re.MULTILINE)
-    lines = [line for line in lines if not re.search(r"--(task|resume|workers auto|init-from)", line)]
+    lines = [
+        line
+        for line in lines
+        if not re.search(r"--(task|resume|workers auto|init-from|coordinator)", line)
+    ]
     assert len(lines) > 5
     for line in lines:
         require_effect(resolve(train.parse(shlex.split(line, comments=True)).run))
@@ -180,5 +184,6 @@ def test_a_row_of_the_table_is_what_the_library_computes(
 
 
 def test_the_example_of_a_table_is_valid():
-    (example,) = blocks("docs/comparing.md", "toml")
+    example, branches = blocks("docs/comparing.md", "toml")
+    assert [row.label for row in table_file.parse("branches", branches).rows] == ["first", "cool"]
     assert [len(row.choices) for row in table_file.parse("mine", example).rows] == [3, 3, 6]
