@@ -58,7 +58,7 @@ def corrected_gossip(
     Args:
       alpha: the moving rate α, as in `elastic_gossip`.
       gain: in [0, 1], or an optax schedule of it. With α up to 0.5, take an eighth of a worker's
-        exchanges a step, such as 1/128 for pairs that exchange every 16 steps. From about three times
+        exchanges a step, such as 1/128 for pairs that exchange every 16 steps. From about twice
         that, or with a larger α, replicas can oscillate and diverge.
       axis_name: the worker axis.
       wire_dtype: as in `elastic_gossip`.

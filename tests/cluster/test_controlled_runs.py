@@ -31,6 +31,19 @@ def test_corrected_gossip_equals_numpy(fork, tmp_path):
     np.testing.assert_allclose(found, corrections.replayed(0.05), rtol=1e-5)
 
 
+def test_corrected_gossip_reaches_the_optimum_after_a_process_has_left_and_returned(fork, tmp_path):
+    """An exchange is in flight at the loss, after step 301, and scheduled at the return."""
+    settings = corrections.SETTINGS | {"steps": 2408, "eval_every": 301, "overlap": 2}
+    flags = " ".join(flag(*one) for one in settings.items() if one[0] != "backend")
+    flags, connected = f"{flags} --task {control.__name__}:TASK", tmp_path / "connected"
+    processes = Run(fork, flags, tmp_path / "run", {"pause": (4, connected)}, {"kill": 2})
+    processes[0].expect("(?s)process 0 continues.*paused")
+    processes[1] = processes.fork(1, {"connected": connected})
+    processes.finish(0, 0)
+    found = [runner.load_model(tmp_path / "run", worker=one)["params"] for one in range(control.W)]
+    np.testing.assert_allclose(found, corrections.OPTIMA.mean(), atol=1e-3)
+
+
 def test_a_controlled_run_whose_trainer_is_killed_continues_bit_exactly(fork, tmp_path):
     flags = f"{FLAGS} --target-distance 0.02 --control-every 4"
     Run(fork, flags, tmp_path / "whole", {}, {}).finish(0, 0)

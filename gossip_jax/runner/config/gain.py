@@ -5,7 +5,7 @@ from jax.typing import ArrayLike
 
 from gossip_jax.runner.config.resolved import Resolved
 
-_GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about three times this
+_GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about twice this
 
 
 def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:

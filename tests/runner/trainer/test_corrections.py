@@ -145,3 +145,16 @@ def test_if_the_shares_change_the_sum_is_zero_with_the_new_weights(overlap):
     corrections = of_type(jax.device_get(progress.state.opt_state), gj.CorrectionState).correction[:, 0]
     assert abs(corrections.sum()) > 0.1
     assert abs(shares.latest @ corrections) < 1e-5
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:with unequal shares")
+def test_in_a_branch_with_other_weights_all_reach_the_optimum(tmp_path):
+    first = SETTINGS | {"overlap": 2, "shares": (4, 2, 1, 1)}
+    runner.train(TASK, Config(**first, out=tmp_path / "first"), quiet=True)
+    second = SETTINGS | {"overlap": 2, "steps": STEPS, "eval_every": STEPS}
+    runner.train(
+        TASK, Config(**second, init_from=tmp_path / "first", out=tmp_path / "second"), quiet=True
+    )
+    found = [runner.load_model(tmp_path / "second", worker=one)["params"] for one in range(W)]
+    np.testing.assert_allclose(found, OPTIMA.mean(), atol=1e-3)
