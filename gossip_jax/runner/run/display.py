@@ -337,7 +337,9 @@ def describe(config: Resolved) -> Iterator[str]:
     optimizer = "the task's own" if optimizer == OWN else optimizer
     yield with_settings(f"optimizer: {optimizer}", "learning_rate", "momentum")
     if not isinstance(config.spec, OwnSpec):  # `arguments.describe` shows that
-        yield with_settings(f"protocol: {config.spec.name}", "peers", "graph", "p", "period", "alpha")
+        yield with_settings(
+            f"protocol: {config.spec.name}", "peers", "graph", "p", "period", "alpha", "gain"
+        )
 
 
 def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = ()) -> Grid:
