@@ -74,17 +74,18 @@ def last_checkpoint(root, machine):
 
 
 def test_the_others_continue_from_the_step_at_which_a_process_has_left(flags, fork, tmp_path):
-    faults = machines(tmp_path, {}, {"signal": (1, signal.SIGTERM)})
-    stays, leaves = Run(with_window(0, fork), f"{flags} --eval-every 10000", RUN, *faults)
+    """Process 0 is no exception here, since the coordinator's machine has the other process too."""
+    faults = machines(tmp_path, {"signal": (1, signal.SIGTERM)}, {})
+    leaves, stays = Run(with_window(0, fork), f"{flags} --eval-every 10000", RUN, *faults)
     assert leaves.wait() == TERMINATED
     leaves.expect("has left after SIGTERM; .* rerun this command to rejoin")
-    stays.expect("(?s)has left after SIGTERM; process 0 continues.*resumed at.*training")
+    stays.expect("(?s)has left after SIGTERM; process 1 continues.*resumed at.*training")
     stays.signal(signal.SIGINT)
     assert stays.wait() == 128 + signal.SIGINT
     assert stays.output.count("error: ") == 1
-    (start,) = json.loads((tmp_path / "0" / RUN / "config.json").read_text())["resumed"]
-    left_at = last_checkpoint(tmp_path, 1)
-    assert (left_at.epoch, began_at(start), start["lost"]) == (0, left_at, {"1": left_at.offset + 1})
+    (start,) = json.loads((tmp_path / "1" / RUN / "config.json").read_text())["resumed"]
+    left_at = last_checkpoint(tmp_path, 0)
+    assert (left_at.epoch, began_at(start), start["lost"]) == (0, left_at, {"0": left_at.offset + 1})
 
 
 def test_signals_to_all_at_different_steps_give_one_checkpoint(flags, fork, tmp_path):
