@@ -154,9 +154,8 @@ class Batches:
 def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> np.ndarray:
     """Returns the shards with which a run continues the order of another number of workers."""
     origin = dataclasses.replace(config["origin"], cursor=cursor)
-    before = Batches(
-        Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin), dataset
-    )
+    earlier = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)
+    before = Batches(earlier, dataset)
     assert before.shards is not None
     return before.order.dealt(before.shards, config.training.workers)
 

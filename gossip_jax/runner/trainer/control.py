@@ -192,9 +192,8 @@ class Control:
         since = (earlier[-1].epoch_loss, earlier[-1].epoch_steps) if has_summed else (0, 0)
         loss = (total - since[0]) / (count - since[1] or math.nan)
         measured, costs = Decision(step, distance, loss, bytes_sent, 0, 0, total, count), {}
-        p, alpha = agreed(
-            self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
-        )
+        answer = self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
+        p, alpha = agreed(answer)
         earlier.append(measured._replace(p=p, alpha=alpha, costs=(*costs.items(),)))
 
     def answers(self) -> list[list[float]]:

@@ -134,17 +134,14 @@ class DataIdentity:
         dataset, found = self._dataset, dict[str, PyTree]({"validation data": None})
         if not self._has_checksum:
             found = {"validation data": dataset.validation, "test data": dataset.test}
+            is_source = isinstance(dataset.train, LazyExamples)
             if not isinstance(dataset.train, Stream | LazyExamples):
                 found["training data"] = data.without_strings(dataset.train)
-            elif dataset.validation is None and self._holds_out_from_source:
+            elif dataset.validation is None and is_source and not self.has_version:
                 found["validation data"] = self._once(
                     "held out", lambda: self.batches.validation, self._order
                 )
         return found | ({} if self._config.task.own().frozen is None else {FROZEN: self._frozen()})
-
-    @property
-    def _holds_out_from_source(self) -> bool:
-        return isinstance(self._dataset.train, LazyExamples) and not self.has_version
 
     def _digest(self, name: str) -> str:
         examples = self._sets[name]
@@ -175,17 +172,13 @@ class DataIdentity:
 
     def _sketch(self, name: str) -> Sketch:
         is_of_seed = name == "validation data" and self._dataset.validation is None
-        return self._once(
-            f"sketch of {name}", lambda: self._sketch_anew(name), is_of_seed and self._order
-        )
+        key = self._order if is_of_seed else None
+        return self._once(f"sketch of {name}", lambda: self._sketch_anew(name), key)
 
     def _sketch_anew(self, name: str) -> Sketch:
         examples = self._sets[name]
-        found = (
-            readings.of_held_out(examples)
-            if isinstance(examples, LazyExamples)
-            else sketches.of(examples)
-        )
+        is_source = isinstance(examples, LazyExamples)
+        found = readings.of_held_out(examples) if is_source else sketches.of(examples)
         return found + sketches.of(None, self._held_out) if name == "validation data" else found
 
     def _as_read(self, digest: str) -> str:
@@ -201,9 +194,9 @@ class DataIdentity:
         task = self._config.task
         classify = task.groups if self._config.data.shards == "by_group" else task.labels
         found = classify and classify(self._dataset.train)
-        return (
-            INCOMPLETE if found is None else hashing.of_arrays(np.unique(found, return_inverse=True)[1])
-        )
+        if found is None:
+            return INCOMPLETE
+        return hashing.of_arrays(np.unique(found, return_inverse=True)[1])
 
     def _once(self, name: str, make: Callable[[], T], *key: Hashable) -> T:
         if (known := (name, self._config.source, *key)) not in self._known:

@@ -5,7 +5,6 @@ runs on the host is compared by its answers to recorded inputs. `data_identity` 
 docs/changes.md is the user's view of this.
 """
 
-import contextlib
 import functools
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
@@ -81,10 +80,8 @@ class Identity:
         self.config, self.about, self.frozen = config, dataset.about, functools.cache(frozen)
         self._known = {} if known is None else known
         self.is_own = not registry.is_built_in(config.data.task)
-        self.data, self.totals = (
-            DataIdentity(config, dataset, self.frozen, self._known, batches),
-            Totals(),
-        )
+        self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
+        self.totals = Totals()
         if self.is_own:
             size = min(self._task.eval_batch_size, data.number_of(dataset.test))
             self._scored = data.batch_shapes(dataset.test, size)
@@ -158,10 +155,10 @@ class Identity:
             except NameError:  # it uses the worker axis
                 return Trace(of_workers, *arguments)
 
-        return _lowered(trace)
+        return digest_program(trace)
 
     def _of_task(self, name: str, *arguments: PyTree) -> str:
-        return _lowered(lambda: self._traces(name, self.frozen(), *arguments))
+        return digest_program(lambda: self._traces(name, self.frozen(), *arguments))
 
     @property
     def _initial_model(self) -> tuple[PyTree, PyTree]:
@@ -208,9 +205,8 @@ class Identity:
             made = optimizer.wrapped(config, rate, used, local, usage.stand_ins(value))
             first = made.init(params)
             updates, state = made.update(grads, as_unknown(first), params, round=silent_round(1, count))
-            model = (
-                None if used.evaluated is None else optimizer.eval_params(config, used, params, state)
-            )
+            is_evaluated = used.evaluated is not None
+            model = optimizer.eval_params(config, used, params, state) if is_evaluated else None
             return first, updates, state, model
 
         used = usage.find(config, 1, params, _VALUE)._replace(is_around=False)
@@ -252,9 +248,8 @@ class Identity:
         config = self.config
         rounds = jax.device_get(draw_rounds(config.draw, keys.run_key(0), 1, _COUNTED_STEPS))
         counted = config.spec.count(rounds, self._initial_model[0], **config.protocol_options)
-        return hashing.of_text(
-            [float(counted.exchanges), np.asarray(counted.bytes_sent, float).tolist()]
-        )
+        sent = np.asarray(counted.bytes_sent, float).tolist()
+        return hashing.of_text([float(counted.exchanges), sent])
 
 
 def _joined(*values: object) -> str:
@@ -263,9 +258,3 @@ def _joined(*values: object) -> str:
     if INCOMPLETE in digests:
         return INCOMPLETE
     return INCOMPLETE * any(one.startswith(INCOMPLETE) for one in digests) + hashing.of_text(values)
-
-
-def _lowered(trace: Callable[[], Trace]) -> str:
-    with contextlib.suppress(Exception):  # whatever is wrong with the user's code, training says
-        return digest_program(trace)
-    return INCOMPLETE

@@ -27,15 +27,15 @@ _CUDNN = ("dot_product_attention", "scaled_matmul")  # the beginnings of the nam
 
 
 def digest_program(trace: Callable[[], Trace]) -> str:
-    """Returns the digest of a traced function. Raises whatever the function raises.
+    """Returns the digest of a traced function.
 
     The digest begins with `INCOMPLETE` if the result depends on a callback, and then covers only the
-    JAX code around the callback. It is just `INCOMPLETE` if the function cannot be lowered.
+    JAX code around the callback. It is just `INCOMPLETE` if the function cannot be traced or lowered.
     """
-    traced = trace()
     try:
+        traced = trace()
         return kept(("digest", traced.code), functools.partial(_digest, traced))
-    except Exception:  # any primitive may lack a lowering for CPUs, and raise any error
+    except Exception:  # training reports a user's error, and any primitive may lack a lowering for CPUs
         return INCOMPLETE
 
 
@@ -139,8 +139,7 @@ def _of_main(text: str) -> str:
     def of(name: str) -> str:
         if name not in bodies:
             return name
-        return xxhash.xxh3_64_hexdigest(
-            _SYMBOL.sub(lambda symbol: of(symbol[0]), bodies[name]).encode()
-        )
+        body = _SYMBOL.sub(lambda symbol: of(symbol[0]), bodies[name])
+        return xxhash.xxh3_64_hexdigest(body.encode())
 
     return of("@main")

@@ -10,13 +10,13 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 from jax.core import Tracer
-from jax.tree_util import KeyPath, keystr
 from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax.runner.config import Resolved, optimizers
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.trainer import randomness
 from gossip_jax.spec import Protocol, _accumulation
 
 Optimizer = optax.GradientTransformationExtraArgs
@@ -185,20 +185,11 @@ def local_optimizer(
         # An optimizer's own count stops while its worker skips steps.
         current = at(extra["round"].step - 1)
         if usage.injected:
-            state = _with_leaves_of(current.init(params), usage.injected, state)
+            new, old = (randomness.select(one, usage.injected) for one in (current.init(params), state))
+            state = randomness.replaced(state, optax.tree.cast_like(new, old))
         return current.update(updates, state, params)
 
     return Optimizer(lambda params: at(jnp.int32(0)).init(params), update)
-
-
-def _with_leaves_of(source: PyTree, paths: Set[str], state: PyTree) -> PyTree:
-    """Returns `state` with the leaves of `source` at these paths."""
-    leaves = {keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(source)}
-
-    def chosen(path: KeyPath, leaf: Array) -> Array:
-        return leaves[keystr(path)].astype(leaf.dtype) if keystr(path) in paths else leaf
-
-    return jax.tree.map_with_path(chosen, state)
 
 
 def wrapped(

@@ -36,9 +36,7 @@ class Programs:
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
         self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
-        self._programs: dict[
-            tuple[Resolved, int, Usage, tuple[str, ...], tuple[int, ...]], Program
-        ] = {}
+        self._programs: dict[tuple[Hashable, ...], Program] = {}  # the key begins with the settings
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
     def __call__(
@@ -65,16 +63,9 @@ class Programs:
                 self._frozen[where] = layout.for_all_workers(placement, frozen)
             is_uniform = _is_uniform(config, placement, self._group)
             traces, frozen = traces_of(config, self._dataset, self.digests), self._frozen[where]
+            keeps = config.output.cache
             self._programs[key] = Program(
-                *key[:2],
-                traces,
-                placement,
-                frozen,
-                is_uniform,
-                usage,
-                values,
-                shared,
-                config.output.cache,
+                *key[:2], traces, placement, frozen, is_uniform, usage, values, shared, keeps
             )
         return self._programs[key]
 

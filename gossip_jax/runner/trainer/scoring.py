@@ -184,9 +184,8 @@ class Scorer:
         )
         frozen, model = (layout.on_local_worker(self._devices, one) for one in (self._frozen, model))
         size, count = data.number_of(batch), self._learner.count
-        return sums_of(
-            self.metrics, [Scored(errors(frozen, *model, batch), count(batch) if count else size, size)]
-        )
+        scored = Scored(errors(frozen, *model, batch), count(batch) if count else size, size)
+        return sums_of(self.metrics, [scored])
 
     def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
         """Compiles, and returns a device's memory for the first batch, and its length."""

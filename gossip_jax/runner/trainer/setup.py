@@ -273,12 +273,8 @@ def _count_examples(batches: Batches, num_workers: int, group: ProcessGroup) -> 
 
 def _require_same_kind(examples: PyTree, group: ProcessGroup) -> None:
     """Raises ValueError unless the examples of all processes consist of equally many arrays."""
-    if (
-        len(
-            {*group.all_gather(len(jax.tree.leaves(batch_shapes(examples, 1))), "the kind of the data")}
-        )
-        > 1
-    ):
+    num_arrays = len(jax.tree.leaves(batch_shapes(examples, 1)))
+    if len({*group.all_gather(num_arrays, "the kind of the data")}) > 1:
         raise ValueError(
             "the processes have read different kinds of data, such as plain text and chats: give all "
             "the same kind"
@@ -310,11 +306,8 @@ def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     """Traces a user's functions, and returns the setup with a program that suits them."""
     config, scored = setup.config, (setup.validation, setup.test)
     found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
-    program = program_for(
-        usage.find(config, setup.updates_per_epoch, found.params, found.loss),
-        found.values,
-        found.shared,
-    )
+    used = usage.find(config, setup.updates_per_epoch, found.params, found.loss)
+    program = program_for(used, found.values, found.shared)
     return setup._replace(
         program=program,
         warnings=(*setup.warnings, *found.warnings),

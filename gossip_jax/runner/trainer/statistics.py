@@ -79,7 +79,6 @@ def _shared(model_state: PyTree) -> dict[int, Array]:
 
 
 def _mean(leaves: dict[int, Array], weights: Array) -> dict[int, Array]:
-    mean = functools.partial(
-        exchange.mean, axis_name="workers", weights=jnp.maximum(weights, _NO_WEIGHT)
-    )
+    positive = jnp.maximum(weights, _NO_WEIGHT)
+    mean = functools.partial(exchange.mean, axis_name="workers", weights=positive)
     return shared_state.combined(leaves, weights[axis.bound("workers").worker()] > 0, mean)

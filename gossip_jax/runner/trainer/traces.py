@@ -94,11 +94,6 @@ class Trace:
         """Returns the jaxpr of the results that a tree prefix marks, and which arguments it reads."""
         return dce_jaxpr(self.jaxpr, jax.tree.leaves(jax.tree.broadcast(is_wanted, self.result)))
 
-    def is_argument(self) -> PyTree:
-        """Returns for each result the index of the argument that it passes on unchanged, or -1."""
-        places = {id(one): place for place, one in enumerate(self.jaxpr.invars)}
-        return self._structure.unflatten(places.get(id(one), -1) for one in self.jaxpr.outvars)
-
     @functools.cached_property
     def code(self) -> Hashable:
         """A cache key, equal for two traces only if they have the same operations and constants.
