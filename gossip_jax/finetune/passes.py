@@ -7,9 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Protocol
 
-from gossip_jax.finetune import settings
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util import keywords, strict_json
 from gossip_jax.runner.util.messages import announce
 
 _RETRY_INTERVAL = 0.5  # seconds
@@ -112,7 +111,7 @@ def agree(own: Reading, machines: Machines, counts: Sequence[int]) -> Agreement:
     while True:
         reports, begun = machines.survey(own)
         if begun is not None:  # if it is another run, the coordinator will name the difference
-            texts = decode(settings.by_name(begun.get("task_args", ())).get("worker_texts", ""))
+            texts = decode(keywords.by_name(begun.get("task_args", ())).get("worker_texts", ""))
             return Agreement(
                 own.context, texts if len(texts) == sum(counts) else [text] * sum(counts), begun
             )

@@ -24,7 +24,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.data import Dataset, number_of
 from gossip_jax.runner.tasks.records import hub as datasets
-from gossip_jax.runner.util import cache
+from gossip_jax.runner.util import cache, keywords
 from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.spelling import flag
 
@@ -257,7 +257,7 @@ def resumed_run(path: Path, stored: Config, request: Request) -> Config:
 
 def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[str, ...]:
     """Returns a stored run's task arguments with the `given` paths and local arguments."""
-    stored = settings.by_name(arguments) | {name: given[name] for name in settings.TRAITS.local}
+    stored = keywords.by_name(arguments) | {name: given[name] for name in settings.TRAITS.local}
     for name in settings.TRAITS.paths:
         if Path(stored.get(name, "")).is_absolute() and Path(given[name]).is_absolute():
             stored[name] = given[name]

@@ -161,20 +161,16 @@ def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) 
     If the run has `begun` with fewer, they keep that form, and differ only where settings do.
     """
     values = {"model": model, **vars(config)}
-    if begun and by_name(begun).keys() != values.keys():
+    if begun and keywords.by_name(begun).keys() != values.keys():
         before = {"model": None, **vars(from_task_args(begun)[1])}
-        values = by_name(begun) | {name: one for name, one in values.items() if one != before[name]}
+        changed = {name: one for name, one in values.items() if one != before[name]}
+        values = keywords.by_name(begun) | changed
     return tuple(f"{name}={value}" for name, value in values.items())
-
-
-def by_name(arguments: Sequence[str]) -> dict[str, str]:
-    """Returns the text of each of a run's `--task-args`."""
-    return {name: text for name, _, text in (argument.partition("=") for argument in arguments)}
 
 
 def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
     """Inverts `to_task_args`."""
-    given = by_name(arguments)
+    given = keywords.by_name(arguments)
     if "reader" in given:  # a stored run; up to 0.9.0 it had no `drop`, and could leave out anything
         given.setdefault("drop", DROP_ALL)
     values: dict[str, Any] = {

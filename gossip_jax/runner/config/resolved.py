@@ -38,9 +38,8 @@ FALLBACKS: dict[str, Any] = {
     "aggregate_statistics": "mean",
 }
 
-_STAND_IN = (
-    2**-20
-)  # for an α or a gain that changes: all checks pass it, and each step gets the real one
+# Stands for an α or a gain that changes: all checks pass it, and each step gets the real one.
+_STAND_IN = 2**-20
 
 DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),

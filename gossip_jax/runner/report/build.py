@@ -132,9 +132,8 @@ def _add_table(
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
     """Returns the commands that make exactly these runs: one for the rows with the same seeds."""
     found, table = [], rows[0].table
-    for seeds, some in (
-        grouped(rows, lambda runs: (*sorted([*runs.seeds, *runs.stopped]),)).items() if start else ()
-    ):
+    by_seeds = grouped(rows, lambda runs: (*sorted([*runs.seeds, *runs.stopped]),))
+    for seeds, some in by_seeds.items() if start else ():
         own = [runs.row.label for runs in some]
         words = [*start, "--rows", *own] if len(own) < len(table.rows) else [*start]
         named = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)

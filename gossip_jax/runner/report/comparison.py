@@ -156,9 +156,8 @@ def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mappin
     header = tuple(heading for heading, _ in cells(rows[0]))
     lines = tuple((*(text for _, text in cells(runs)),) for runs in rows)
     for label, count in all_stopped.items():
-        texts = {"row": label, "n": _count(0, count)} | dict.fromkeys(
-            ("ours", *SCORES.values()), _DIVERGED
-        )
+        texts = dict.fromkeys(("ours", *SCORES.values()), _DIVERGED)
+        texts |= {"row": label, "n": _count(0, count)}
         lines += (tuple(texts.get(heading, "") for heading in header),)
     return Grid(
         f"{table.title}; {length}" if length else table.title,
@@ -183,9 +182,8 @@ def details(rows: Sequence[RowRuns]) -> Grid:
         if survivors := runs.survivors:
             workers = np.hstack([worker_scores(one, metric) for one in survivors])
             span = " – ".join(map(metric.in_report, metric.worst_and_best(workers)))
-            distance = significant(
-                float(np.mean([one.result.consensus_distance for one in survivors])), 3
-            )
+            distances = [one.result.consensus_distance for one in survivors]
+            distance = significant(float(np.mean(distances)), 3)
         exchanges, marks = runs.values("exchanges").mean(), _OTHER_IMAGES * (not runs.has_standard_data)
         return {
             "row": runs.row.label,
@@ -246,16 +244,14 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
     def place(runs: RowRuns, choice: Choice) -> tuple[str, float | None]:
         values = runs.row.tuned_values(choice)
         rate = values.pop("learning_rate", None)
-        return ", ".join(
-            [runs.row.label, *(f"{name} {without_folders(one)}" for name, one in values.items())]
-        ), rate
+        shown = (f"{name} {without_folders(one)}" for name, one in values.items())
+        return ", ".join([runs.row.label, *shown]), rate
 
     for runs in rows:
         for choice, score in runs.tried.items():
             line, rate = place(runs, choice)
-            cells.setdefault(line, {})[rate] = (
-                _DIVERGED if math.isnan(score) else metric.in_report(score)
-            )
+            shown = _DIVERGED if math.isnan(score) else metric.in_report(score)
+            cells.setdefault(line, {})[rate] = shown
         line, rate = place(runs, runs.choice)
         grid, is_at_edge = [*map(runs.row.tuned_values, runs.row.choices)], False
         for name, value in runs.row.tuned_values(runs.choice).items():

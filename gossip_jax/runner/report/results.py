@@ -449,9 +449,8 @@ class Results:
         by_name = self._candidates(_group(note), name.partition("-")[0], length := Length.of(settings))
         for table, row, config, _ in by_name.get(name, []):
             if upgrade(expected_settings(config.with_seed(settings["seed"]), settings)) == settings:
-                self._stopped.setdefault((table.group, table.name, row.label, length), []).append(
-                    settings
-                )
+                key = table.group, table.name, row.label, length
+                self._stopped.setdefault(key, []).append(settings)
 
     def _candidates_of(
         self, group: str, protocol: str, length: Length

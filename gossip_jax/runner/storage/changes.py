@@ -198,9 +198,8 @@ def _of_parts(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes
     for name in parts if now.is_own else ():
         if before.get(name) not in (parts[name], INCOMPLETE) and parts[name] != INCOMPLETE:
             is_close = now.data.is_close(name, stored.get("sketches", {}).get(name))
-            before |= (
-                {name: parts[name]} if is_close else {name: INCOMPLETE} if is_close is None else {}
-            )
+            if is_close is not False:
+                before[name] = parts[name] if is_close else INCOMPLETE
     return differences(start, before, parts, now.is_own and now.data.has_version)
 
 
@@ -312,9 +311,8 @@ def accepted_later(record: Record, changes: Changes, now: Identity) -> Record:
 
 def has_new_data(start: Start) -> bool:
     """Returns whether a run was resumed on data that is known to have changed. See `Changes`."""
-    return (
-        re.match(r"[^;]*\bdata\b[^;]* ha(s|ve) changed", start.get("accepted_changes", "")) is not None
-    )
+    accepted = start.get("accepted_changes", "")
+    return re.match(r"[^;]*\bdata\b[^;]* ha(s|ve) changed", accepted) is not None
 
 
 def are_mixed(starts: Sequence[Start]) -> bool:

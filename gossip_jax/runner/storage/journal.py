@@ -104,10 +104,8 @@ class Journal:
 
     def is_kept(self, position: Position) -> bool:
         """Returns whether other runs may start from there, also by an earlier `--keep-every`."""
-        step, intervals = (
-            self.setup.steps_done(position),
-            (one.get("keep_every") for one in self.provenance),
-        )
+        step = self.setup.steps_done(position)
+        intervals = (one.get("keep_every") for one in self.provenance)
         is_multiple = any(every and step % every == 0 for every in intervals)
         return is_multiple or step in self.setup.config.output.keep_steps
 
@@ -176,13 +174,13 @@ class Journal:
         the same under every policy.
         """
         on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
-        provenance = self._with_totals()
-        if progress.readings:
-            provenance = [*provenance[:-1], provenance[-1] | {"readings": _stored(progress.readings)}]
-        if decisions := self.setup.control.recorded(self.setup.steps_done(progress)):
-            provenance = [*provenance[:-1], provenance[-1] | {"decisions": decisions}]
-        if isolated := self._inactive(progress, are_present=True):
-            provenance = [*provenance[:-1], provenance[-1] | {"isolated": isolated}]
+        at_end = {
+            "readings": _stored(progress.readings),
+            "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
+            "isolated": self._inactive(progress, are_present=True),
+        }
+        *earlier, last = self._with_totals()
+        provenance = [*earlier, last | {name: one for name, one in at_end.items() if one}]
         return Record(self._settings() | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
 
     def start(self, name: str | None = None) -> Progress:
@@ -211,11 +209,8 @@ class Journal:
         self._add_provenance(progress, str(accepted))
         if accepted:
             self.provenance[-1] |= changes.baseline(starts, self.setup.identity)
-        return (
-            progress._replace(readings={})
-            if accepted.concerns("training data") or "data" in accepted.changed
-            else progress
-        )
+        has_other_data = accepted.concerns("training data") or "data" in accepted.changed
+        return progress._replace(readings={}) if has_other_data else progress
 
     def progress(self, position: Position, notes: dict[str, Any]) -> Progress:
         """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
@@ -233,9 +228,8 @@ class Journal:
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
-        typed["readings"] = msgspec.convert(
-            notes.get("readings", {}), dict[int, Reading], str_keys=True
-        )
+        stored = notes.get("readings", {})
+        typed["readings"] = msgspec.convert(stored, dict[int, Reading], str_keys=True)
         typed["examples"] = msgspec.convert(notes.get("examples"), int | None)
         progress = progress._replace(diverged=bool(last and last.diverged), **typed)
         return upgrade_progress(setup, progress, notes)

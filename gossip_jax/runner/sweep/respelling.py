@@ -58,9 +58,8 @@ def _respelled(row: Row, folders: Sequence[_Folder], free: Sequence[_Folder]) ->
             return config
         for folder in free:
             spelled = stored_spelling(config.select(ARGUMENTS), folder.arguments)
-            if spelled == folder.arguments and folder.holds(
-                chosen, other := Resolved.unchecked(config, **spelled)
-            ):
+            other = Resolved.unchecked(config, **spelled) if spelled == folder.arguments else None
+            if other is not None and folder.holds(chosen, other):
                 return other
         return config
 

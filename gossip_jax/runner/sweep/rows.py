@@ -61,17 +61,8 @@ SETTINGS = {*names_of("result")} - {"seed"} - _DERIVED - _ASYNCHRONOUS
 
 _OF_THE_PROBLEM = {
     *(one.name for group in (DataConfig, FaultConfig) for one in dataclasses.fields(group)),
-    *(
-        "workers",
-        "epochs",
-        "steps",
-        "eval_every",
-        "context",
-        "protocol",
-        "balance",
-        "shares",
-        "init_from",
-    ),
+    *("workers", "epochs", "steps", "eval_every", "context", "protocol", "balance", "shares"),
+    "init_from",
 } - {"augment"}
 """The settings that cannot be tuned: they say what is compared, and under which conditions."""
 

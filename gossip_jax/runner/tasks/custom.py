@@ -140,10 +140,9 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
             f"the about of {source.reference} must be a dict of JSON values: {error}"
         ) from error
     if "sha256" not in about:  # processes compare this, with the description
-        described = (
-            [np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8)] if about else []
-        )
-        about["sha256"] = Checksum(checksum([*hashed, *described]))
+        if about:
+            hashed.append(np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8))
+        about["sha256"] = Checksum(checksum(hashed))
     return dataclasses.replace(dataset, **arrays, about=about)
 
 

@@ -29,9 +29,7 @@ def _draws(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
     Keys that are derived in the same way get the same number, as in two calls of `nnx.Rngs(key)`.
     """
     numbers, described = dict[Var, int](), dict[Hashable, int]()
-    draws = dict.fromkeys(
-        jaxpr.invars, frozenset[Hashable]()
-    )  # of all variables that depend on the key
+    draws = dict.fromkeys(jaxpr.invars, frozenset[Hashable]())  # of all that depends on the key
 
     def number(variable: Var | Literal) -> Hashable:
         if isinstance(variable, Literal):

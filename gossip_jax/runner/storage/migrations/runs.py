@@ -71,9 +71,8 @@ def changes(
     is_own = not registry.is_built_in(config.data.task)
     has_other_frozen = is_own and "frozen" in last and not has_frozen(last, frozen())
     now = {name: _code(name, config) for name in last.get("code", {})}
-    return ("frozen parameters",) * has_other_frozen, (
-        *((name, _ONLY_SOURCE) for name in edited([last, {"code": now}])),
-    )
+    unknown = tuple((name, _ONLY_SOURCE) for name in edited([last, {"code": now}]))
+    return ("frozen parameters",) * has_other_frozen, unknown
 
 
 def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
@@ -82,10 +81,9 @@ def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
         hashes = {one["parts"].get("frozen parameters") for one in start["identity"]}
         if None in hashes or hashing.of_arrays(frozen) in hashes:  # a built-in task checks its own
             return True
-        stored = {one.get("sketches", {}).get("frozen parameters") for one in start["identity"]} - {
-            None
-        }
-        return any(sketches.are_close(sketches.from_text(one), sketches.of(frozen)) for one in stored)
+        stored = (one.get("sketches", {}).get("frozen parameters") for one in start["identity"])
+        known = map(sketches.from_text, {*stored} - {None})
+        return any(sketches.are_close(one, sketches.of(frozen)) for one in known)
     shapes, total, magnitude, stored = hashlib.sha256(), 0.0, 0.0, start["frozen"]
     for name, leaf in leaves.by_name(frozen).items():
         local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)

@@ -12,7 +12,7 @@ from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.stored import STORED
 from gossip_jax.runner.tasks import registry, shards
 from gossip_jax.runner.tasks.spec import Reader
-from gossip_jax.runner.util import numerics
+from gossip_jax.runner.util import keywords, numerics
 
 # The defaults that have been corrected. A run keeps those with which it began.
 _BEFORE_0_7_0 = {"layerwise": False, "share_statistics": False}
@@ -118,8 +118,7 @@ def with_moved_task(settings: dict[str, Any], is_before_0_5_0: bool = False) -> 
     """Gives the fine-tuning task, in a run or a table, its present name and arguments."""
     if settings.get("task") != _FINETUNE_UP_TO_0_8_0:
         return settings
-    arguments = typed("task_args", settings.get("task_args", []))
-    given = {name: text for name, _, text in (one.partition("=") for one in arguments)}
+    given = keywords.by_name(typed("task_args", settings.get("task_args", [])))
     is_of_0_3_0 = given.keys() >= _ARGUMENTS_OF_0_3_0 and "loss_on" not in given
     # Since 0.4.0, the command has stored each switch that its release knew.
     implied = str(is_of_0_3_0 or "legacy_reader" in given)

@@ -231,9 +231,8 @@ def _collect(
         if needs_mean and (state := states.send(setup, arrays, holder, 0)):
             first = first or state
             for name in filter(lambda name: _is_averaged(source, name, first[name]), first):
-                shift[name] = shift.get(name, 0) + weights[worker] * _difference(
-                    state[name], first[name]
-                )
+                difference = _difference(state[name], first[name])
+                shift[name] = shift.get(name, 0) + weights[worker] * difference
     mean = first | {name: np.asarray(first[name] + shift[name], first[name].dtype) for name in shift}
     for rank in range(1, setup.group.size) if needs_mean else ():
         mean = states.send(setup, mean, 0, rank) or mean

@@ -87,11 +87,8 @@ def before(journal: Journal, position: Position) -> Progress:
         survey = _Survey(journal)
         if not (chosen := survey.before(position)).parts:
             initial = initial_progress(journal.setup)
-            return (
-                branching.start(journal.setup, initial)[0]
-                if journal.setup.config["origin"]
-                else initial
-            )
+            has_origin = journal.setup.config["origin"] is not None
+            return branching.start(journal.setup, initial)[0] if has_origin else initial
         return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
 
 
@@ -352,10 +349,8 @@ def _refusal(
 
 def _warnings(setup: Setup, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
     """Yields a line if the run goes back behind a checkpoint, and one if workers lose their state."""
-    where, saved = (
-        _position(setup, chosen),
-        history.states_of(one for one in parts if one.name is not None),
-    )
+    where = _position(setup, chosen)
+    saved = history.states_of(one for one in parts if one.name is not None)
     if saved and (newest := saved[0]).position > chosen.position:
         why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
         yield f"the checkpoint of {_position(setup, newest)} {why}; resuming from {where}"

@@ -75,9 +75,8 @@ def _characters(chunks: Iterator[bytes], name: str, given: str) -> Iterator[str]
         raise NotTextError(
             f"{name} is a binary file, not {encoding} text; if it is text, {advice}, such as utf-16-le"
         )
-    decoder = codecs.getincrementaldecoder(encoding)(
-        "replace" if given.endswith(_REPLACE) else "strict"
-    )
+    errors = "replace" if given.endswith(_REPLACE) else "strict"
+    decoder = codecs.getincrementaldecoder(encoding)(errors)
     for chunk in itertools.chain([head], chunks, [b""]):
         offset += len(chunk)
         try:
