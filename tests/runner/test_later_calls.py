@@ -334,6 +334,18 @@ task = line(loss=loss)
 """
 
 
+def test_a_file_whose_import_was_interrupted_is_run_again(tmp_path):
+    (marker := tmp_path / "interrupt").touch()
+    (tmp_path / "slow.py").write_text(
+        f"import os\nrate = 1\nif os.path.exists({str(marker)!r}): raise KeyboardInterrupt\nrate = 2"
+    )
+    with pytest.raises(KeyboardInterrupt):
+        loading.find("task", "slow.py:rate", tmp_path, int)
+    marker.unlink()
+    loading.forget_edited()
+    assert loading.find("task", "slow.py:rate", tmp_path, int) == 2
+
+
 def test_a_call_imports_the_modules_of_a_task_anew_but_not_the_callers(train, tmp_path, monkeypatch):
     (folder := tmp_path / "ml-packages").mkdir()
     (folder / "shifted.py").write_text(SHIFTED)

@@ -242,7 +242,7 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
             with _importing(setting, location):  # from its source, since bytecode can be stale
                 sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look it up
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
-        except ValueError:
+        except BaseException:  # also Ctrl-C, or the next call would use a module that ran only in part
             _forget(sources)
             raise
     return sys.modules[name], sources
