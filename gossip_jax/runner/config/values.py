@@ -66,7 +66,7 @@ def storable(setting: str, name: str, value: object) -> object:
     """Returns an argument as a Python literal, or raises ValueError if its text would lose it."""
     literal = _with_python_scalars(value)
     if isinstance(literal, float) and _is_array_scalar(value):
-        literal = float(str(value))  # 0.1 in float32 is written as 0.1
+        literal = float(str(np.asarray(value)))  # 0.1 in float32 is written as 0.1
     if not keywords.are_equal(keywords.parse_value(repr(literal)), literal):
         raise ValueError(
             f"{setting} are stored as text, so {name} cannot be the {type(value).__name__} "

@@ -43,6 +43,16 @@ def test_a_literal_is_read_back_as_it_was_given(value):
     assert keywords.parse_value(text) == value
 
 
+def test_a_scalar_of_another_array_library_is_read_as_its_number():
+    class Tensor:  # like PyTorch's, its text is not a number
+        ndim = 0
+
+        def __array__(self, dtype=None, copy=None):
+            return np.array(0.1, np.float32)
+
+    assert runner.Config(task_args={"rate": Tensor()})["task_args"] == ("rate=0.1",)
+
+
 @pytest.mark.parametrize(
     ("name", "value"), [("year", "2024"), ("year", "true"), ("mode", None), ("mode", 1)]
 )
