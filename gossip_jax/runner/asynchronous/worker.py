@@ -256,10 +256,8 @@ class Worker:
             self._stopwatch.enter(COMPUTING)
             state, measured = compiled(state, frozen, batch, index, own, shared)
             measured = np.array(measured)
-            if (
-                not math.isfinite(loss := float(measured[Column.LOSS]))
-                and config.faults.on_nan == "stop"
-            ):
+            loss = float(measured[Column.LOSS])
+            if not math.isfinite(loss) and config.faults.on_nan == "stop":
                 raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")
             if slowdown > 1:
                 time.sleep((slowdown - 1) * (time.monotonic() - began))

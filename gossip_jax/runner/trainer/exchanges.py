@@ -197,10 +197,8 @@ class Exchanging(Wrapper):
         with self._waiting():
             # With several exchanges in flight, replicas diverge.
             if exchange and (communicates or change == exchange.due):
-                replicas, exchange = (
-                    self._exchanges.apply(replicas, exchange, change, carry.shares),
-                    None,
-                )
+                replicas = self._exchanges.apply(replicas, exchange, change, carry.shares)
+                exchange = None
             if communicates and self._delay:
                 exchange = Scheduled(change)
             elif communicates:

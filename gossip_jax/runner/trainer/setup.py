@@ -141,10 +141,6 @@ class Setup(NamedTuple):
         steps = epoch * self.updates_per_epoch
         return min(steps, self.config.training.steps or steps)
 
-    def steps_of(self, epoch: int) -> range:
-        """Returns the steps of an epoch. Both are counted from 1."""
-        return range(self.steps_after(epoch - 1) + 1, self.steps_after(epoch) + 1)
-
     def steps_done(self, at: "Position | Progress") -> int:
         """Returns the number of steps that a run has taken."""
         return self.steps_after(at.epoch) + at.offset
