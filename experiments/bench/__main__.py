@@ -142,7 +142,10 @@ def _measure(bench: Bench) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
         rows = [host.measure(name, number, bench.repeats) for name, number in cases]
         yield "host", rows, tables.host(rows)
     if "feed" in bench.sections:
-        rows = [*feed.measure(bench.repeats)]
+        rows = []
+        for row in feed.measure(bench.repeats):
+            print(f"{row.case}: {row.measured / row.reference:.2f}", file=sys.stderr)
+            rows.append(row)
         yield "feed", rows, tables.feed(rows)
     for section in ("finetune", "qlora"):
         for context in bench.contexts if section in bench.sections else ():
