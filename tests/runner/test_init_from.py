@@ -212,6 +212,14 @@ def test_a_branch_resumes_without_its_source_and_sees_a_change_of_its_data(data,
     assert train(tmp_path / "b", task, **settings).scores == whole.scores
 
 
+@slow
+def test_a_branch_does_not_report_the_score_of_a_model_that_it_never_had(tmp_path):
+    task = dataclasses.replace(TASK, data=Dataset(X, X[:10], 12, scores_initial=True))
+    source = train(tmp_path / "a", task, steps=2)
+    assert "aggregate_initial_loss" in source.scores
+    assert "aggregate_initial_loss" not in train(tmp_path / "b", task, steps=2, init_from=source).scores
+
+
 class Named(NamedTuple):
     """Parameters whose fields are named like those of a state that starts anew."""
 

@@ -38,7 +38,7 @@ class Dataset:
         if they have changed. A key "version" stands for all that cannot be compared, and for a source
         or a stream, which is then not read again. A key "sha256" stands for the arrays too.
       scores_initial: whether the initial model is tested too, as `aggregate_initial_NAME`, which suits
-        a pretrained one. Default: if `train` is a stream.
+        a pretrained one. Default: if `train` is a stream. A run with `init_from` never tests it.
       read_threads: the number of threads that read a source at once. The default is safe for a source
         with one file handle or connection.
     """

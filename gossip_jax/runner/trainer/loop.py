@@ -50,7 +50,7 @@ _SECONDS_BETWEEN_REPORTS = 0.5
 
 
 class Hooks(NamedTuple):
-    """Callbacks that follow and pause the training. All but `on_phase` may be called in another thread."""
+    """Callbacks that follow and pause the training. All but `on_phase` may run in another thread."""
 
     on_phase: Callable[[str], object] = lambda phase: None
     """Gets "compiling", "training", "scoring" or "saving"."""

@@ -222,7 +222,7 @@ def set_up(
         group=group,
         examples=_count_examples(batches, settings.workers, group) if is_weighted else None,
         warnings=batches.warnings,
-        scores_initial=scores_initial,
+        scores_initial=scores_initial and config["origin"] is None,
     )
     if config.data.task is not None:
         setup = _with_own_task(setup, program_for)
