@@ -47,9 +47,9 @@ _PROCESSES = Grid(
     "Time between the last two validations. If all processes wait for peers, the link is slow. If one "
     "does not, the others wait for that one",
 )
-# A run has probably stopped if it has written nothing for this long, and for this many intervals
-# between validations.
-_STALLED_SECONDS, _STALLED_INTERVALS = 600.0, 3
+# A run may have stopped if it has written nothing for this long, and for this many intervals between
+# validations. Before its first validation, it may still be reading or compiling.
+_STALLED_SECONDS, _STALLED_INTERVALS, _STARTING_SECONDS = 20.0, 3, 600.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -151,7 +151,7 @@ def _read_status(run: RunDirectory) -> Status:
     written = run.path / ("metrics.jsonl" if lines else "config.json")
     idle = max(time.time() - written.stat().st_mtime, 0.0)
     if not lines:
-        state = _stalled(idle, 0.0) or "not validated yet"
+        state = _stalled(idle, _STARTING_SECONDS) or "not validated yet"
         return Status(_sparse_row(run.path, _progress(config, 0, 0), state))
     last = lines[-1] or lines[-2:][0]  # the last line may be incomplete
     if last is None or not (last.epoch >= 1 and 0 < last.seconds < 1e9):
@@ -249,13 +249,13 @@ def _running_state(config: Resolved, recent: Sequence[EpochMetrics], idle: float
     remaining = pace * ((training.steps or per_epoch * training.epochs) - last.updates)
     # Scoring the test set takes about as long as a validation.
     remaining += max(filter(math.isfinite, speeds[-1].get(f"{OF_PROCESSES}scoring", ())), default=0)
-    stalled = _stalled(idle, pace * per_epoch * training.validate_every)
+    interval = pace * per_epoch * training.validate_every
+    stalled = _stalled(idle, max(_STALLED_SECONDS, _STALLED_INTERVALS * interval))
     return stalled or f"{_duration(max(remaining - idle, 0.0))} left"
 
 
-def _stalled(idle: float, interval: float) -> str:
-    is_stalled = idle > max(_STALLED_SECONDS, _STALLED_INTERVALS * interval)
-    return f"no output for {_duration(idle)}" if is_stalled else ""
+def _stalled(idle: float, patience: float) -> str:
+    return f"no output for {_duration(idle)}" if idle > patience else ""
 
 
 def _duration(seconds: float) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -120,7 +121,7 @@ def test_a_run_without_recent_output_is_marked(watched):
     os.utime(run / "config.json", (0, 0))
     assert "epoch 0/3 no output for" in watched()[1]
     (run / "metrics.jsonl").write_text(line(1))
-    os.utime(run / "metrics.jsonl", (0, 0))
+    os.utime(run / "metrics.jsonl", (0, time.time() - 60))  # a stopped run has no time left to count
     assert "1.0 no output for" in watched()[1]
 
 
