@@ -24,7 +24,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 ROUND, EXAMPLE = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 MAKE, TRAIN, TABLE = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
 MACHINES = (ROOT / "docs" / "machines.md").read_text(encoding="utf-8")
-SECRET, SLOW_LINK = re.findall(r"```sh\n(.*?)```", MACHINES, re.DOTALL)
+SECRET, SLOW_LINK, *_ = re.findall(r"```sh\n(.*?)```", MACHINES, re.DOTALL)
 (SHOWN,) = re.findall(r"```text\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
 WITH_GOSSIP = [line[:22].rstrip() for line in SHOWN.splitlines()]
 WITHOUT_GOSSIP = [line[22:] for line in SHOWN.splitlines()]

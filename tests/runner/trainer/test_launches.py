@@ -24,8 +24,9 @@ from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.util import memory, shuffling
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log, redirected
-from tests.runner.trainer.test_steps import CASES, by_the_library, lines
+from tests.runner.trainer.test_steps import CASES, by_the_library
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
+from tests.support.timings import untimed_metrics
 
 
 @pytest.fixture(autouse=True)
@@ -158,7 +159,7 @@ def test_a_run_that_is_stopped_within_a_launch_resumes_bit_exactly(
     assert "resumed at step 9 of 40" in capsys.readouterr().out
     assert launches.steps == [1, 8, 1, 7, 3, 7, 7, 6]
     assert_close(runner.load_model(resumed), runner.load_model(whole), 0)
-    assert lines(resumed.path) == lines(whole.path)
+    assert untimed_metrics(resumed.path) == untimed_metrics(whole.path)
     assert json.loads((resumed.path / "config.json").read_text())["steps_per_launch"] == 7
 
 
