@@ -105,7 +105,7 @@ class Source:
 
 
 class UserCodeError(ValueError):
-    """A user's function raised an exception."""
+    """A user's function raised an exception, or returned what it must not."""
 
 
 @contextlib.contextmanager

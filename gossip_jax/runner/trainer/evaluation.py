@@ -27,6 +27,7 @@ from gossip_jax._training.absence import restrict_to
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks import data, registry
+from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer import (
     capacity,
     grouping,
@@ -272,14 +273,15 @@ def check_grouping(setup: Setup, progress: Progress, count: int) -> None:
 
 
 def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
-    """Raises ValueError in all processes if one finds that a score is no mean over examples."""
+    """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
     config, found = setup.config, list[str]()
     if registry.is_built_in(config.data.task):
         return
     task, examples = config.task.own(), max(setup.validation, setup.test, key=data.number_of)
     is_batched = data.number_of(examples) > task.eval_batch_size > 1
-    if is_batched and not (task.finish or inspection.is_loss_declared_score(task)):
-        found = grouping.dependent_scores(setup.program, model(), examples, seed)
+    if is_batched and not inspection.is_loss_declared_score(task):
+        check = grouping.means_among_sums if task.finish else grouping.dependent_scores
+        found = check(setup.program, model(), examples, seed)
     every = setup.group.barrier("the check of the scores", found)
     if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
         return
@@ -288,10 +290,15 @@ def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
         f"batches is not its value on the whole set: let score return sums, and compute it from their "
         f"totals in Task(finish=...). A mean over tokens or unmasked entries needs Task(count=...)"
     )
-    if inspection.is_loss_default_score(task):
+    if task.finish:
+        text = (
+            f"the task's finish gets totals over all batches, but {names} is no sum over a batch: "
+            f"return a sum and the number of examples, and divide them in finish"
+        )
+    elif inspection.is_loss_default_score(task):
         text += ". If the loss's mean over batches is the right score, give score=loss"
     if config["strict_task"]:
-        raise ValueError(
+        raise UserCodeError(
             f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "
             f"checkpoint"
         )

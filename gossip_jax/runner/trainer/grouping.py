@@ -1,4 +1,6 @@
-"""Finds scores that are no means over examples, so that their mean over batches is wrong.
+"""Finds scores that would come out wrong when the results of several batches are combined.
+
+Without `finish`, a score must be a mean over examples; with it, a sum.
 
 If two batches exchange half of their examples, the total of a mean stays the same. One of the two holds
 copies of a single example, since F1 or a root would differ too little between two random batches. Each
@@ -22,18 +24,41 @@ _MARGIN = 2  # on that estimate
 
 def dependent_scores(program: Program, model: Model, examples: PyTree, seed: int) -> list[str]:
     """Returns the names of the scores that depend on the grouping of several batches of examples."""
-    batches = scoring.batches_of(program.learner(program.frozen), examples)
-    size, last_size = data.number_of(batches[0]), data.number_of(batches[-1])
-    spread = np.unique(np.linspace(0, len(batches) - 1, _SAMPLED_BATCHES).astype(int))
-    read = (data.read(batches[index]) for index in spread)
-    pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *read)
-    sample = data.take(pool, np.random.default_rng(seed).permutation(data.number_of(pool))[:size])
-    probe, rows = _Probe(program, model, sample), np.arange(size)
-    copied = rows[:_COPIED_EXAMPLES]
+    sample, last_size = _sample(program, examples, seed)
+    probe, size = _Probe(program, model, sample), data.number_of(sample)
+    copied = np.arange(size)[:_COPIED_EXAMPLES]
     is_dependent = np.any([probe.changes_by_exchange(row) for row in copied], axis=0)
     if last_size < size:
         is_dependent |= probe.is_sum(copied, last_size)
     return [name for name, found in zip(probe.names, is_dependent, strict=True) if found]
+
+
+def means_among_sums(program: Program, model: Model, examples: PyTree, seed: int) -> list[str]:
+    """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
+    sample, last_size = _sample(program, examples, seed)
+    size = data.number_of(sample)
+    fewer = last_size if last_size <= 0.9 * size else size // 2  # the first needs no further program
+
+    def of_copies(count: int) -> np.ndarray:
+        copies = (data.take(sample, np.full(count, row)) for row in range(size)[:_COPIED_EXAMPLES])
+        return np.array([program.scorer.of_one(model, batch) for batch in copies])
+
+    full, part = of_copies(size), of_copies(fewer)
+    is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
+    is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
+    like = program.trace("score", *program.initial_model.result, sample).result
+    by_path = jax.tree.leaves_with_path(scoring.totals_of(is_mean, like))
+    return [f"score{jax.tree_util.keystr(path)}" for path, found in by_path if found.any()]
+
+
+def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]:
+    """Returns a full batch of random examples, and the size of the last batch of the set."""
+    batches = scoring.batches_of(program.learner(program.frozen), examples)
+    spread = np.unique(np.linspace(0, len(batches) - 1, _SAMPLED_BATCHES).astype(int))
+    read = (data.read(batches[index]) for index in spread)
+    pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *read)
+    chosen = np.random.default_rng(seed).permutation(data.number_of(pool))[: data.number_of(batches[0])]
+    return data.take(pool, chosen), data.number_of(batches[-1])
 
 
 class _Probe:

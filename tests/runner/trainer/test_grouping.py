@@ -11,6 +11,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.sweep.outlook import Failed
+from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer import grouping
 from tests.support.regression import configured, set_up
 
@@ -49,6 +50,22 @@ def dependent(score, **parts):
     setup = set_up(dataclasses.replace(TASK, score=lambda _, batch: score(**batch), **parts))
     model = np.zeros((), np.float32), {}
     return [{*grouping.dependent_scores(setup.program, model, EXAMPLES, seed)} for seed in range(5)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [64, 75])  # with a shorter last batch, and without
+def test_a_mean_among_the_sums_for_finish_is_refused(size, tmp_path):
+    def score(_, batch):
+        errors = (batch["guess"] - batch["y"]) ** 2
+        sums = {"sum": errors.sum(), "count": len(errors), "none": 0 * errors[:3].sum()}
+        return sums | {"mean": errors.mean(), "largest": errors.max()}
+
+    def finish(totals):
+        return {"loss": totals["mean"]}
+
+    task = dataclasses.replace(TASK, score=score, finish=finish, eval_batch_size=size)
+    with pytest.raises(UserCodeError, match=r"but score\['largest'\], score\['mean'\] is no sum"):
+        runner.train(task, configured(out=tmp_path / "run"), quiet=True)
 
 
 @pytest.mark.slow
