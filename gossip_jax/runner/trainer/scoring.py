@@ -170,11 +170,16 @@ class Scorer:
             [*equal] for _, equal in itertools.groupby(range(len(sizes))[share], sizes.__getitem__)
         ]
         groups = [equal[i : i + count] for equal in by_size for i in range(0, len(equal), count)]
-        if axis.is_on_cpu():  # this compiles nothing
-            copies = self._devices.scatter(jax.tree.map(self._broadcast, model))
-        else:
-            copies = self._copy(layout.for_all_workers(self._devices, model))
-        return self._sums(copies, examples, groups).sum(axis=0)
+        return self._sums(self._copies(model), examples, groups).sum(axis=0)
+
+    def of_each(self, model: Model, batches: Sequence[PyTree]) -> np.ndarray:
+        """Returns `sums_of` one model on each of several batches, which the devices divide."""
+        copies, count, found = self._place(self._copies(model)), self._devices.num_workers, []
+        for _, of_size in itertools.groupby(batches, data.number_of):
+            equal = [*of_size]
+            for start in range(0, len(equal), count):
+                found += self._scored(copies, equal[start : start + count])
+        return np.array([self._sums_of([one]) for one in found])
 
     def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
         """Like `of_one` on a batch, with a bound on the rounding error in place of each score."""
@@ -224,14 +229,28 @@ class Scorer:
             batches = batches_of(self._learner, examples)
             for group in groups:
                 read = {batch: data.read(batches[batch]) for batch in dict.fromkeys(group)}
-                own = [read[batch] for batch in (group * count)[:count]]
-                stacked = self._place(jax.tree.map(lambda *leaves: np.stack(leaves), *own))
-                program = self._program(models, stacked, own[0])
-                scored = jax.device_get(program(models, stacked, self._frozen))
-                for device in range(len(group)):
-                    found[device].append(jax.tree.map(operator.itemgetter(device), scored))
-        metrics = None if self._learner.finish else self.metrics
-        return np.array(np.broadcast_arrays(*(sums_of(metrics, of_device) for of_device in found)))
+                for device, one in enumerate(self._scored(models, [read[batch] for batch in group])):
+                    found[device].append(one)
+        return np.array(np.broadcast_arrays(*map(self._sums_of, found)))
+
+    def _scored(self, models: Model, batches: list[PyTree]) -> list[Scored]:
+        """Scores at most one batch on each device. The batches have one size."""
+        count = self._devices.num_workers
+        stacked = self._place(
+            jax.tree.map(lambda *leaves: np.stack(leaves), *(batches * count)[:count])
+        )
+        program = self._program(models, stacked, batches[0])
+        scored = jax.device_get(program(models, stacked, self._frozen))
+        return [jax.tree.map(operator.itemgetter(device), scored) for device in range(len(batches))]
+
+    def _sums_of(self, batches: Iterable[Scored]) -> np.ndarray:
+        return sums_of(None if self._learner.finish else self.metrics, batches)
+
+    def _copies(self, model: Model) -> Model:
+        """Returns a model on each device."""
+        if axis.is_on_cpu():  # this compiles nothing
+            return self._devices.scatter(jax.tree.map(self._broadcast, model))
+        return self._copy(layout.for_all_workers(self._devices, model))
 
     def _program(self, models: Model, batches: PyTree, batch: PyTree) -> jax.stages.Compiled:
         return compiled_once(self._keep, self._code(batch), self._score, models, batches, self._frozen)
