@@ -99,7 +99,7 @@ def test_a_task_file_is_trained_saved_without_its_frozen_part_and_resumed_from_a
     assert train_cli(*task, "--epochs", "3", "--out", "whole")[0] == 0
     code, shown, _ = train_cli(*task, "--epochs", "2", "--out", "parts")
     assert code == 0
-    assert "Test 3 of worker 0" in shown  # a setting that is declared a string stays one
+    assert "are the test 3" in shown  # a setting that is declared a string stays one
     checkpoint = sum(file.stat().st_size for file in (tmp_path / "parts/checkpoints/2").rglob("*"))
     assert checkpoint < 100_000  # the frozen part has 1.2 MB
     monkeypatch.chdir(tmp_path / "whole")

@@ -607,9 +607,10 @@ def test_a_run_that_continued_after_diverging_records_that(tmp_path):
 )
 def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan, digits, programs):
     (run,) = runs(HEALTHY, on_nan="stop")
-    journal = Journal(setup := set_up(run.config, digits, programs), checkpoints=None)
+    journal = Journal(set_up(run.config, digits, programs), checkpoints=None)
+    progress = journal.start()
     journal.faults.append({"action": action})
-    assert journal.record(initial_progress(setup), result=None).settings["on_nan"] == on_nan
+    assert journal.record(progress, result=None).settings["on_nan"] == on_nan
 
 
 def test_an_unsupported_on_nan_falls_back_to_that_of_the_row():

@@ -84,5 +84,5 @@ def test_a_validation_set_of_its_own_leaves_nothing_to_hold_out():
 def test_the_command_shows_the_distance(train_cli):
     code, shown, said = train_cli("--dataset", "quadratic", "--backend", "vmap", "--epochs", "2")
     assert code == 0, said
-    assert "Test distance to the optimum of worker 0" in " ".join(shown.split())
+    assert "The scores are the test distance to the optimum" in " ".join(shown.split())
     assert "accuracy" not in shown

@@ -87,7 +87,7 @@ def test_a_compiler_that_refuses_a_program_leads_to_the_fallback_or_a_remedy(
 @pytest.mark.slow
 def test_the_next_block_is_sent_while_a_launch_blocks_its_caller(tmp_path, monkeypatch):
     expected, sent = train(tmp_path / "plain"), [threading.Event() for _ in range(4)]
-    send, take = Feed.send, Looped.take
+    send, take = Feed._send, Looped.take
 
     def noted(feed, steps, *rest):
         sent[steps.start // 2].set()
@@ -98,6 +98,6 @@ def test_the_next_block_is_sent_while_a_launch_blocks_its_caller(tmp_path, monke
         return take(steps, carry, block, limit)
 
     monkeypatch.setattr(compiler, "_SHORT", compiler._SHORT._replace(steps=2))
-    monkeypatch.setattr(Feed, "send", noted)
+    monkeypatch.setattr(Feed, "_send", noted)
     monkeypatch.setattr(Looped, "take", blocking)
     assert train(tmp_path / "run") == expected
