@@ -108,7 +108,7 @@ def _peak_megabytes(source: _Source, eval_every: int) -> float:
     """Returns the most memory that Python and NumPy hold during a run."""
     tracemalloc.start()
     try:
-        _train(_task(source), steps=5 * _STEPS, eval_every=eval_every)
+        _train(_task(source), steps=5 * _STEPS, eval_every=eval_every, checkpoint_every=0)
         return tracemalloc.get_traced_memory()[1] / _MB
     finally:
         tracemalloc.stop()
