@@ -281,7 +281,13 @@ def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
     is_batched = data.number_of(examples) > task.eval_batch_size > 1
     if is_batched and not inspection.is_loss_declared_score(task):
         check = grouping.means_among_sums if task.finish else grouping.dependent_scores
-        found = check(setup.program, model(), examples, seed)
+        found = check(
+            setup.program,
+            model(),
+            examples,
+            seed,
+            grouping.share_of(setup.group.rank, setup.group.size),
+        )
     every = setup.group.barrier("the check of the scores", found)
     if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
         return

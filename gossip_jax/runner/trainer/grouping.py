@@ -19,16 +19,26 @@ from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.scoring import Model
 
 _SAMPLED_BATCHES = 8  # spread over the set, which may be ordered by class
-_COPIED = 4  # examples
+_COPIED = range(4)  # the rows of the sample
 _NEGLIGIBLE = 1e-4  # relative; a smaller difference needs no estimate of the rounding
 _MARGIN = 2  # on that estimate
 
 
-def dependent_scores(program: Program, model: Model, examples: PyTree, seed: int) -> list[str]:
+def share_of(rank: int, num_processes: int) -> range:
+    """Returns the rows that one process copies, if several divide a check."""
+    return _COPIED[rank % len(_COPIED) :: num_processes]
+
+
+def dependent_scores(
+    program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
+) -> list[str]:
     """Returns the names of the scores that depend on the grouping of several batches of examples."""
     sample, last_size = _sample(program, examples, seed)
     rows = np.arange(data.number_of(sample))
-    copies, is_first_half = [np.full_like(rows, row) for row in rows[:_COPIED]], rows < len(rows) // 2
+    copies, is_first_half = (
+        [np.full_like(rows, row) for row in _within(copied, len(rows))],
+        rows < len(rows) // 2,
+    )
     mixed = [np.where(side, rows, one) for side in (is_first_half, ~is_first_half) for one in copies]
     fewer = [one[:last_size] for one in copies if last_size < len(rows)]
     batches = [data.take(sample, one) for one in (rows, *copies, *mixed, *fewer)]
@@ -45,17 +55,23 @@ def dependent_scores(program: Program, model: Model, examples: PyTree, seed: int
     return [one.name for one, found in zip(metrics, is_dependent, strict=True) if found]
 
 
-def means_among_sums(program: Program, model: Model, examples: PyTree, seed: int) -> list[str]:
+def means_among_sums(
+    program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
+) -> list[str]:
     """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
     sample, last_size = _sample(program, examples, seed)
     size = data.number_of(sample)
     fewer = last_size if last_size <= 0.9 * size else size // 2  # the first needs no further program
-    copies = (np.full(count, row) for count in (size, fewer) for row in range(size)[:_COPIED])
+    copies = (np.full(count, row) for count in (size, fewer) for row in _within(copied, size))
     full, part = np.split(program.scorer.of_each(model, [data.take(sample, one) for one in copies]), 2)
     is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
     is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
     by_path = jax.tree.leaves_with_path(scoring.totals_of(is_mean, _shapes_of_score(program, sample)))
     return [f"score{jax.tree_util.keystr(path)}" for path, found in by_path if found.any()]
+
+
+def _within(rows: range, size: int) -> set[int]:
+    return {row % size for row in rows}
 
 
 def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]:

@@ -69,6 +69,19 @@ def test_a_mean_among_the_sums_for_finish_is_refused(size, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("processes", [2, 5])
+def test_processes_divide_the_check_and_each_can_find_a_fault(processes):
+    def score(_, batch):
+        return {"loss": batch["y"].mean(), "perplexity": jnp.exp(batch["y"].mean())}
+
+    program, model = set_up(dataclasses.replace(TASK, score=score)).program, (np.float32(0), {})
+    shares = [grouping.share_of(rank, processes) for rank in range(processes)]
+    assert sorted(row for share in shares[:4] for row in share) == [0, 1, 2, 3]
+    for share in shares:
+        assert grouping.dependent_scores(program, model, EXAMPLES, 0, share) == ["perplexity"]
+
+
+@pytest.mark.slow
 def test_scores_that_are_no_means_are_found_in_shuffled_data():
     def score(y, guess, **masks):
         return {
