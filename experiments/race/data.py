@@ -4,52 +4,61 @@ All start from the same weights and see the same examples in the same order.
 """
 
 import dataclasses
-from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-FILE, MODEL, RUN, LOOP = "data.npz", "model.safetensors", "run", "loop.json"
-"""On a host's disk: the input, the output, our run directory, and the times of PyTorch's loop."""
+FILE, MODEL, RUN = "data.npz", "model.safetensors", "run"
+"""On a host's disk: the input, the output, and our run directory."""
+LOOP, SCORES = "loop.json", "scores.txt"
+"""What PyTorch's entrants write there: the times of the loop, and a line for each validation."""
 
-WORKERS, BATCH, MOMENTUM, LAYERS = 4, 32, 0.9, 4
+WORKERS = 4
+MLP_LAYERS, MOMENTUM = 4, 0.9
+BLOCKS, HEADS, CONTEXT = 2, 4, 64
+ADAM_BETAS, WEIGHT_DECAY = (0.9, 0.95), 0.01
+_SPLITS = "shards", "validation", "test"
 
 
 class Examples(NamedTuple):
-    """Flat images and their classes."""
+    """Flat images and their classes, or bytes of text and the bytes that follow them."""
 
-    pixels: np.ndarray  # uint8 [..., inputs]
-    labels: np.ndarray  # int32 [...]
+    inputs: np.ndarray  # uint8 [..., pixels] or [..., CONTEXT]
+    labels: np.ndarray  # int32 [...] or [..., CONTEXT]
 
 
 @dataclasses.dataclass(frozen=True)
 class Data:
-    """The examples, and the initial weights of an MLP."""
+    """The examples, and the initial weights of an MLP or a transformer."""
 
     shards: Examples  # [WORKERS, n, ...], each in random order
     validation: Examples
     test: Examples
-    mean: float
-    std: float
-    params: dict[str, np.ndarray]  # kernel0 [inputs, width], bias0, ...
+    params: dict[str, np.ndarray]  # in the order of the layers
+    mean: float = 0.0  # of the pixels
+    std: float = 1.0
+
+    @property
+    def is_text(self) -> bool:
+        """Whether the model is the transformer."""
+        return self.test.labels.ndim == 2
 
     def save(self, path: Path) -> None:
         """Writes the file."""
-        splits = {"shards": self.shards, "validation": self.validation, "test": self.test}
-        arrays = {f"{name}{i}": array for name, pair in splits.items() for i, array in enumerate(pair)}
-        np.savez(path, allow_pickle=False, mean=self.mean, std=self.std, **arrays, **self.params)
+        arrays = {f"{name}{i}": one for name in _SPLITS for i, one in enumerate(getattr(self, name))}
+        arrays |= {f"params.{name}": one for name, one in self.params.items()}
+        np.savez(path, allow_pickle=False, mean=self.mean, std=self.std, **arrays)
 
     @classmethod
     def load(cls, path: Path) -> "Data":
         """Reads the file."""
         with np.load(path) as file:
             shards, validation, test = (
-                Examples(file[f"{name}0"], file[f"{name}1"])
-                for name in ("shards", "validation", "test")
+                Examples(file[f"{name}0"], file[f"{name}1"]) for name in _SPLITS
             )
-            params = {name: file[name] for name in file if name.startswith(("kernel", "bias"))}
-            return cls(shards, validation, test, float(file["mean"]), float(file["std"]), params)
+            params = {name.removeprefix("params."): file[name] for name in file if "." in name}
+            return cls(shards, validation, test, params, float(file["mean"]), float(file["std"]))
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
@@ -58,13 +67,4 @@ class Data:
         start = np.random.default_rng([seed, worker]).integers(self.shards.labels.shape[1]) * (seed > 0)
         chosen = start + (first_step - 1) * batch_size + np.arange(num_steps * batch_size)
         chosen = chosen.reshape(num_steps, batch_size) % self.shards.labels.shape[1]
-        return Examples(self.shards.pixels[worker, chosen], self.shards.labels[worker, chosen])
-
-    def accuracy(self, params: Mapping[str, np.ndarray], examples: Examples) -> float:
-        """Scores a model independently of the program that trained it."""
-        x = (examples.pixels.astype(np.float32) - self.mean) / self.std
-        with np.errstate(all="ignore"):  # a model that has diverged scores as badly as a guess
-            for layer in range(LAYERS):
-                kernel, bias = params[f"kernel{layer}"], params[f"bias{layer}"]
-                x = (np.maximum(x, 0) if layer else x) @ kernel + bias
-        return float(np.mean(x.argmax(axis=-1) == examples.labels))
+        return Examples(self.shards.inputs[worker, chosen], self.shards.labels[worker, chosen])

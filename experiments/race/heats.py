@@ -1,26 +1,29 @@
 """Runs an entrant's whole command on hosts with separate disks, and scores the model that it saves."""
 
+import contextlib
 import datetime
 import importlib.metadata
 import json
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 import safetensors.numpy
 
 from experiments.links import hosts
+from experiments.race import task
+from experiments.race.courses import LINKS, Settings
 from experiments.race.data import FILE, LOOP, MODEL, RUN, WORKERS, Data
-from experiments.race.entrants import LINKS, Entrant, Settings
+from experiments.race.entrants import Entrant
 from experiments.race.records import Heat
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.storage.run_directory import RunDirectory
 
 
 def run(
-    entrant: Entrant, settings: Settings, steps: int, rate: str, file: Path, longest: float
+    entrant: Entrant, settings: Settings, steps: int, seed: int, rate: str, file: Path, longest: float
 ) -> Heat:
     """Trains and saves a model, unless that takes over `longest` seconds. Raises like `hosts.run`."""
     about = {
@@ -30,12 +33,8 @@ def run(
         "commit": provenance.commit(),
         "versions": {name: importlib.metadata.version(name) for name in entrant.needs or ["jax"]},
     }
-    with tempfile.TemporaryDirectory(dir=file.parent) as folder:
-        disks = [Path(folder, f"host{host}") for host in range(WORKERS)]
-        for disk in disks:
-            disk.mkdir()
-            (disk / FILE).hardlink_to(file)
-        commands = [entrant.command(settings, steps, host) for host in range(WORKERS)]
+    with disks_with(file) as disks:
+        commands = [entrant.command(settings | {"seed": seed}, steps, host) for host in range(WORKERS)]
         link = LINKS[rate]
         outcome = hosts.run(
             commands,
@@ -46,12 +45,23 @@ def run(
             straggler=link.slowdown,
         )
         if outcome.is_cut_off:
-            return Heat(steps, outcome.seconds, outcome.bytes_sent, None, about)
+            return Heat(steps, outcome.seconds, outcome.bytes_sent, None, about, None, settings)
         saved, data = safetensors.numpy.load_file(disks[0] / MODEL), Data.load(file)
         training = training_seconds(entrant, disks)
     params = {name.removeprefix("params."): array for name, array in saved.items()}
-    accuracy = data.accuracy(params, data.test)
-    return Heat(steps, outcome.seconds, outcome.bytes_sent, accuracy, about, training)
+    score = task.scorer(data, data.test)(params)
+    return Heat(steps, outcome.seconds, outcome.bytes_sent, score, about, training, settings)
+
+
+@contextlib.contextmanager
+def disks_with(file: Path) -> Iterator[list[Path]]:
+    """Gives each host a temporary folder that holds only the data."""
+    with tempfile.TemporaryDirectory(dir=file.parent) as folder:
+        disks = [Path(folder, f"host{host}") for host in range(WORKERS)]
+        for disk in disks:
+            disk.mkdir()
+            (disk / FILE).hardlink_to(file)
+        yield disks
 
 
 def training_seconds(entrant: Entrant, disks: Sequence[Path]) -> float:

@@ -1,7 +1,7 @@
 """One host's program of the entrants that use PyTorch. It does not import JAX.
 
-Like `gossip-jax train`, it validates ten times and tests once. It writes no checkpoint. Both libraries
-are told that the replicas start equal, which saves them a broadcast.
+Like `gossip-jax train`, it validates on every host, and tests once. It writes no checkpoint. Both
+libraries are told that the replicas start equal, which saves them a broadcast.
 """
 
 # pyright: reportMissingImports=false, reportPrivateImportUsage=false
@@ -16,11 +16,27 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import safetensors.torch
 import torch
+from torch.nn import functional
 
 from experiments.links.namespaces import address
-from experiments.race.data import BATCH, FILE, LAYERS, LOOP, MODEL, MOMENTUM, WORKERS, Data, Examples
+from experiments.race.data import (
+    ADAM_BETAS,
+    BLOCKS,
+    FILE,
+    HEADS,
+    LOOP,
+    MLP_LAYERS,
+    MODEL,
+    MOMENTUM,
+    SCORES,
+    WEIGHT_DECAY,
+    WORKERS,
+    Data,
+    Examples,
+)
 
 _GROUP_PORT, _LIGHTHOUSE_PORT = 29_400, 29_401
 _PATIENCE = datetime.timedelta(minutes=10)
@@ -31,33 +47,36 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--host", type=int, required=True)
     parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--batch-size", type=int, required=True)
     parser.add_argument("--learning-rate", type=float, required=True)
+    parser.add_argument("--eval-every", type=int, required=True)
     parser.add_argument("--period", type=int)
+    parser.add_argument("--outer-momentum", type=float)
+    parser.add_argument("--fragments", type=int, default=1)
     parser.add_argument("--overlap", type=int, default=0)
     parser.add_argument("--seed", type=int, default=0)
     flags = parser.parse_args()
     torch.set_num_threads(1)  # as under torchrun
     torch.set_flush_denormal(True)  # as XLA does
     data = Data.load(Path(FILE))
-    model = _MLP(data)
-    optimizer = _sgd(model, flags.learning_rate)
-    with (
-        _diloco(model, optimizer, flags.host, flags.period, flags.overlap)
-        if flags.period
-        else _ddp(model, flags.host)
-    ) as forward:
-        batches = data.batches(flags.host, WORKERS, 1, flags.steps, BATCH, flags.seed)
+    model = _Transformer(data) if data.is_text else _MLP(data)
+    optimizer = model.optimizer(flags.learning_rate)
+    with _diloco(model, optimizer, flags) if flags.period else _ddp(model, flags.host) as forward:
+        batches = data.batches(
+            flags.host, WORKERS, 1, flags.steps, flags.batch_size // WORKERS, flags.seed
+        )
         began, validating = time.monotonic(), 0.0
-        for step, (pixels, labels) in enumerate(zip(*map(torch.from_numpy, batches), strict=True), 1):
+        for step, (inputs, labels) in enumerate(zip(*map(torch.from_numpy, batches), strict=True), 1):
             optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(forward(pixels), labels.long()).backward()
+            _loss(forward(inputs), labels).backward()
             optimizer.step()
-            if step % max(flags.steps // 10, 1) == 0:
+            if step % flags.eval_every == 0 or step == flags.steps:
                 paused = time.monotonic()
-                _show(f"step {step}/{flags.steps}, validation", model, data.validation, flags.host)
+                with open(SCORES, "a", encoding="utf-8") as log:
+                    print(step, _score(model, data.validation), file=log)
                 validating += time.monotonic() - paused
         Path(LOOP).write_text(json.dumps([began, time.monotonic(), validating]), encoding="utf-8")
-    _show("test", model, data.test, flags.host)
+    print(f"test {_score(model, data.test):.4f}")
     if flags.host == 0:
         safetensors.torch.save_file(model.state_dict(), MODEL)
 
@@ -65,30 +84,70 @@ def main() -> None:
 class _MLP(torch.nn.Module):
     def __init__(self, data: Data):
         super().__init__()
-        self.mean, self.std = data.mean, data.std
-        self.params = torch.nn.ParameterDict({k: torch.from_numpy(v) for k, v in data.params.items()})
+        self.mean, self.std, self.params = data.mean, data.std, _parameters(data)
 
     def forward(self, pixels: Any) -> Any:
         x = (pixels.float() - self.mean) / self.std
-        for layer in range(LAYERS):
+        for layer in range(MLP_LAYERS):
             kernel, bias = self.params[f"kernel{layer}"], self.params[f"bias{layer}"]
             x = torch.addmm(bias, x.relu() if layer else x, kernel)
         return x
 
+    def optimizer(self, learning_rate: float) -> Any:
+        return _sgd(self, learning_rate, MOMENTUM)
 
-def _sgd(model: _MLP, learning_rate: float) -> Any:
-    return torch.optim.SGD(model.parameters(), learning_rate, MOMENTUM, nesterov=True, fused=True)
+
+class _Transformer(torch.nn.Module):
+    def __init__(self, data: Data):
+        super().__init__()
+        self.params = _parameters(data)
+
+    def forward(self, text: Any) -> Any:
+        def norm(x: Any) -> Any:
+            return functional.layer_norm(x, x.shape[-1:])
+
+        params = self.params
+        x = functional.embedding(text.long(), params["embedding"]) + params["positions"]
+        for block in range(BLOCKS):
+            heads = (norm(x) @ params[f"qkv{block}"]).unflatten(-1, (3, HEADS, -1))
+            mixed = functional.scaled_dot_product_attention(
+                *heads.permute(2, 0, 3, 1, 4), is_causal=True
+            )
+            x = x + mixed.transpose(1, 2).flatten(2) @ params[f"out{block}"]
+            x = x + (norm(x) @ params[f"up{block}"]).relu() @ params[f"down{block}"]
+        return norm(x) @ params["head"]
+
+    def optimizer(self, learning_rate: float) -> Any:
+        parameters = self.parameters()
+        return torch.optim.AdamW(
+            parameters, learning_rate, ADAM_BETAS, weight_decay=WEIGHT_DECAY, fused=True
+        )
 
 
-def _show(name: str, model: _MLP, examples: Examples, host: int) -> None:
+def _parameters(data: Data) -> Any:
+    return torch.nn.ParameterDict([(name, torch.from_numpy(one)) for name, one in data.params.items()])
+
+
+def _sgd(model: Any, learning_rate: float, momentum: float) -> Any:
+    return torch.optim.SGD(model.parameters(), learning_rate, momentum, nesterov=True, fused=True)
+
+
+def _loss(logits: Any, labels: Any) -> Any:
+    return functional.cross_entropy(logits.flatten(0, -2), labels.flatten().long())
+
+
+def _score(model: Any, examples: Examples) -> float:
+    """Returns the loss on text, and the accuracy on images."""
+    inputs, labels = map(torch.from_numpy, examples)
     with torch.no_grad():
-        predicted = model(torch.from_numpy(examples.pixels)).argmax(dim=-1).numpy()
-    if host == 0:
-        print(f"{name} {(predicted == examples.labels).mean():.4f}")
+        logits = model(inputs)
+    return float(
+        _loss(logits, labels) if labels.ndim == 2 else (logits.argmax(-1) == labels).float().mean()
+    )
 
 
 @contextlib.contextmanager
-def _ddp(model: _MLP, host: int) -> Iterator[Any]:
+def _ddp(model: Any, host: int) -> Iterator[Any]:
     rendezvous = f"tcp://{address(0)}:{_GROUP_PORT}"
     torch.distributed.init_process_group("gloo", rendezvous, _PATIENCE, WORKERS, host)
     yield torch.nn.parallel.DistributedDataParallel(
@@ -98,12 +157,13 @@ def _ddp(model: _MLP, host: int) -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def _diloco(model: _MLP, optimizer: Any, host: int, period: int, overlap: int) -> Iterator[Any]:
+def _diloco(model: Any, optimizer: Any, flags: argparse.Namespace) -> Iterator[Any]:
     os.environ.setdefault("RUST_LOG", "warn")
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
+    host = flags.host
     with contextlib.ExitStack() as servers:
         if host == 0:
             servers.callback(LighthouseServer(f"{address(0)}:{_LIGHTHOUSE_PORT}", WORKERS).shutdown)
@@ -126,16 +186,21 @@ def _diloco(model: _MLP, optimizer: Any, host: int, period: int, overlap: int) -
             init_sync=False,
         )
         servers.callback(manager.shutdown)
-        outer = _sgd(model, learning_rate=0.7)  # the defaults of our DiLoCo, and of the paper
+        fragments: list[Any] = [
+            torch.nn.ParameterList(model.params[name] for name in names.tolist())
+            for names in np.array_split([*model.params], flags.fragments)
+        ]
+        # The learning rate is the default of our DiLoCo, and of the paper.
+        outer = [_sgd(fragment, 0.7, flags.outer_momentum) for fragment in fragments]
         with DiLoCo(
             manager,
-            [model],
+            fragments,
             optimizer,
             outer,
-            period,
+            flags.period,
             pin_memory=False,
             use_bucketization=True,
-            fragment_sync_delay=overlap,
+            fragment_sync_delay=flags.overlap,
         ):
             yield model
 

@@ -7,9 +7,10 @@ import numpy as np
 
 from experiments.links import origins
 from experiments.race import records
-from experiments.race.entrants import ENTRANTS, LINKS, Settings
+from experiments.race.courses import DIRICHLET_ALPHA, LINKS, LONG, SHORT, Settings
+from experiments.race.data import BLOCKS, CONTEXT, MOMENTUM, WORKERS
+from experiments.race.entrants import ENTRANTS
 from experiments.race.records import Heat, Race
-from experiments.race.tuning import DIRICHLET_ALPHA, MARGIN, MAX_STEPS
 from gossip_jax.runner.report.document import (
     COLORS,
     MARKERS,
@@ -23,11 +24,33 @@ from gossip_jax.runner.report.document import (
     chart,
 )
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.util.grids import Grid, fraction
+from gossip_jax.runner.util.grids import Grid
 
 _NAME = "whole_commands"
-_SLOW_HOST = """
-The slow host's whole command runs for a quarter of the time, also while it starts and compiles."""
+_CAPTION = "Time from the start of the commands to a saved model; open markers are lower bounds"
+_METHOD = """`python -m experiments.race --course short`, and likewise `long`
+
+All entrants start from the same weights and see the same examples in the same order, at a constant
+learning rate. One function scores every saved model. If that model misses the target, the run is
+repeated with a tenth more steps, in whole periods, and only the last run counts.
+
+The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
+share the cores of one machine, which is listed below. Delays are those of a round trip.
+
+Our entrants are `gossip-jax train --no-collect-models`, up to the exported mean replica on host 0. They
+validate about ten times, after whole periods, and write checkpoints. Gossip pairs all workers in every
+round, DiLoCo sends bfloat16, and SparseLoCo selects in chunks of 4,096. None uses `--balance`, which
+would neglect a slow host's data.
+
+PyTorch's entrants are a short script over gloo that validates as often, and saves host 0's replica.
+Both send float32: torchft's quantisation needs Triton and a GPU. With fragments, torchft runs Streaming
+DiLoCo. Asynchronous gossip did not race: it needs a Ray node on each host, and such a node looks for a
+route to a public address.
+
+Each algorithm tries equally many settings, in three stages that each start from the best so far: the
+learning rate; the period and the overlap; and one setting of its own. A trial has no slow link, and
+reads only validation scores. Ours run on one device, and torchft's are its own program. DDP takes the
+settings of our All-reduce. A link gets the setting with the least estimated time."""
 
 
 class Time(NamedTuple):
@@ -42,37 +65,38 @@ def time_of(race: Race, entrant: str, rate: str) -> Time | None:
     """Returns the measured time, or else a lower bound if that exceeds all times on the link."""
     heats, trial = race.heats.get(rate, {}).get(entrant, {}).values(), race.chosen(entrant, rate)
     if seconds := tuple(heat.seconds for heat in heats):
-        is_bound = any(heat.accuracy is None or race.has_missed(heat) for heat in heats)
+        is_bound = any(heat.score is None or race.has_missed(heat) for heat in heats)
         return Time(float(np.median(seconds)), is_bound, seconds)
     if not (trial and rate in race.heats and any(entrant in of for of in race.heats.values())):
         return None
     slowest = max((one.seconds for of in race.heats[rate].values() for one in of.values()), default=0)
-    return Time(least, True) if (least := trial.least_seconds(entrant, rate)) > slowest else None
+    return Time(least, True) if (least := trial.sending_seconds(rate)) > slowest else None
 
 
 def add(document: Document, results: Results) -> None:
     """Adds the page, if the results folder has a race."""
-    race = records.read(results.directory)
-    if race is None or not any(race.heats.values()):
+    found = (records.read(results.directory, rules) for rules in (SHORT, LONG))
+    if not (races := [race for race in found if race and any(race.heats.values())]):
         return
-    caption = "Time from the start of the commands to a saved model; open markers are lower bounds"
-    ran = _origins(race)
-    source = f"{_task(race)}; open markers are lower bounds. {origins.caveat(ran)}".strip()
-    figure = Figure(plot(race), caption, source)
-    parts = [_method(race), document.add_figure(_NAME, figure), document.add_latex(_NAME, times(race))]
-    for grid in (speeds(race.heats), origins.table(ran), _runs(race), _tuning(race)):
-        if grid.lines:
-            parts += [f"## {grid.title}", grid.markdown()]
+    parts = [_METHOD]
+    for race in races:
+        rules = race.course.rules
+        name = _NAME if rules is SHORT else f"{_NAME}_{rules.name}"
+        parts += [f"## The {rules.name} course", _course(race), document.add_latex(name, times(race))]
+        if len(_rates(race)) > 1:
+            source = f"{_task(race)}; open markers are lower bounds. {origins.caveat(_origins(race))}"
+            parts.append(document.add_figure(name, Figure(plot(race), _CAPTION, source.strip())))
+        for grid in (speeds(race.heats), origins.table(_origins(race)), _runs(race), _tuning(race)):
+            if grid.lines:
+                parts += [f"### {grid.title}", grid.markdown()]
     document.pages[_NAME] = Page("A race of whole commands", parts)
 
 
 def describe(settings: Settings) -> str:
     """Returns the tuned settings in a few words."""
-    fixed = "protocol", "wire_bits", "value_bits", "chunk", "peers"
-    tuned = {name: value for name, value in settings.items() if name not in fixed}
+    fixed = "protocol", "wire_bits", "value_bits", "chunk", "peers", "p", "wire_dtype", "batch_size"
     return ", ".join(
-        f"p = {fraction(value)}" if name == "p" else f"{name.replace('_', ' ')} {value}"
-        for name, value in tuned.items()
+        f"{name.replace('_', ' ')} {value}" for name, value in settings.items() if name not in fixed
     )
 
 
@@ -94,7 +118,7 @@ def times(race: Race) -> Grid:
         if any(cells := [cell(time_of(race, name, rate)) for rate in rates])
     ]
     return Grid(
-        f"Seconds to a saved model with {100 * race.course.accuracy:g}% test accuracy",
+        f"Seconds to a saved model with {_target(race)}",
         ("entrant", *(LINKS[rate].label for rate in rates)),
         tuple(lines),
         "Median and range of the seeds, which the runs below list. An empty cell was not measured. "
@@ -152,9 +176,7 @@ def plot(race: Race) -> Chart:
     links = Axis(
         "link of each of four hosts", ticks=tuple(enumerate(LINKS[one].label for one in rates))
     )
-    seconds = Axis(
-        f"seconds to a saved model with {100 * race.course.accuracy:g}% accuracy", is_log=True
-    )
+    seconds = Axis(f"seconds to a saved model with {_target(race)}", is_log=True)
     return chart(links, seconds, [Panel("", series)], "bands: fastest to slowest seed")
 
 
@@ -164,7 +186,15 @@ def _rates(race: Race) -> list[str]:
 
 
 def _task(race: Race) -> str:
-    return f"{race.course.dataset}, Dirichlet {DIRICHLET_ALPHA}, MLP of width {race.course.width:,}"
+    course = race.course
+    if course.rules is LONG:
+        return f"the bytes of Python's standard library, IID, transformer of width {course.width}"
+    return f"{course.dataset}, Dirichlet {DIRICHLET_ALPHA}, MLP of width {course.width:,}"
+
+
+def _target(race: Race) -> str:
+    score = race.course.score
+    return f"a loss of {score:g}" if race.course.rules is LONG else f"{100 * score:g}% test accuracy"
 
 
 def _origins(race: Race) -> origins.Runs:
@@ -176,26 +206,18 @@ def _origins(race: Race) -> origins.Runs:
     ]
 
 
-def _method(race: Race) -> str:
-    slow = _SLOW_HOST if "slow-host" in _rates(race) else ""
-    return f"""`python -m experiments.race`
-
-The task: {_task(race)}, without dropout; SGD with Nesterov momentum 0.9, and 32 examples a
-worker. All entrants start from the same weights and see the same examples in the same order. If a
-saved model misses the target, the run is repeated with a tenth more steps, and only the last counts.
-
-The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
-share the cores of one machine, which is listed below. Delays are those of a round trip.{slow}
-
-Our entrants are `gossip-jax train`, up to the exported model on host 0. They validate about ten
-times, after whole periods, and write checkpoints. DiLoCo sends bfloat16, and SparseLoCo selects in
-chunks of 4,096. Elastic Gossip pairs all workers, and has `--overlap 8 --no-collect-models`. None uses
-`--balance`, which would neglect a slow host's classes.
-
-PyTorch's entrants are a short script over gloo that validates ten times and saves one model. torchft
-overlaps its exchange with four steps. Both send float32: torchft's quantisation needs Triton and a GPU.
-Every saved model is scored by the same NumPy function. Asynchronous gossip did not race: it needs a
-Ray node on each host, and such a node looks for a route to a public address."""
+def _course(race: Race) -> str:
+    examples = race.course.rules.batch_size // WORKERS
+    text = f"The task: {_task(race)}, and {examples} examples a worker and step. "
+    if race.course.rules is LONG:
+        return text + (
+            f"The model has {BLOCKS} blocks and a context of {CONTEXT} bytes, and is trained with "
+            "AdamW. One held-out set serves for tuning and for judging the saved models."
+        )
+    text += f"The optimizer is SGD with Nesterov momentum {MOMENTUM}."
+    if "slow-host" in _rates(race):
+        text += " The slow host runs for a quarter of the time, also while it starts and compiles."
+    return text
 
 
 def _runs(race: Race) -> Grid:
@@ -203,44 +225,42 @@ def _runs(race: Race) -> Grid:
         (
             LINKS[rate].label,
             entrant.label,
-            describe(trial.settings),
+            describe(heat.settings),
             str(seed),
             f"{heat.steps:,}",
             f"{np.mean(heat.bytes_sent) / 1e6:,.1f}",
             f"{heat.seconds:,.1f}",
-            "cut off" if heat.accuracy is None else f"{100 * heat.accuracy:.2f}",
+            "cut off" if heat.score is None else race.course.shown(heat.score),
         )
         for rate in LINKS
         for name, entrant in ENTRANTS.items()
-        if (trial := race.chosen(name, rate))
         for seed, heat in race.heats.get(rate, {}).get(name, {}).items()
     ]
     return Grid(
         "Runs",
-        ("link", "entrant", "settings", "seed", "steps", "MB", "s", "test (%)"),
+        ("link", "entrant", "settings", "seed", "steps", "MB", "s", "score"),
         tuple(lines),
         "MB that a host's interface sent during the whole command, on average.",
     )
 
 
 def _tuning(race: Race) -> Grid:
+    course = race.course
     lines = [
         (
             algorithm,
             describe(trial.settings),
             f"{'' if trial.has_arrived else '> '}{trial.steps:,}",
             f"{trial.bytes_sent / 1e6:,.1f}",
-            f"{100 * trial.accuracy:.2f}",
+            course.shown(trial.score),
         )
         for algorithm, trials in race.trials.items()
         for trial in trials
     ]
     return Grid(
         "Tuning",
-        ("algorithm", "settings", "steps", "MB", "best validation (%)"),
+        ("algorithm", "settings", "steps", "MB", "best validation score"),
         tuple(lines),
-        f"Each setting trains on one device until the mean replica is {100 * MARGIN:g} points above "
-        f"the target on the validation set. It is stopped (>) after {MAX_STEPS:,} steps, or once an "
-        "earlier one is better on every link. A link gets the setting with the least estimated time "
-        "for its steps and bytes. PyTorch's entrants take the settings of ours with their algorithm.",
+        f"A trial must pass the target by {course.shown(course.rules.margin)}. It is stopped (>) after "
+        f"{course.rules.max_steps:,} steps, or once an earlier one is better on every link.",
     )

@@ -1,69 +1,100 @@
-"""Prepares the race's data, and finds on one device how many steps each setting needs."""
+"""Finds each algorithm's settings, and the steps that they need, from validation scores."""
 
-import itertools
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-import jax
-import numpy as np
-
-from experiments.race.data import WORKERS, Data, Examples
-from experiments.race.entrants import COMMON, LINKS, Settings
-from experiments.race.records import Course, Trial
-from gossip_jax._base import keys
+from experiments.links import hosts
+from experiments.links.namespaces import UNLIMITED
+from experiments.race import heats, task
+from experiments.race.courses import Course, Rules, Search, Settings
+from experiments.race.data import SCORES, WORKERS, Data
+from experiments.race.entrants import COMMON, ENTRANTS
+from experiments.race.records import Trial
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.tasks import data, shards
-from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
 
-MARGIN = 0.005
-"""The validation accuracy must exceed the target by this, since the race is scored on the test set."""
+_CHECKS = 64  # in a trial that never arrives, if its period allows so many
 
-DIRICHLET_ALPHA, MAX_STEPS = 0.1, 1_024
-_CHECK_EVERY = 16  # steps, unless the protocol has a period
-_MAX_VALIDATION = 2_000
+_IsOver = Callable[[int, float, float], bool]
+"""(steps, a worker's bytes, the validation score) -> whether the trial ends"""
 
 
-def prepare(course: Course, data_dir: Path | None) -> Data:
-    """Returns non-IID shards and initial weights. Raises ValueError if the dataset cannot be read."""
-    images, key, rng = (
-        datasets.load(course.dataset, data_dir),
-        keys.run_key(0),
-        np.random.default_rng(0),
-    )
-    train, test = (
-        Examples(split.image.reshape(len(split.image), -1), split.label.astype(np.int32))
-        for split in (images.train, images.test)
-    )
-    train, validation = data.hold_out(train, min(len(train.labels) // 10, _MAX_VALIDATION), key)
-    train = data.first(train, len(train.labels) // WORKERS * WORKERS)
-    divided = shards.divide(train, train.labels, WORKERS, "dirichlet", DIRICHLET_ALPHA, key)
-    order = rng.permutation(divided.labels.shape[1])
-    sizes, params = [train.pixels.shape[1], *[course.width] * 3, images.num_classes], {}
-    for layer, shape in enumerate(itertools.pairwise(sizes)):
-        params[f"kernel{layer}"] = rng.normal(0, (2 / shape[0]) ** 0.5, shape).astype(np.float32)
-        params[f"bias{layer}"] = np.zeros(shape[1], np.float32)
-    mean, std = images.mean[0] * images.white, images.std[0] * images.white
-    return Data(Examples(*(leaf[:, order] for leaf in divided)), validation, test, mean, std, params)
+def untried(rules: Rules, search: Search, trials: list[Trial]) -> Iterator[Settings]:
+    """Yields the settings that `trials` lack. The caller adds each one's trial before the next."""
+
+    def rank(trial: Trial) -> tuple[bool, float]:
+        seconds = math.prod(trial.estimate(rules, rate) for rate in rules.links)
+        return not trial.has_arrived, seconds if trial.has_arrived else -rules.sign * trial.score
+
+    best, seen = search.start | {"batch_size": rules.batch_size}, list[Settings]()
+    for stage in search.stages:
+        changed = [
+            best | {name: new(best) if callable(new) else new for name, new in one.items()}
+            for one in stage
+        ]
+        seen += changed
+        yield from (one for one in changed if all(trial.settings != one for trial in trials))
+        best = min((trial for trial in trials if trial.settings in seen), key=rank).settings
 
 
-def trial(settings: Settings, file: Path, target: float, earlier: Sequence[Trial]) -> Iterator[Trial]:
-    """Yields a trial at each validation, until it arrives or can beat the earlier ones on no link."""
-    every = settings.get("period", _CHECK_EVERY)
-    length = {"steps": MAX_STEPS, "eval_every": every, "validate_every": MAX_STEPS}
-    config = Config(**COMMON, **settings, **length, task_args=(f"file={file}",), backend="vmap")
-    setup, scorer, best = set_up(config := resolve(config), config.load()), Data.load(file), 0.0
+def trial(
+    course: Course,
+    algorithm: str,
+    settings: Settings,
+    file: Path,
+    earlier: Sequence[Trial] = (),
+    show: Callable[[Trial], object] = lambda trial: None,
+) -> Trial:
+    """Trains until the target is passed, or the earlier trials can be beaten on no link."""
+    rules, seen = course.rules, list[Trial]()
+    arrived = [one for one in earlier if one.has_arrived]
+
+    def is_over(steps: int, bytes_sent: float, score: float) -> bool:
+        best = seen[-1].score if seen and not rules.sign * (score - seen[-1].score) > 0 else score
+        found = Trial(settings, steps, bytes_sent, best, course.is_reached_by(best, rules.margin))
+        seen.append(found)
+        show(found)
+        return found.has_arrived or all(
+            any(one.estimate(rules, rate) <= found.estimate(rules, rate) for one in arrived)
+            for rate in rules.links
+        )
+
+    period = settings.get("period", 1)
+    every = period * math.ceil(rules.max_steps / _CHECKS / period)
+    train = _train_with_torchft if algorithm == "torchft" else _train_on_one_device
+    train(settings | {"steps": rules.max_steps, "eval_every": every}, file, is_over)
+    return seen[-1]
+
+
+def _train_on_one_device(settings: Settings, file: Path, is_over: _IsOver) -> None:
+    """Scores the mean replica, which our commands export."""
+    own = {"task_args": (f"file={file}",), "backend": "vmap", "validate_every": settings["steps"]}
+    config, data = resolve(Config(**COMMON, **settings, **own)), Data.load(file)
+    setup, score = set_up(config, config.load()), task.scorer(data, data.validation)
     for progress, _ in loop.epochs_of_one(setup, initial_progress(setup)):
-        mean = jax.device_get(evaluation.mean_replica(setup, progress).params)
-        best = max(best, scorer.accuracy(mean, scorer.validation))
         steps, sent = setup.steps_after(progress.epoch), float(progress.traffic.bytes_sent.mean())
-        found = Trial(settings, steps, sent, best, has_arrived=best >= target + MARGIN)
-        yield found
-        if found.has_arrived or _is_beaten(found, earlier):
+        if is_over(steps, sent, score(evaluation.mean_replica(setup, progress).params)):
             return
 
 
-def _is_beaten(found: Trial, earlier: Sequence[Trial]) -> bool:
-    arrived = [one for one in earlier if one.has_arrived]
-    return all(any(one.estimate(rate) <= found.estimate(rate) for one in arrived) for rate in LINKS)
+def _train_with_torchft(settings: Settings, file: Path, is_over: _IsOver) -> None:
+    """Runs torchft's own program, and reads the scores of host 0, which saves its replica."""
+    size = sum(one.nbytes for one in Data.load(file).params.values())
+    per_step, read = 2 * (WORKERS - 1) / WORKERS * size / settings["period"], 0  # in a ring all-reduce
+    with heats.disks_with(file) as disks:
+
+        def has_ended(_: object = None) -> bool:
+            nonlocal read
+            log = disks[0] / SCORES
+            lines = log.read_text(encoding="utf-8").split("\n")[read:-1] if log.exists() else []
+            read += len(lines)
+            scores = (line.split() for line in lines)
+            return any(is_over(int(step), int(step) * per_step, float(score)) for step, score in scores)
+
+        commands = [
+            ENTRANTS["torchft"].command(settings, settings["steps"], host) for host in range(WORKERS)
+        ]
+        if not hosts.run(commands, UNLIMITED, disks=disks, until=has_ended).is_cut_off:
+            has_ended()
