@@ -13,10 +13,11 @@ import numpy as np
 import tyro
 from rich.filesize import decimal
 
+from gossip_jax._base import limits
 from gossip_jax.cluster import discovery
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
-from gossip_jax.runner.doctor import agreement, timing
+from gossip_jax.runner.doctor import advice, agreement, timing
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
@@ -24,10 +25,18 @@ from gossip_jax.runner.util import children, memory, numerics, plugins
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import announce
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.xla import is_runtime_failure
 
 _CPU_DEVICES = 4  # on a single machine, unless the environment gives a number
 _VARIABLES = ("JAX_", "XLA_", "NCCL_", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS")  # that are shown
+_RANGES = {
+    "parameters": (1, 1e15),
+    "step_seconds": (1e-6, 1e6),
+    "link_mbit": (1e-3, 1e9),
+    "latency_ms": (0, 1e6),
+    "workers": (2, limits.MAX_WORKERS),
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,14 +45,26 @@ class Options(ProcessOptions):
 
     With --coordinator, run it on every machine, as you would a training run: it then checks and times
     the machines and their link, and prints the flags to use. It exits with 0 only if all checks pass.
-    Put its output into a bug report.
+    Put its output into a bug report. With --link-mbit, it only prints the flags for such a link.
     """
 
     parameters: int = 10_000_000
-    """With --coordinator: the number of trained parameters for which to suggest flags."""
+    """The number of trained parameters for which to suggest flags."""
 
     step_seconds: float = 1.0
-    """With --coordinator: the computing time of your step on the fastest machine."""
+    """The computing time of your step on the fastest machine."""
+
+    iid: bool = False
+    """Whether all workers draw from the same data, so that they may exchange more rarely."""
+
+    link_mbit: float | None = None
+    """Mbit/s of each machine's link, in each direction. Default: measured, with --coordinator."""
+
+    latency_ms: float = 0.0
+    """With --link-mbit: the time of a round trip."""
+
+    workers: int = 2
+    """With --link-mbit: the number of machines, each with one worker."""
 
     progress_timeout: float = 180.0
     """Seconds that one check may take before it counts as hung."""
@@ -58,16 +79,22 @@ class Options(ProcessOptions):
     without: tyro.conf.Suppress[tuple[int, ...]] = ()
     on_lost: tyro.conf.Suppress[Any] = "stop"
 
+    @property
+    def workload(self) -> advice.Workload:
+        """What the suggested flags are for."""
+        return advice.Workload(self.parameters, self.step_seconds, self.iid)
+
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. It exits with 1 if a check fails, 2 on bad input, and 3 if a peer failed."""
     make_console()
     given = tyro.cli(Options, prog="gossip-jax doctor", args=arguments)
     with reported(ValueError, OSError):
-        if not 1 <= given.parameters <= 10**15:
-            raise ValueError(f"--parameters must be 1 to 1e15; got {given.parameters}")
-        if not 1e-6 <= given.step_seconds <= 1e6:
-            raise ValueError(f"--step-seconds must be 1e-6 to 1e6; got {given.step_seconds}")
+        _check(given)
+        if given.link_mbit is not None:
+            link = timing.Timing.of_link(given.link_mbit, given.latency_ms / 1000)
+            print(advice.flags(given.workload, link, [1] * given.workers))
+            return
         processes = given.checked()
         _show_software()
         processes = discovery.resolve(processes)
@@ -91,6 +118,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
             if error.code <= 0:
                 _fail(str(error))
             raise SystemExit(error.code) from None  # the reason has been printed
+
+
+def _check(options: Options) -> None:
+    for name, (least, most) in _RANGES.items():
+        if (value := getattr(options, name)) is not None and not least <= value <= most:
+            raise ValueError(f"{flag(name)} must be {least:g} to {most:g}; got {value}")
+    if options.link_mbit is not None and options.coordinator is not None:
+        raise ValueError("--link-mbit describes a link, and --coordinator measures one: give only one")
+    for name in ("latency_ms", "workers") if options.link_mbit is None else ():
+        if getattr(options, name) != getattr(Options, name):
+            raise ValueError(f"{flag(name)} needs --link-mbit")
 
 
 def _examine_alone(options: Options, begin: children.OnStage) -> None:
@@ -209,15 +247,11 @@ def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) 
     if cpus != devices:
         direct, measured = measured, timing.measure_beside(cpus, group)
         _show_link("link of --overlap, through the hosts", measured, options.parameters)
+    line = advice.flags(options.workload, measured, [len(own) for own in by_rank], speeds, direct)
+    data = "IID" if options.iid else "non-IID"
     announce(
-        f"with --step-seconds {options.step_seconds:g}, training hardly waits for exchanges if every "
-        f"machine gets one of:"
+        f"with --step-seconds {options.step_seconds:g} and {data} data, give every machine:\n  {line}"
     )
-    counts = [len(own) for own in by_rank]
-    for line in timing.suggested_flags(
-        measured, speeds, counts, options.parameters, options.step_seconds, direct
-    ):
-        announce(f"  {line}")
 
 
 def _show_link(name: str, link: timing.Timing, parameters: int) -> None:

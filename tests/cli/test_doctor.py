@@ -3,15 +3,20 @@
 import ctypes
 import os
 import signal
+from pathlib import Path
 
 import jax
 import pytest
 import tyro
 
+from experiments.links.namespaces import bits_per_second
+from experiments.race import records
+from experiments.race.courses import LINKS, LONG, SHORT
+from experiments.race.report import time_of
 from gossip_jax.cli import doctor, train
 from gossip_jax.cluster.messages import PEER_LOST
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.doctor import agreement, timing
+from gossip_jax.runner.doctor import advice, agreement, timing
 from gossip_jax.runner.doctor.agreement import Steps
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS
 from gossip_jax.runner.trainer.resident import Rows
@@ -71,9 +76,7 @@ def test_a_wrong_index_in_the_resident_data_fails_with_the_way_out(fork):
 def test_two_processes_measure_their_link_and_suggest_the_same(fork):
     processes = run_pair(fork, "none")
     assert [process.wait() for process in processes] == [0, 0], processes[0].output
-    pattern = (
-        r"(?s)process 0: .*process 1: .* GFLOP/s.*link: .* Mbit/s.*--overlap \d+.*\nall checks passed"
-    )
+    pattern = r"(?s)process 0: .*process 1: .* GFLOP/s.*link: .* Mbit/s.*--protocol .*\nall checks"
     assert processes[0].expect(pattern)[0] == processes[1].expect(pattern)[0]
 
 
@@ -152,37 +155,82 @@ def test_a_kernel_that_is_wrong_only_in_bfloat16_is_found(kernel, monkeypatch):
     assert agreement.kernel_error(kernel) > agreement.KERNEL_TOLERANCE
 
 
-def suggested(speeds, step_seconds, direct=None):
-    """Returns the settings for a link on which an exchange takes 4.5 s."""
+def parsed(line):
+    return resolve(tyro.cli(train.Options, args=line.replace("auto", "2").split()).run)
+
+
+def suggested(step_seconds, is_iid=True, devices=(1, 1), **machines):
+    """Returns the settings for a link on which a replica takes 4.5 s."""
     link = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.5, latency=0.5)
-    lines = timing.suggested_flags(link, speeds, [1, 1], 10**6, step_seconds, direct)
-    return [
-        resolve(tyro.cli(train.Options, args=one.replace("auto", "2").split()).run) for one in lines
-    ]
+    return parsed(advice.flags(advice.Workload(10**6, step_seconds, is_iid), link, devices, **machines))
 
 
 @pytest.mark.slow
-def test_the_suggested_flags_hide_an_exchange_and_balance_unequal_machines():
-    equal = suggested([1, 1.1], 0.5)
-    assert [(one["period"], one["overlap"]) for one in equal] == [(13, 13), (13, 13), (52, 13)]
-    assert not any(one["balance"] or one["wire_bits"] or not one["collect_models"] for one in equal)
-    gossip, *others = suggested([4, 1], 0.05)
-    assert (gossip["wire_bits"], gossip["overlap"]) == (4, 44)
-    assert all(one["balance"] and not one["collect_models"] for one in (gossip, *others))
-    assert suggested([20, 1], 1000)[1]["period"] == 20
+def test_a_slower_link_gets_fewer_bytes_and_non_iid_data_no_long_period():
+    def chosen(is_iid):
+        found = (suggested(seconds, is_iid) for seconds in (20, 0.5, 0.1, 0.02))
+        return [(one["protocol"], one["period"], one["overlap"]) for one in found]
+
+    assert chosen(is_iid=True) == [
+        ("all_reduce", 1, 0),
+        ("diloco", 16, 4),
+        ("diloco", 64, 16),
+        ("corrected_gossip", 86, 86),
+    ]
+    assert chosen(is_iid=False)[1:] == [
+        ("diloco", 16, 4),
+        ("sparse_loco", 8, 0),
+        ("sparse_loco", 14, 0),
+    ]
+    assert suggested(0.1, False, devices=[1] * 32)["protocol"] == "corrected_gossip"
+    assert [suggested(seconds)["collect_models"] for seconds in (0.5, 0.1)] == [True, False]
+
+
+@pytest.mark.slow
+def test_only_unequal_machines_with_iid_data_are_balanced():
+    assert not suggested(0.5, speeds=[1, 1.1])["balance"]
+    assert not suggested(0.5, is_iid=False, speeds=[4, 1])["balance"]
+    unequal = suggested(1000, speeds=[20, 1])
+    assert (unequal["balance"], unequal["period"]) == (True, 20)
 
 
 @pytest.mark.slow
 def test_overlap_is_not_suggested_if_accelerators_have_a_much_faster_link_than_their_hosts():
-    fast = timing.Timing(num_bytes=10**9, silent=0.0, exchange=0.1, latency=0.0)
-    for one in suggested([1, 1], 0.05, fast):
-        assert (one["period"], one["overlap"], one["collect_models"]) == (8, 0, True)
-        assert not one["wire_bits"]
+    one = suggested(0.05, direct=timing.Timing(num_bytes=10**8, silent=0.0, exchange=1.0, latency=0.0))
+    assert (one["period"], one["overlap"], one["collect_models"]) == (16, 0, True)
     similar = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.0, latency=0.5)
-    assert suggested([1, 1], 0.5, similar) == suggested([1, 1], 0.5)
+    assert suggested(0.5, direct=similar) == suggested(0.5)
 
 
-@pytest.mark.parametrize("flags", ["--parameters 0", "--step-seconds nan", "--num-processes 2"])
+@pytest.mark.parametrize(
+    ("rules", "parameters", "rate"),
+    [*((SHORT, 2_913_290, rate) for rate in SHORT.links[:3]), (LONG, 466_944, LONG.links[0])],
+)
+def test_the_suggested_protocol_is_our_fastest_in_the_race(rules, parameters, rate, called):
+    race, link = records.read(Path(__file__).parents[2] / "results", rules), LINKS[rate]
+    ours = [name for name in race.heats[rate] if name not in ("torchft", "ddp")]
+    winner = race.chosen(min(ours, key=lambda name: time_of(race, name, rate).seconds), rate)
+    flags = (
+        f"--link-mbit {bits_per_second(link.rate) / 1e6} --latency-ms {link.round_trip_ms} --workers 4 "
+        f"--parameters {parameters} --step-seconds {rules.step_seconds}{' --iid' * (rules is LONG)}"
+    )
+    code, out, _ = called(doctor.main, *flags.split())
+    (line,) = out.splitlines()
+    assert (code, parsed(line)["protocol"]) == (0, winner.settings["protocol"])
+    assert parsed(line)["period"] == pytest.approx(winner.settings["period"], rel=0.25)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--parameters 0",
+        "--step-seconds nan",
+        "--num-processes 2",
+        "--link-mbit 0",
+        "--workers 8",
+        "--link-mbit 10 --coordinator localhost:1",
+    ],
+)
 def test_bad_input_is_named(flags, called):
     code, _, message = called(doctor.main, *flags.split())
     assert code == 2
