@@ -10,7 +10,7 @@
 # Without a GPU, and a few gigabytes smaller:
 #
 #   docker build --build-arg EXTRAS=experiments,finetune,k8s,ray --tag gossip_jax:cpu .
-FROM python:3.13-slim
+FROM python:3.14-slim
 
 # cuda12 includes the CUDA libraries.
 ARG EXTRAS=cuda12,experiments,finetune,k8s,ray,tensorboard,wandb

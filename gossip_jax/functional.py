@@ -30,7 +30,7 @@ References:
 
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -52,8 +52,8 @@ __all__ = [
     "push_exchange",
 ]
 
-PyTree: TypeAlias = Any  # of floating-point or complex arrays
-Axis: TypeAlias = str | tuple[str, ...]
+type PyTree = Any  # of floating-point or complex arrays
+type Axis = str | tuple[str, ...]
 
 
 def draw_pairing(

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED, OLDER_EMITTERS
+from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED
 
 os.environ["XLA_FLAGS"] = " ".join(
     [
@@ -29,7 +29,6 @@ os.environ["XLA_FLAGS"] = " ".join(
         # Compiling a small program in parts costs more than it gains while all cores run tests.
         "--xla_cpu_parallel_codegen_split_count=1",
         NOT_OPTIMIZED,
-        OLDER_EMITTERS,
         os.environ.get("XLA_FLAGS", ""),  # comes last, and wins
     ]
 )
@@ -40,11 +39,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
 
 import jax
-import jaxlib.utils
 import numpy as np
 import pytest
 
-import tests.support.contexts  # noqa: F401
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
@@ -62,8 +59,6 @@ jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
 # Even the smallest program loads several times faster than it compiles.
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
-if jaxlib.__version__ == "0.10.1":  # it logs a false error for each loaded program, which `capfd` sees
-    jaxlib.utils.absl_set_min_log_level(3)
 # Mixing float32 and bfloat16 must raise, not widen a parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # Accidental rank promotion must raise, too.
@@ -159,7 +154,7 @@ def small_disk(tmp_path) -> Iterator[Path]:
     command = ["mount", "-t", "tmpfs", "-o", "size=4m", "none", str(disk)]
     try:
         subprocess.run(command, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("needs the right to mount a file system")
     try:
         yield disk

@@ -63,7 +63,7 @@ def start(
     odd: list[str],
     *arguments: str,
     namespaces: Sequence[str] = (),
-) -> list["subprocess.Popen[str]"]:
+) -> list[subprocess.Popen[str]]:
     """Starts the processes of a run, each in its own namespace if `namespaces` are given.
 
     Process 1 is started with the interpreter arguments `odd`.
@@ -89,7 +89,7 @@ def start(
     ]
 
 
-def end(started: list["subprocess.Popen[str]"]) -> tuple[list[int], list[str]]:
+def end(started: list[subprocess.Popen[str]]) -> tuple[list[int], list[str]]:
     """Returns the exit codes and error messages. A hung process is killed, and has code -9."""
     deadline, said = time.monotonic() + TIMEOUT, list[str]()
     for process in started:

@@ -1,5 +1,5 @@
-# Lint and the default tests on every supported Python, the slow tests on 3.13, and the lowest
-# declared versions of the dependencies on the oldest. A skip fails a job, unless `skips` allows it
+# The default tests on every supported Python, and on 3.14 lint, the slow tests and the lowest
+# declared versions of the dependencies. A skip fails a job, unless `skips` allows it
 # (tests/support/skips.py). `.ci/run` also runs the tests that need root or the folder `shared`.
 name: tests
 
@@ -19,23 +19,25 @@ jobs:
   tests:
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    env:
+      PYTHON: python${{ matrix.python }}
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.14", "3.15"]
         target: [test]
-        skips: ["root,shared,oracles"]
+        skips: ["root,shared,oracles,unbuilt"]
         include:
-          - {python: "3.13", target: oracles test-slow, skips: "root,shared,tpu,hub"}
-          - {python: "3.11", target: test-lowest, skips: "root,shared,oracles"}
-          - {python: "3.13", target: gpu-compile}
+          - {python: "3.14", target: oracles test-slow, skips: "root,shared,tpu,hub"}
+          - {python: "3.14", target: test-lowest, skips: "root,shared,oracles"}
+          - {python: "3.14", target: gpu-compile}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
       - run: make lint
-        if: matrix.target == 'test'
+        if: matrix.target == 'test' && matrix.python == '3.14'
       - run: make ${{ matrix.target }} PYTEST_FLAGS=--allowed-skips=${{ matrix.skips }}
 
   dist:
@@ -45,5 +47,5 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version: "3.14"
       - run: make dist

@@ -6,7 +6,6 @@ if __name__ == "__main__":
     cli.start_up()
 
 import dataclasses
-import importlib.util
 import itertools
 import shlex
 import tempfile
@@ -19,7 +18,7 @@ from rich.console import Console
 from experiments.links.namespaces import require_tools
 from experiments.race import data, heats, preparation, records, report, tuning
 from experiments.race.courses import ALONE, COURSES, Course
-from experiments.race.entrants import ENTRANTS
+from experiments.race.entrants import ENTRANTS, PEERS_PYTHON
 from experiments.race.records import Race, Trial
 from gossip_jax._base import checks
 from gossip_jax.runner.util import cache, memory
@@ -40,7 +39,7 @@ class Options:
     """Time whole commands, from their start to a saved model, on four hosts behind slow links.
 
     The hosts are network namespaces with their own folders. It needs root and iproute2, and for
-    PyTorch's entrants the extra `peers`. It can be stopped at any moment: the same command then runs
+    PyTorch's entrants `make peers`. It can be stopped at any moment: the same command then runs
     what is missing.
     """
 
@@ -84,9 +83,9 @@ class Options:
         if not 0 < self.longest <= 86_400:
             raise ValueError(f"race: --longest must be above 0 and at most a day; got {self.longest}")
         for name in entrants:
-            if not all(map(importlib.util.find_spec, ENTRANTS[name].needs)):
+            if ENTRANTS[name].needs and not PEERS_PYTHON.exists():
                 raise ValueError(
-                    f"race: {name} is not installed: run pip install '.[peers]' in the checkout, or "
+                    f"race: {name} is not installed: run `make peers` in the checkout, or "
                     f"leave it out of --entrants"
                 )
         if rates or "torchft" in entrants:

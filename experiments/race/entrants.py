@@ -1,5 +1,6 @@
 """The programs in the race, and their commands."""
 
+import subprocess
 import sys
 from typing import NamedTuple
 
@@ -12,6 +13,9 @@ from gossip_jax.runner.util.spelling import flag
 COMMON = {"task": "experiments.race.task:task", "workers": WORKERS}
 """The settings of all our runs."""
 
+PEERS_PYTHON = hosts.ROOT / ".venv-peers" / "bin" / "python"
+"""That of PyTorch's entrants, which `make peers` creates: torchft has no build for ours."""
+
 
 class Entrant(NamedTuple):
     """A program in the race."""
@@ -19,6 +23,13 @@ class Entrant(NamedTuple):
     label: str
     algorithm: str  # a key of `Rules.searches`
     needs: tuple[str, ...] = ()  # the modules of a program that is not ours
+
+    def versions(self) -> dict[str, str]:
+        """Returns the versions of the libraries that it trains with."""
+        names, python = (self.needs, PEERS_PYTHON) if self.needs else (("jax",), sys.executable)
+        code = "import importlib.metadata, sys; print(*map(importlib.metadata.version, sys.argv[1:]))"
+        found = subprocess.check_output([python, "-c", code, *names], text=True).split()
+        return dict(zip(names, found, strict=True))
 
     def command(self, settings: Settings, steps: int, host: int) -> list[str]:
         """Returns the command of a host, to be run in the folder with the data."""
@@ -29,7 +40,7 @@ class Entrant(NamedTuple):
         } | settings
         if self.needs:
             own = {name: value for name, value in settings.items() if name != "protocol"}
-            return [sys.executable, "-m", "experiments.race.pytorch", *_flags(own | {"host": host})]
+            return [str(PEERS_PYTHON), "-m", "experiments.race.pytorch", *_flags(own | {"host": host})]
         flags = _flags(COMMON | settings | {"out": RUN} | ({} if host else {"export": MODEL}))
         flags += ["--no-collect-models", *hosts.member(host, WORKERS)]
         return launcher.module_command("gossip_jax", "train", *flags)

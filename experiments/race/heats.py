@@ -2,7 +2,6 @@
 
 import contextlib
 import datetime
-import importlib.metadata
 import json
 import os
 import tempfile
@@ -31,7 +30,7 @@ def run(
         "processor": provenance.processor(),
         "cpus": os.cpu_count(),
         "commit": provenance.commit(),
-        "versions": {name: importlib.metadata.version(name) for name in entrant.needs or ["jax"]},
+        "versions": entrant.versions(),
     }
     with disks_with(file) as disks:
         commands = [entrant.command(settings | {"seed": seed}, steps, host) for host in range(WORKERS)]
@@ -69,7 +68,7 @@ def training_seconds(entrant: Entrant, disks: Sequence[Path]) -> float:
     if entrant.needs:
         # The hosts share a clock. One that starts early or validates faster waits within its steps.
         loops = [json.loads((disk / LOOP).read_bytes()) for disk in disks]
-        began, ended, validating = np.max(loops, axis=0)
+        began, ended, validating = map(max, zip(*loops, strict=True))
         return float(ended - began - validating)
     # Our hosts begin each interval between validations together, and the slowest ends it.
     runs = [RunDirectory(disk / RUN).read_result() for disk in disks]

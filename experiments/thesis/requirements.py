@@ -49,7 +49,7 @@ class Evidence(NamedTuple):
     links: Sequence[LinkRecord]
 
     @classmethod
-    def of(cls, results: Results) -> "Evidence":
+    def of(cls, results: Results) -> Evidence:
         """Adds the measurements over slow links that the same folder holds."""
         return cls(results, link_records.read_all(results.directory))
 
@@ -115,7 +115,7 @@ class Difference(Requirement):
         """The lower bound."""
         return f"> {ACCURACY.difference(self.bound)} points"
 
-    def of_mean_worker(self, evidence: Evidence) -> "Difference | None":
+    def of_mean_worker(self, evidence: Evidence) -> Difference | None:
         """Returns the same requirement on the mean over workers, if worker 0 is not representative.
 
         That is so if the workers of a run vary more than worker 0 does over the seeds.

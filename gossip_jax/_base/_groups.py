@@ -9,7 +9,6 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -30,8 +29,6 @@ _PARTS = 8
 
 Indices = tuple[tuple[int, ...], ...]
 """The indices of the leaves in each group."""
-
-_Array = TypeVar("_Array", Array, np.ndarray)
 
 
 def _bytes(leaf: Array) -> int:
@@ -109,7 +106,7 @@ class Groups:
         leaves: Sequence[Array],
         kinds: Sequence[Hashable | None],
         lengths: Sequence[int] | None = None,
-    ) -> "Groups":
+    ) -> Groups:
         """Leaves of one kind are flattened, padded with zeros to their `lengths`, and concatenated."""
         lengths = [leaf.size for leaf in leaves] if lengths is None else lengths
         return cls(
@@ -117,12 +114,12 @@ class Groups:
         )
 
     @classmethod
-    def stacks(cls, leaves: Sequence[Array], largest: float = MAX_BYTES) -> "Groups":
+    def stacks(cls, leaves: Sequence[Array], largest: float = MAX_BYTES) -> Groups:
         """Leaves of one kind and shape, of up to `largest` bytes, are stacked on a new first axis."""
         kinds = [(kind := kind_of(leaf, largest)) and (kind, leaf.shape) for leaf in leaves]
         return cls(assign(leaves, kinds, _GROUP_BYTES), tuple(leaf.shape for leaf in leaves), None)
 
-    def of_one_kind(self, kinds: Sequence[Hashable | None]) -> "Groups":
+    def of_one_kind(self, kinds: Sequence[Hashable | None]) -> Groups:
         """Keeps the groups whose leaves share one of these kinds. All other leaves stay alone."""
         indices: list[tuple[int, ...]] = []
         for group in self.indices:
@@ -130,7 +127,7 @@ class Groups:
             indices += [group] if len(found) == 1 and None not in found else zip(group)
         return dataclasses.replace(self, indices=tuple(sorted(indices)))
 
-    def regroup(self, arrays: Sequence[Array], kept: "Groups") -> list[Array]:
+    def regroup(self, arrays: Sequence[Array], kept: Groups) -> list[Array]:
         """Converts the arrays of these groups to those of a result of `of_one_kind`."""
         found = dict(zip(self.indices, arrays, strict=True))
         if len(kept.indices) > len(found):
@@ -233,14 +230,14 @@ def join_rows(leaves: Sequence[Array]) -> Array:
     return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1)
 
 
-def by_group(
-    function: Callable[[list[Array]], _Array], leaves: Sequence[Array], groups: Indices
-) -> list[_Array]:
+def by_group[Result: (Array, np.ndarray)](
+    function: Callable[[list[Array]], Result], leaves: Sequence[Array], groups: Indices
+) -> list[Result]:
     """Returns a result for each stacked leaf, from one call of `function` for each group of leaves.
 
     It returns what `join_rows` would make of the results: all rows [W, n], or one row [n].
     """
-    results: dict[int, _Array] = {}
+    results: dict[int, Result] = {}
     for group in groups:
         joined, start = function([leaves[index] for index in group]), 0
         if len(group) == 1:

@@ -3,14 +3,11 @@
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import jax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 def mesh_of(tree: Any) -> AbstractMesh:
@@ -20,7 +17,7 @@ def mesh_of(tree: Any) -> AbstractMesh:
     return next((mesh for mesh in meshes if not mesh.empty), jax.sharding.get_abstract_mesh())
 
 
-def on_own_mesh(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
+def on_own_mesh[**P, R](function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
     """Runs a function of a tree on the mesh of its arrays, even if `jax.set_mesh` set another."""
 
     @functools.wraps(function)
@@ -64,7 +61,7 @@ def spec_of(array: Any) -> PartitionSpec:
     return jax.typeof(array).sharding.spec
 
 
-def with_auto_axes(function: Callable[..., R], arguments: tuple[Any, ...], like: Any) -> R:
+def with_auto_axes[R](function: Callable[..., R], arguments: tuple[Any, ...], like: Any) -> R:
     """Calls `function(*arguments)` with the mesh's Explicit axes turned into Auto ones.
 
     XLA then chooses the shardings of intermediate values, so the function may reshape, sort and scatter

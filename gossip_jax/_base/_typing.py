@@ -1,22 +1,19 @@
 """Type annotations for cases in which JAX's own are too weak."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import jax
 from jax.typing import ArrayLike
 
-PyTree: TypeAlias = Any
+type PyTree = Any
 """A pytree. Importing jaxtyping's would load a further package."""
 
 Values = ArrayLike | Sequence[Any]
 """The input of `jax.numpy.asarray`: an array, a number, or nested sequences of them."""
 
-P = ParamSpec("P")
-R = TypeVar("R", covariant=True)
 
-
-class Jitted(Protocol, Generic[P, R]):
+class Jitted[**P, R](Protocol):
     """A jitted function that keeps its signature."""
 
     def __call__(self, *arguments: P.args, **keywords: P.kwargs) -> R:
@@ -28,7 +25,7 @@ class Jitted(Protocol, Generic[P, R]):
         ...
 
 
-def jitted(*static: str) -> Callable[[Callable[P, R]], Jitted[P, R]]:
+def jitted[**P, R](*static: str) -> Callable[[Callable[P, R]], Jitted[P, R]]:
     """`jax.jit` as a decorator that keeps the function's signature for type checkers.
 
     Args:

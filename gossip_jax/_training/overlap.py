@@ -94,7 +94,7 @@ def correction(snapshot: optax.Params, exchanged: optax.Params) -> optax.Params:
 def _check_positive(weights: ArrayLike) -> None:
     try:
         values = np.asarray(weights, np.float32)
-    except (jax.errors.TracerArrayConversionError, jax.errors.ConcretizationTypeError):
+    except jax.errors.TracerArrayConversionError, jax.errors.ConcretizationTypeError:
         return
     if not np.all((values > 0) & np.isfinite(values)):
         raise ValueError(

@@ -193,7 +193,7 @@ class Averager:
                     self._endpoint.send(request.sender, chunk, self._timeout)
         except NonFiniteError:
             self._reply(request, Reason.NON_FINITE)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             self._reply(request, Reason.UNREACHABLE)
         except Exception:  # the asker continues without this replica
             logger.exception("peer %s: cannot send to %s", self._endpoint.name, request.sender)

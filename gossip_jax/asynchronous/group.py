@@ -6,7 +6,7 @@ import itertools
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
@@ -16,8 +16,6 @@ from gossip_jax.asynchronous.events import Event
 from gossip_jax.asynchronous.layout import Layout
 from gossip_jax.asynchronous.messages import Endpoint, Message
 from gossip_jax.asynchronous.peer import Peer
-
-Result = TypeVar("Result")
 
 
 class Group(abc.ABC):
@@ -131,7 +129,7 @@ class LocalGroup(Group):
             self._inboxes[name] = queue.SimpleQueue()
             return _LocalEndpoint(self, name)
 
-    def run(self, work: Callable[[int], Result], workers: int | None = None) -> list[Result]:
+    def run[Result](self, work: Callable[[int], Result], workers: int | None = None) -> list[Result]:
         """Calls `work(worker)` in one thread for each worker, and returns the results in order.
 
         Worker i has local device i as its default device; if there are more workers than devices, they

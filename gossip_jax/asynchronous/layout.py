@@ -155,7 +155,7 @@ class Layout:
         _copy.lower(leaves, self.wire_dtype).compile()
         _add.lower(leaves, leaves, self._variances, alpha).compile()
 
-    def snapshot(self, params: Any, is_exact: bool = False) -> "Snapshot":
+    def snapshot(self, params: Any, is_exact: bool = False) -> Snapshot:
         """Starts a copy on the device: in the wire dtype, or if `is_exact` without rounding."""
         wire_dtype = None if is_exact else self.wire_dtype
         copies, magnitudes = _copy(self.select(params), wire_dtype)
@@ -230,7 +230,7 @@ class Snapshot:
 
         return Correction(assemble(values(), self.leaves), sorted(watched))
 
-    def subset(self, indices: list[int]) -> "Snapshot":
+    def subset(self, indices: list[int]) -> Snapshot:
         """Moves some leaves of an exact snapshot into one of their own."""
         copies = [self._copies[index] for index in indices]
         for index in indices:

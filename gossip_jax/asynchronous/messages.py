@@ -88,7 +88,7 @@ class Chunk(OfExchange):
     num_bytes: int
 
     @classmethod
-    def of(cls, sender: str, exchange: str, index: int, count: int, data: Any) -> "Chunk":
+    def of(cls, sender: str, exchange: str, index: int, count: int, data: Any) -> Chunk:
         """Returns the chunk that holds a tuple of arrays."""
         return cls(sender, exchange, index, count, data, sum(array.nbytes for array in data))
 

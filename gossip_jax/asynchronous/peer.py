@@ -7,7 +7,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
@@ -31,8 +31,6 @@ from gossip_jax.asynchronous.layout import (
 from gossip_jax.asynchronous.machine import Machine, logger
 from gossip_jax.asynchronous.messages import Chunk, Endpoint, Reason
 from gossip_jax.asynchronous.stats import Stats
-
-Params = TypeVar("Params")
 
 _TICK_SECONDS = 0.25  # the resolution of timeouts
 _RETRY_SECONDS = 0.02  # between requests to a busy donor
@@ -111,7 +109,7 @@ class Peer:
         """The names of the group's other members, as last known."""
         return sorted(self._endpoint.members() - {self.name})
 
-    def exchange(self, params: Params) -> Params:
+    def exchange[Params](self, params: Params) -> Params:
         """Marks a step boundary. Never waits for another peer.
 
         Applies a correction that has arrived, takes a snapshot if one was agreed, and with probability
@@ -142,7 +140,7 @@ class Peer:
         self._averager.serve(lambda: self._replica(params))
         return params
 
-    def fetch(self, default: Params) -> Params:
+    def fetch[Params](self, default: Params) -> Params:
         """Returns a copy of the replica of a peer that is training, or `default` if there is none.
 
         A worker that joins late calls this first, so that it does not pull trained replicas towards its
@@ -162,7 +160,7 @@ class Peer:
             self._assemble(exchange, self._layout.describe(default))
         return self._settle(default)
 
-    def mean(self, params: Params) -> Params:
+    def mean[Params](self, params: Params) -> Params:
         """Returns the mean of the group's current replicas, for evaluation or a checkpoint.
 
         Each other member sends an exact copy at its next step boundary and continues. No replica
@@ -174,7 +172,7 @@ class Peer:
         leaves = self._averager.mean(self._replica(params))
         return params if leaves is None else self._layout.replace(params, leaves)
 
-    def leave(self, params: Params, *, mean: bool = False) -> Params:
+    def leave[Params](self, params: Params, *, mean: bool = False) -> Params:
         """Settles the open exchange, leaves the group and returns the final parameters.
 
         Waits only if a transfer has started, and then until the exchange completes or times out.
@@ -228,7 +226,7 @@ class Peer:
         if pending is not None:
             pending.block_until_ready()
 
-    def _perform(self, due: Exchange | None, params: Params) -> Params:
+    def _perform[Params](self, due: Exchange | None, params: Params) -> Params:
         """Ends or starts the exchange that `Machine.step` has returned."""
         if due is None:
             return params
@@ -243,7 +241,7 @@ class Peer:
             self._start(self._transfer, due, for_exchange(self._layout, params, due.id))
         return params
 
-    def _correct(self, params: Params, correction: Correction) -> Params:
+    def _correct[Params](self, params: Params, correction: Correction) -> Params:
         corrected = self._layout.add(params, correction, self._alpha)
         for path in {*self._layout.turned_negative(params, corrected, correction)} - self._negative:
             self._negative.add(path)
@@ -258,7 +256,7 @@ class Peer:
     def _replica(self, params: object) -> Replica:
         return Replica(self._layout.snapshot(params, is_exact=True), self._machine.summary())
 
-    def _settle(self, params: Params) -> Params:
+    def _settle[Params](self, params: Params) -> Params:
         """Refuses new exchanges, and waits for the open one to end."""
         machine = self._machine
         with self._changed:
@@ -320,7 +318,7 @@ class Peer:
                 work(exchange, argument)
             except NonFiniteError:
                 self._notify(self._machine.fail, exchange, Reason.NON_FINITE)
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 self._notify(self._machine.fail, exchange, Reason.UNREACHABLE)
             except Exception:  # training continues without this exchange
                 logger.exception("peer %s: the exchange with %s failed", self.name, exchange.partner)

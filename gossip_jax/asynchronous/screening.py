@@ -43,7 +43,7 @@ class Summary:
     is_untrained: bool
     magnitudes: Sequence[float] = ()
 
-    def is_stale(self, other: "Summary") -> bool:
+    def is_stale(self, other: Summary) -> bool:
         """Whether this replica must be replaced by the other: it lags more than its speed explains."""
         if self.is_untrained != other.is_untrained:
             return self.is_untrained
@@ -55,7 +55,7 @@ class Summary:
         slowdown = self.step_seconds / max(other.step_seconds, 1e-9) if self.is_timed else 1
         return is_far and lag > self.gap * (2 + _SLOWNESS_MARGIN * max(slowdown - 1, 0))
 
-    def has_diverged(self, other: "Summary", is_copy: bool) -> bool:
+    def has_diverged(self, other: Summary, is_copy: bool) -> bool:
         """Whether an array is far larger than the other's. Non-finite ones are found in transfer."""
         factor = _DIVERGENCE**2 if is_copy else _DIVERGENCE
         return any(

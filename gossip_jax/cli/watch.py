@@ -178,7 +178,7 @@ def _read_status(run: RunDirectory) -> Status:
         processes = tuple((name, *row) for row in _processes(config, last))
     except KeyError:
         raise ValueError(f"{written} has no score of {metric.name}, its task's main metric") from None
-    except (OverflowError, ZeroDivisionError):
+    except OverflowError, ZeroDivisionError:
         raise ValueError(f"{written} is damaged") from None
     return Status(cells, is_finished, "", training, processes)
 

@@ -5,12 +5,11 @@ import functools
 import hashlib
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, override
 
 import jax
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
-from typing_extensions import override
 
 from gossip_jax.cluster.heartbeat import HeartbeatClient
 from gossip_jax.cluster.messages import Start, Timeout

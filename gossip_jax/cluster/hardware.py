@@ -49,7 +49,7 @@ def _list_with_driver() -> list[str]:
         listed = subprocess.run(
             ["nvidia-smi", "--list-gpus"], capture_output=True, text=True, timeout=60
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return []
     return [line for line in listed.stdout.splitlines() if line.startswith("GPU ")]
 
@@ -71,7 +71,7 @@ def probe() -> Hardware:
 
     try:
         return children.ask(count, "the search for devices")
-    except (ValueError, children.ChildEndedError):
+    except ValueError, children.ChildEndedError:
         return Hardware(None, 1)
 
 

@@ -77,7 +77,7 @@ class ProcessOptions:
     """Allow addresses outside loopback and the private ranges, also with --ray. Traffic is not
     encrypted, so give it only if nobody else can read or reach that network."""
 
-    def checked(self) -> "ProcessOptions":
+    def checked(self) -> ProcessOptions:
         """Returns these options, completed from the environment of srun or mpirun.
 
         Raises:
@@ -103,7 +103,7 @@ class ProcessOptions:
         options._check_numbers()
         return options
 
-    def _with_rank_from_environment(self) -> "ProcessOptions":
+    def _with_rank_from_environment(self) -> ProcessOptions:
         if self.num_processes is None and self.process_id is None:
             for names in _RANK_VARIABLES:
                 rank, size = (os.environ.get(name, "") for name in names)
@@ -154,7 +154,7 @@ class ProcessOptions:
         """Whether the run has a coordinator."""
         return self.coordinator is not None
 
-    def for_protocol(self, name: str, survives_process_loss: bool) -> "ProcessOptions":
+    def for_protocol(self, name: str, survives_process_loss: bool) -> ProcessOptions:
         """Returns these options, with `on_lost="stop"` if the protocol needs every worker.
 
         Raises:

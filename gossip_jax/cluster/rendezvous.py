@@ -6,7 +6,7 @@ import secrets
 import signal
 import socket
 import time
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,7 +31,6 @@ _SURVEY_INTERVAL = 0.5  # seconds
 _RETRY_INTERVAL = 0.2  # seconds
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 
-Value = TypeVar("Value")
 
 _served: dict[Address, Address] = {}
 """Where this process finds each coordinator that it has started, maybe to count devices.
@@ -138,7 +137,7 @@ class Rendezvous:
             os._exit(0)
 
 
-def survey(
+def survey[Value](
     options: ProcessOptions, topic: str, own: Value
 ) -> tuple[dict[int, Value], dict[str, Any] | None]:
     """Tells the others what the settings depend on, before all must agree on those.

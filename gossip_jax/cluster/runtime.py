@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import jax
-import jaxlib.version
 
 from gossip_jax.cluster import hardware, transport
 from gossip_jax.cluster.authentication import shared_secret
@@ -138,7 +137,7 @@ def _join_network(
         reachability.require_peers(is_gloo=True)
     group.exchange_jax_indices()
     # JAX reads this setting once, for all backends, at its first compilation.
-    if not is_compilation_cache_safe(platform, group.device_kinds.values(), uses_gloo):
+    if not is_compilation_cache_safe(platform, group.device_kinds.values()):
         jax.config.update("jax_enable_compilation_cache", False)
     elif platform == "cpu":
         transport.cache_programs_in_every_process()
@@ -178,10 +177,8 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Ad
         )
 
 
-def is_compilation_cache_safe(platform: str, device_kinds: Collection[str], uses_gloo: bool) -> bool:
+def is_compilation_cache_safe(platform: str, device_kinds: Collection[str]) -> bool:
     """Returns whether processes may load cached programs, though their caches may differ."""
-    if uses_gloo and jaxlib.version.__version_info__ >= (0, 11):
-        return False  # a cached program may wait for its peers for ever
     if platform != "gpu":
         return True
     # An entry's key names only the first GPU's model. And with sharded autotuning, a process that

@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -24,7 +24,6 @@ from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 """`(message, shape, dtype, key) -> array`"""
 
-_Cut = TypeVar("_Cut", Blocks, JoinedBlocks)
 
 _MAX_BLOCK = 2**16  # entries of a chunk or tile, so that an index fits in two bytes
 _MAX_COMPARED_BINS = 4  # comparing with so few compiles and runs faster than indexing
@@ -138,11 +137,11 @@ def _block_side(name: str, value: int | None, most: int) -> int | None:
 
 
 @dataclasses.dataclass(frozen=True)
-class _TopK(Generic[_Cut]):
+class _TopK[Cut: (Blocks, JoinedBlocks)]:
     """A message is the encoded values, [blocks, k], followed by their indices within the blocks."""
 
     fraction: float
-    blocks: Callable[[Sequence[int]], _Cut]  # of an array of a shape
+    blocks: Callable[[Sequence[int]], Cut]  # of an array of a shape
     values: Compressor
     is_packed: bool
     index_dtype: np.dtype  # unless they are packed
@@ -151,7 +150,7 @@ class _TopK(Generic[_Cut]):
         return Compressor(name, self.encode, self.decode, self.mask)
 
     @staticmethod
-    def of(compressor: Compressor) -> "_TopK[Any] | None":
+    def of(compressor: Compressor) -> _TopK[Any] | None:
         """Inverts `as_compressor`. None for any other, also if a user replaced one of the functions."""
         found = getattr(compressor.decode, "__self__", None)
         if isinstance(found, _TopK) and compressor == found.as_compressor(compressor.name):

@@ -26,13 +26,13 @@ class Blocks:
     width: int
 
     @classmethod
-    def chunks(cls, shape: Sequence[int], chunk: int | None) -> "Blocks":
+    def chunks(cls, shape: Sequence[int], chunk: int | None) -> Blocks:
         """Runs of `chunk` entries of the flattened array; one block if `chunk` is None."""
         size = math.prod(shape)
         return cls(1, size, 1, min(chunk or size, size))
 
     @classmethod
-    def tiles(cls, shape: Sequence[int], tile: int) -> "Blocks":
+    def tiles(cls, shape: Sequence[int], tile: int) -> Blocks:
         """Tiles of at most `tile` by `tile` of the matrix [..., last axis]; a vector is one row.
 
         A side that `tile` does not divide is cut evenly, so that there is next to no padding.

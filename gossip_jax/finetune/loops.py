@@ -1,16 +1,13 @@
 """A compiled loop that skips the iterations that a batch does not need."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-Carry = TypeVar("Carry")
 
-
-def sparse_loop(
+def sparse_loop[Carry](
     count: int, body: Callable[[Array, Carry], Carry], start: Carry, is_needed: Array | None
 ) -> Carry:
     """As `lax.fori_loop(0, count, body, start)`, but not differentiable.

@@ -23,7 +23,7 @@ class Text(NamedTuple):
     sequences: int  # 0 if its process was absent when the run started
 
     @classmethod
-    def of(cls, checksum: str, sequences: int) -> "Text":
+    def of(cls, checksum: str, sequences: int) -> Text:
         """Names a text by the start of its dataset's checksum, which leaves out held-out files."""
         return cls(checksum[:_NAME_LENGTH], sequences)
 

@@ -29,7 +29,7 @@ _DIGEST = hashlib.sha256().digest_size
 _QUIET_TOKENS = 10**5  # fewer need no report of progress
 _LENGTH = 8  # bytes that say where the tokens end
 
-_uncached: dict[str, "Tokens"] = {}  # for the life of the process, since a pipe can be read only once
+_uncached: dict[str, Tokens] = {}  # for the life of the process, since a pipe can be read only once
 
 
 class Tokens:

@@ -159,7 +159,7 @@ class Graph:
         """Whether every route is its own inverse, so that workers swap in pairs."""
         return self.inverse is not None and bool((self.inverse == np.arange(self.num_routes)).all())
 
-    def turn(self, number: int) -> "Graph":
+    def turn(self, number: int) -> Graph:
         """The graph of one turn's routes, with that turn's weights."""
         if not 0 <= number < self.num_turns:
             raise ValueError(f"Graph: {self.name} has turns 0 to {self.num_turns - 1}; got {number}")
@@ -169,7 +169,7 @@ class Graph:
         name, taken = f"{self.name}, turn {number}", self.receives[of_turn]
         return Graph(name, self.sources[of_turn], weights, together, receives=taken)
 
-    def subgraph(self, workers: Sequence[int]) -> "Graph":
+    def subgraph(self, workers: Sequence[int]) -> Graph:
         """The graph restricted to some of its workers, which are renumbered from 0.
 
         All routes and weights are kept. A worker whose source was removed receives nothing on that

@@ -124,7 +124,7 @@ def _weighted(graph: Graph, arcs: _Arcs) -> Graph:
             f"{totals.argmax()} make {totals.max():g}. {remedy}"
         )
     if loops := {i: weight for (k, i), weight in arcs.items() if k == i and weight is not None}:
-        for worker, total in enumerate(totals):
+        for worker, total in enumerate(np.ravel(totals)):
             own = loops.get(worker, 0)
             if not (isinstance(own, numbers.Real) and abs(total + float(own) - 1) <= _ROUNDING):
                 raise ValueError(
@@ -253,7 +253,7 @@ def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, in
     for edge in edges:
         try:
             one, other = sorted(operator.index(end) for end in edge)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             one = other = -1
         if not 0 <= one < other < num_workers:
             raise ValueError(

@@ -184,7 +184,7 @@ class Replica(NamedTuple):
             return at_least_float32(values)
         return updated_params(piece.select(self.base[piece.leaf]), values)
 
-    def write(self, piece: Piece, new: Array) -> "Replica":
+    def write(self, piece: Piece, new: Array) -> Replica:
         """Returns the replica with a piece of the parameters set to `new`."""
         values, old = [*self.values], self.values[piece.leaf]
         if self.base is None:

@@ -125,7 +125,7 @@ def outer_mean(
     outer: optax.GradientTransformation,
     period: int,
     axis_name: str,
-    mean: "OuterMean | None" = None,
+    mean: OuterMean | None = None,
     extra_args: tuple[str, ...] = (),
 ) -> Protocol:
     """Creates a protocol that steps an outer optimizer on the workers' mean change, every τ steps.

@@ -61,7 +61,7 @@ class Round:
     """
 
     peer: Int32[Array, "... W"]  # None in a route round
-    step: Int32[Array, "..."]
+    step: Int32[Array, ...]
     graph: Graph
     num_routes: range = dataclasses.field(init=False, repr=False)
     """The numbers of routes that may be in use, as far as is known at compile time. Static. range(1)
@@ -104,7 +104,7 @@ class Round:
     @classmethod
     def of_routes(
         cls, graph: Graph, routes: Values, step: Values = 1, num_routes: range | None = None
-    ) -> "Round":
+    ) -> Round:
         """Creates a route round.
 
         Args:
@@ -144,7 +144,7 @@ class Round:
         """Whether it is known at compile time that no worker communicates in this round."""
         return self.num_routes == range(1)
 
-    def replace(self, **fields: Any) -> "Round":
+    def replace(self, **fields: Any) -> Round:
         """Returns a copy with some fields replaced, unchecked: `num_routes` must remain true.
 
         Raises:
@@ -350,7 +350,7 @@ def constant_p(p: Any) -> float:
     return p
 
 
-def as_int32(name: str, value: Values) -> Int32[Array, "..."]:
+def as_int32(name: str, value: Values) -> Int32[Array, ...]:
     """Converts to int32. Raises TypeError for non-integers, and ValueError on overflow."""
     if not isinstance(value, jax.Array):
         value = np.asarray(value)

@@ -42,7 +42,7 @@ class Traffic:
     bytes_unneeded: Float64[np.ndarray, " W"] | float = 0.0  # the part that no contact needs
 
     @staticmethod
-    def zero(num_workers: int) -> "Traffic":
+    def zero(num_workers: int) -> Traffic:
         """The traffic of workers that do not communicate."""
         return Traffic(0, np.zeros(num_workers))
 
@@ -56,7 +56,7 @@ class Traffic:
         """The bytes that each worker has to send for the protocol's contacts."""
         return self.bytes_sent - self.bytes_unneeded
 
-    def __add__(self, other: "Traffic") -> "Traffic":
+    def __add__(self, other: Traffic) -> Traffic:
         return Traffic(
             self.exchanges + other.exchanges,
             self.bytes_sent + other.bytes_sent,
@@ -196,12 +196,12 @@ def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
     return _needed_by_active(sent, rounds, period)
 
 
-def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, "..."]:
+def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, ...]:
     """Whether the step of each round is a multiple of the period."""
     return np.asarray(rounds.step) % period == 0
 
 
-def select_rounds(rounds: Round, which: Bool[np.ndarray, "..."]) -> Round:
+def select_rounds(rounds: Round, which: Bool[np.ndarray, ...]) -> Round:
     """Selects from stacked rounds by a boolean mask. The result has one leading axis."""
     return jax.tree.map(lambda leaf: np.asarray(leaf)[which], rounds)
 

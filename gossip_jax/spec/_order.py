@@ -7,14 +7,11 @@ import traceback
 import warnings
 from collections.abc import Callable
 from types import CodeType, FunctionType
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 
 import jax
 import jax.numpy as jnp
 import optax
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def _code_of(transformation: optax.GradientTransformation) -> CodeType:
@@ -36,7 +33,7 @@ class _Step:
 _step = contextvars.ContextVar[_Step | None]("step", default=None)  # None: not watched
 
 
-def watched(update: Callable[P, T]) -> Callable[P, T]:
+def watched[**P, T](update: Callable[P, T]) -> Callable[P, T]:
     """Wraps the `update` of a user's own combination of a local optimizer and a protocol."""
 
     def watching(*arguments: P.args, **extra_args: P.kwargs) -> T:

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable
 from inspect import signature
-from typing import Any, Literal, NamedTuple, ParamSpec
+from typing import Any, Literal, NamedTuple
 
 import optax
 from jax import Array
@@ -13,8 +13,6 @@ from gossip_jax._base.axis import AxisName
 from gossip_jax.schedules.rounds import Round, for_all_workers
 from gossip_jax.spec import _accumulation, _arguments, _optimizer, _order
 from gossip_jax.spec._optimizer import Apply, Optimizer
-
-P = ParamSpec("P")
 
 Join = Callable[[optax.GradientTransformation], optax.GradientTransformation]
 """Combines a local optimizer with a protocol."""
@@ -116,7 +114,7 @@ class Protocol(optax.GradientTransformationExtraArgs):
         return Optimizer(joined.init, *(_sharing_round(one, self.axis_name) for one in (update, apply)))
 
 
-def built_in(factory: Callable[P, Protocol]) -> Callable[P, Protocol]:
+def built_in[**P](factory: Callable[P, Protocol]) -> Callable[P, Protocol]:
     """Decorates one of our factories, so that its protocols know their `origin`."""
 
     @functools.wraps(factory)

@@ -9,7 +9,6 @@ import sys
 from types import SimpleNamespace
 
 import jax
-import jaxlib.version
 import numpy as np
 import pytest
 
@@ -185,7 +184,6 @@ def check_memory(config: Config, held: int, temporary: int, placement: gj.Placem
         ("cpu", {}, 1000, 9000, "needs 20.0 kB, .* 10.0 kB are available; use --accumulate 3,"),
         ("gpu", {}, 1000, 40_000, "on a device; use --accumulate 6,"),
         ("gpu", {"accumulate": 2}, 1000, 16_000, "use --accumulate 4,"),
-        ("gpu", {"accumulate": 12}, 1000, 10_000, "set XLA_PYTHON_CLIENT_MEM_FRACTION=0.95"),
         ("gpu", {}, 15_000, 1000, "--accumulate 12 is not enough: .* --devices-per-worker 2"),
         ("cpu", {}, 15_000, 100, "; use a smaller model or fewer --workers"),
     ],
@@ -194,11 +192,7 @@ def test_the_memory_check_names_the_flag_that_helps(
     platform, settings, held, temporary, says, monkeypatch, capsys
 ):
     monkeypatch.setattr(memory, "physical", lambda: 10_000)
-    monkeypatch.setattr(
-        jaxlib.version, "__version_info__", (0, 12, 0)
-    )  # whose limit is that of the pool
-    for name in ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", ".8")  # so that the limit is that of the pool
     device = SimpleNamespace(
         platform=platform, process_index=0, memory_stats=lambda: {"bytes_limit": 10_000}
     )

@@ -4,7 +4,6 @@ import contextlib
 from types import SimpleNamespace
 
 import jax
-import jaxlib.version
 import numpy as np
 import pytest
 
@@ -23,9 +22,8 @@ from tests.support.commands import PATIENCE
 
 
 def train_beside_accelerator(faults, arguments):
-    """Trains with a jaxlib whose cached collectives hang, and prints how gloo is prepared."""
+    """Trains, and prints how gloo is prepared."""
     accelerator.install()
-    runtime.jaxlib = SimpleNamespace(version=SimpleNamespace(__version_info__=(0, 12, 1)))
     compile_warm_up, require_peers = transport.compile_warm_up, Reachability.require_peers
 
     def check(self, is_gloo):
@@ -82,24 +80,21 @@ def test_a_single_process_overlaps_without_a_cpu_backend(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("version", "platform", "kinds", "uses_gloo", "shards_autotuning", "is_safe"),
+    ("platform", "kinds", "shards_autotuning", "is_safe"),
     [
-        ((0, 10, 2), "cpu", ["cpu"], True, "true", True),
-        ((0, 11, 0), "cpu", ["cpu"], True, "true", False),
-        ((0, 12, 1), "tpu", ["v5e"], False, "true", True),
-        ((0, 12, 1), "gpu", ["T4", "T4"], False, "false", True),
-        ((0, 12, 1), "gpu", ["T4", "T4"], True, "false", False),
-        ((0, 12, 1), "gpu", ["T4", "T4"], False, "true", False),
-        ((0, 12, 1), "gpu", ["T4", "H100"], False, "false", False),
+        ("cpu", ["cpu"], "true", True),
+        ("tpu", ["v5e"], "true", True),
+        ("gpu", ["T4", "T4"], "false", True),
+        ("gpu", ["T4", "T4"], "true", False),
+        ("gpu", ["T4", "H100"], "false", False),
     ],
 )
 def test_the_cache_is_off_only_if_a_program_could_hang_or_be_for_another_gpu(
-    version, platform, kinds, uses_gloo, shards_autotuning, is_safe, monkeypatch
+    platform, kinds, shards_autotuning, is_safe, monkeypatch
 ):
-    monkeypatch.setattr(jaxlib.version, "__version_info__", version)
     monkeypatch.setenv("XLA_FLAGS", f"--xla_gpu_shard_autotuning={shards_autotuning}")
     monkeypatch.setenv("GOSSIP_JAX_SECRET", "as on separate machines")
-    assert runtime.is_compilation_cache_safe(platform, kinds, uses_gloo) == is_safe
+    assert runtime.is_compilation_cache_safe(platform, kinds) == is_safe
 
 
 def test_on_a_tpu_pod_all_connect_to_the_host_of_process_0(monkeypatch):

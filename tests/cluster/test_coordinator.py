@@ -121,7 +121,7 @@ class Server:
         arguments = [listener], SECRET, timeout, trust_network, 0
         self.thread = threading.Thread(target=coordinator.serve, args=arguments, daemon=True)
 
-    def new_clock(self) -> "Server":
+    def new_clock(self) -> Server:
         self.now = 0.0
         return self
 

@@ -9,7 +9,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.cluster import division, hardware
 from gossip_jax.cluster.options import ProcessOptions
-from gossip_jax.cluster.runtime import is_compilation_cache_safe, supervise
+from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.address import free_port
@@ -95,12 +95,11 @@ def with_own_cache(process, port, cache):
 
 
 @pytest.mark.slow
-def test_every_process_caches_its_programs_if_that_is_safe(fork, tmp_path):
+def test_every_process_caches_its_programs(fork, tmp_path):
     port, caches = free_port(), [tmp_path / "first", tmp_path / "second"]
     for process in [fork(with_own_cache, number, port, one) for number, one in enumerate(caches)]:
         assert process.wait() == 0, process.output
-    is_safe = is_compilation_cache_safe("cpu", ["cpu"], uses_gloo=True)
-    assert [any(one.glob("*communicate*")) for one in caches] == [is_safe] * 2
+    assert all(any(one.glob("*communicate*")) for one in caches)
 
 
 def with_gpu(process, port, kind):

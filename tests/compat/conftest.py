@@ -16,7 +16,6 @@ def stored(tmp_path):
         with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
             members = [one for one in archive if one.name.partition("/")[0] == name]
             assert members, f"{version} has no stored run {name}"
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
             archive.extractall(tmp_path / version, members)
         return tmp_path / version / name
 

@@ -12,7 +12,6 @@ import gossip_jax as gj
 from gossip_jax._training import absence
 from gossip_jax.protocols.elastic_gossip import check_rate
 from tests.support.cases import BACKENDS, communicate, placement
-from tests.support.hlo import NEWER_EMITTERS
 
 graphs = gj.graphs
 KEY = gj.keys.run_key(4)
@@ -102,8 +101,6 @@ def test_an_update_applies_the_mixing_matrix_and_preserves_consensus(name, rng):
     move: Any = communicate(gj.dpsgd(order), place)
     params, updates = values(rng, draw.num_workers), values(rng, draw.num_workers)
     alike = jax.tree.map(lambda leaf: np.broadcast_to(leaf[:1], leaf.shape).copy(), (params, updates))
-    if where == "two a device" and draw.num_workers == 8:  # older emitters take all memory for 7 routes
-        move = move.lower(params, updates, draw(KEY, 1)).compile(compiler_options=NEWER_EMITTERS)
     for step in range(1, 4):
         round = draw(KEY, step)
         found = jax.device_get(move(params, updates, round))

@@ -58,7 +58,6 @@ def _ignoring(*at_the_top: str):
 def unpacked(built, tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("unpacked")
     with tarfile.open(built / f"{NAME}.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(folder)
     return folder / NAME
 

@@ -4,9 +4,7 @@ import re
 import tomllib
 from pathlib import Path
 
-import pytest
 import yaml
-from packaging.requirements import Requirement
 
 import gossip_jax as gj
 
@@ -26,26 +24,6 @@ def test_the_workflow_runs_every_python_that_the_package_names():
     classified = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
     assert WORKFLOW["jobs"]["tests"]["strategy"]["matrix"]["python"] == classified
     assert PROJECT["requires-python"] == f">={classified[0]}"
-
-
-@pytest.mark.parametrize(
-    ("python", "jax", "flax", "imports_nnx"),
-    [
-        ("3.11", "0.10.1", "0.12.8", True),
-        ("3.12", "0.12.1", "0.12.8", False),
-        ("3.13", "0.12.1", "0.12.9", False),
-        ("3.14", "0.12.1", "0.12.12", True),
-        ("3.14", "0.12.2", "0.12.12", False),
-    ],
-)
-def test_the_extra_nnx_allows_only_versions_that_work_together(python, jax, flax, imports_nnx):
-    versions = {"jax": jax, "flax": flax}
-    is_allowed = all(
-        versions[one.name] in one.specifier
-        for one in map(Requirement, PROJECT["dependencies"] + PROJECT["optional-dependencies"]["nnx"])
-        if one.name in versions and (not one.marker or one.marker.evaluate({"python_version": python}))
-    )
-    assert is_allowed == imports_nnx
 
 
 def test_the_image_installs_existing_extras_and_copies_only_files_in_its_context():

@@ -17,7 +17,7 @@ from tests.support.commands import PATIENCE
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [
-        *("pytest", "gossip_jax.cli.train", "gossip_jax.cli.table", "tests.support.contexts"),
+        *("pytest", "gossip_jax.cli.train", "gossip_jax.cli.table"),
         *("flax.linen", "jaxlib.mlir.dialects.mhlo", "typeguard"),  # which a run imports when it starts
     ]
 )

@@ -3,20 +3,10 @@
 import re
 from typing import Any, NamedTuple
 
-import jaxlib.version
-
 AS_IN_USE: dict[str, Any] = {"xla_backend_optimization_level": 3}
 """Compiler options that restore the defaults, overriding the fast ones of `conftest.py`."""
 NOT_OPTIMIZED = "--xla_backend_optimization_level=0"
 """For `XLA_FLAGS`: halves the time of small programs, which is mostly compilation."""
-OLDER_EMITTERS = ""
-"""For `XLA_FLAGS`: compiles a third faster, but a large program may exhaust memory."""
-NEWER_EMITTERS: dict[str, Any] = {}
-"""Options to compile such a large program."""
-if jaxlib.version.__version_info__ < (0, 12):  # later versions lack these emitters and the option
-    OLDER_EMITTERS = "--xla_cpu_use_fusion_emitters=false"
-    NEWER_EMITTERS["xla_cpu_use_fusion_emitters"] = True
-    AS_IN_USE |= NEWER_EMITTERS
 
 COLLECTIVES = re.compile(
     r"(all-reduce|all-gather|all-to-all|reduce-scatter|ragged-all-to-all"

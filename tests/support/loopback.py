@@ -26,7 +26,7 @@ def last_line_of(script: str) -> str:
     isolated = ["unshare", "--map-root-user", "--net", "sh", "-c"]
     try:
         subprocess.run([*isolated, "ip link set lo up"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("needs the right to create a network namespace, with unshare and iproute2")
     both = 'timeout 200 "$0" -c "$1" 1 >&2 & timeout 200 "$0" -c "$1" 0; code=$?; wait; exit $code'
     done = subprocess.run(

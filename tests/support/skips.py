@@ -17,6 +17,7 @@ REASONS = {
         "Ray is only started in a network namespace",
     ),
     "shared": ("needs the folder of shared material",),
+    "unbuilt": ("needs a library without a build for this Python",),
     "tpu": ("needs libtpu",),
 }
 

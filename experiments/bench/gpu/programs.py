@@ -80,7 +80,7 @@ class Built(NamedTuple):
     replica_bytes: int
 
     @classmethod
-    def of_one(cls, compiled: Compiled, replica_bytes: int) -> "Built":
+    def of_one(cls, compiled: Compiled, replica_bytes: int) -> Built:
         """Describes a single program."""
         sizes = compiled.memory_analysis()
         assert sizes is not None

@@ -27,7 +27,7 @@ def report(table: Path) -> None:
     lines, figures = ["| p | test loss |", "| --- | --- |"], (Figure(), Figure())
     curves, tests = (figure.subplots() for figure in figures)
     for p, runs in rows.items():
-        (*curve, test), (*_, spread) = np.mean(runs, axis=0), np.std(runs, axis=0)
+        (*curve, test), (*_, spread) = np.array(runs).mean(axis=0), np.array(runs).std(axis=0)
         lines.append(f"| {p} | {test:.3g} ± {spread:.1g} |")
         curves.plot(curve, label=f"p = {p}")
         tests.errorbar(p, test, spread, fmt="o")

@@ -41,7 +41,7 @@ def place(
     axis_name: str = "workers",
     devices: Sequence[Any] | None = None,
     mesh: Mesh | None = None,
-) -> "Placement":
+) -> Placement:
     """Assigns workers to devices.
 
     Args:
@@ -121,7 +121,7 @@ def place(
 
 def _place_on_mesh(
     num_workers: int | None, backend: Backend, axis_name: str, devices: Any, mesh: Mesh
-) -> "Placement":
+) -> Placement:
     if devices is not None or backend not in ("auto", "shard_map"):
         raise ValueError(
             f"place: with a mesh, leave out devices, and let the backend be auto or shard_map; got the "

@@ -51,7 +51,7 @@ def epochs(
     out: Path,
     is_saved: Callable[[int], bool],
     enter: Callable[[str], object],
-) -> Generator[list[Epoch], None, None]:
+) -> Generator[list[Epoch]]:
     """Trains epoch by epoch, like `loop.epochs`. Also writes `events.jsonl` and `timeline.png`.
 
     Args:
@@ -217,7 +217,7 @@ class _Driver:
         self._error: Exception | None = None
         self._changed, self._closed = threading.Condition(), threading.Event()
 
-    def __enter__(self) -> "_Driver":
+    def __enter__(self) -> _Driver:
         for worker in range(len(self._links)):
             threading.Thread(target=self._poll, args=(worker,), daemon=True).start()
         return self

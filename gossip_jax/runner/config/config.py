@@ -73,7 +73,7 @@ class Config:
     def __getitem__(self, name: str) -> Any:
         return getattr(getattr(self, _GROUP_OF[name]), name)
 
-    def replace(self, **settings: Any) -> "Config":
+    def replace(self, **settings: Any) -> Config:
         """Returns a copy with other values of some settings. It is never `Resolved`."""
         if settings.get("protocol", self["protocol"]) != self["protocol"]:
             settings.setdefault("protocol_info", None)
@@ -96,7 +96,7 @@ class Config:
         """The settings that were given a value by name, and not by `resolve`."""
         return vars(self)["_named"]
 
-    def as_typed(self, arguments: Iterable[str]) -> "Config":
+    def as_typed(self, arguments: Iterable[str]) -> Config:
         """Returns a copy in which exactly the flags of a command line count as named.
 
         A parser fills in the others, and `--no-nesterov` would look like no flag at all.

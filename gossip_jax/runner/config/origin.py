@@ -20,7 +20,7 @@ class Cursor:
     """The examples that all workers together have read."""
     epoch: tuple[int, int] | None = None
     """The steps and the examples of an epoch, if the first run drew its order by epochs."""
-    resized: "tuple[int, Cursor] | None" = None
+    resized: tuple[int, Cursor] | None = None
     """The workers and the last cursor before their number changed. The order from there on was dealt
     out as the present shards, and `examples` counts from there."""
 

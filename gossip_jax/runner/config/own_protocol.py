@@ -94,7 +94,7 @@ class ProtocolInfo:
     """Whether it keeps its default of that argument. If not, the run's schedule replaces that."""
 
     @classmethod
-    def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> "ProtocolInfo":
+    def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> ProtocolInfo:
         """Imports a protocol, builds it with these settings, and describes it. Raises ValueError."""
         spec, given = source.load()
         declared = {one.name: one.default for one in spec.options}
@@ -136,7 +136,7 @@ class ProtocolInfo:
         return msgspec.json.decode(msgspec.json.encode({name: getattr(self, name) for name in names}))
 
     @classmethod
-    def from_json(cls, content: object) -> "ProtocolInfo":
+    def from_json(cls, content: object) -> ProtocolInfo:
         """Inverts `to_json`, or raises ValueError."""
         try:
             info = msgspec.convert(content, cls)
@@ -162,7 +162,7 @@ class OwnSpec(Spec):
     factory: Any = lambda key=None, learning_rate=None, **options: None  # what `build` is offered
 
     @classmethod
-    def of(cls, source: Source, num_workers: int, info: ProtocolInfo) -> "OwnSpec":
+    def of(cls, source: Source, num_workers: int, info: ProtocolInfo) -> OwnSpec:
         """Returns the spec that `info` describes."""
         options = tuple(Option(name, object, "") for name in info.options)
         fields = {name: getattr(info, name) for name in _FIELDS if name != "arguments"}

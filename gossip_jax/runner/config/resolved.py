@@ -72,7 +72,7 @@ class Resolved(Config):
     """
 
     @classmethod
-    def unchecked(cls, config: Config, **settings: Any) -> "Resolved":
+    def unchecked(cls, config: Config, **settings: Any) -> Resolved:
         """Sets values as they are, for `resolve`. They do not count as named."""
         found = cls(**config.groups, **settings)
         vars(found)["_named"] = config.named
@@ -227,7 +227,7 @@ class Resolved(Config):
         """The settings that are arguments of the compiled program, which serves all their values."""
         return self._numbers(("learning_rate", *self.spec.traced))
 
-    def compiled(self) -> "Resolved":
+    def compiled(self) -> Resolved:
         """Returns the settings that are compiled into the program, with all others at their defaults.
 
         A program is built from this alone, so it is also a safe key for sharing programs.
@@ -247,11 +247,11 @@ class Resolved(Config):
         later, every = [one for one in self.output.keep_steps if one > step], self.output.keep_every
         return min(later + ([(step // every + 1) * every] if every else []), default=None)
 
-    def with_seed(self, seed: int) -> "Resolved":
+    def with_seed(self, seed: int) -> Resolved:
         """Returns the settings of another seed, on which no default depends. It must be in range."""
         return self.unchecked(self, seed=seed)
 
-    def of_workers(self, count: int) -> "Resolved":
+    def of_workers(self, count: int) -> Resolved:
         """Returns the settings of the program for `count` of the workers, which keep their batches."""
         return self.unchecked(self, workers=count, batch_size=self.training.local_batch * count)
 

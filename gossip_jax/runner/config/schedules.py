@@ -119,7 +119,7 @@ def parse(name: str, text: str, num_steps: int | None) -> list[tuple[int, float]
             if not (is_in_order and step >= 0 and 0 <= (share or 0) < 1):
                 raise ValueError
             found.append((step, float(_number(value))))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise ValueError(
             f"train: {flag(name)} must be a number, FILE.py:NAME, or a first value followed by values "
             f"at rising steps or shares of the run, as in 1/4,1/16@100,0@90%; got {text}"

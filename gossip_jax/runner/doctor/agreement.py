@@ -1,7 +1,7 @@
 """Compares the trainer's own programs with NumPy, and also the kernels that need cuBLAS and cuDNN."""
 
 import enum
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -34,7 +34,6 @@ _OPTIONS = {
 # Small arrays are joined into one message, and large ones sent alone. From 65,536 parameters on, a
 # step is updated in place, and from a few MB on, in parts; those would take long on a slow link.
 _SIZES, _SIZES_ON_ONE_HOST = (7, 33, 33_000, 33_000), (7, 33, 600_000, 600_000)
-_Examples = TypeVar("_Examples", Array, np.ndarray)
 
 
 class Steps(enum.Enum):
@@ -121,7 +120,7 @@ def _set_up(
     return set_up(resolved, resolved.load(), group=group)
 
 
-def _target(examples: _Examples) -> _Examples:
+def _target[Examples: (Array, np.ndarray)](examples: Examples) -> Examples:
     return examples[:, 1, 0]
 
 

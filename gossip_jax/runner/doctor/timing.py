@@ -32,7 +32,7 @@ class Timing(NamedTuple):
     latency: float  # what an exchange adds to a step, if the replica is tiny
 
     @classmethod
-    def of_link(cls, mbit: float, latency: float) -> "Timing":
+    def of_link(cls, mbit: float, latency: float) -> Timing:
         """Returns the timing of a link with so many Mbit/s, and a latency in seconds."""
         transfer = 1 + latency  # any time will do that the latency does not dwarf
         return cls(math.ceil(mbit * 1e6 / 8 * transfer), 0.0, transfer + latency, latency)
@@ -93,7 +93,7 @@ def _time_steps(placement: gj.Placement, size: int, group: ProcessGroup) -> tupl
         carry = jax.block_until_ready(mapped(*carry))
         seconds.append(time.perf_counter() - began)
     own = [statistics.median(seconds[first::2]) for first in (2, 3)]
-    silent, exchange = np.max(group.all_gather(own, "the end of a measurement"), axis=0).tolist()
+    silent, exchange = map(max, zip(*group.all_gather(own, "the end of a measurement"), strict=True))
     return silent, exchange
 
 

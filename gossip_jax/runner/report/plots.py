@@ -287,7 +287,7 @@ def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[
         return [math.nan] * 3
     found = np.array([quantity.read(run, values) for run, values in point])
     if band == "workers":
-        return found.mean(axis=0)
+        return found.mean(axis=0).tolist()
     seeds, half = found[:, 0], math.nan
     if band and len(seeds) > 1:
         half = results.half_interval(seeds) if band == "interval" else seeds.std(ddof=1)

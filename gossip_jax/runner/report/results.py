@@ -5,7 +5,7 @@ import functools
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,8 +45,6 @@ SYMBOLS = {"workers": "W", "graph": "graph", "dirichlet_alpha": "Dirichlet α", 
 SYMBOLS |= {"alpha": "α", "participation": "C"}
 """The settings that have a column in a summary if they vary, with their headings."""
 
-_T = TypeVar("_T")
-
 
 @dataclasses.dataclass(frozen=True)
 class RowRuns:
@@ -79,13 +77,13 @@ class RowRuns:
         """The key in `SCORES` by which the rows of its table are ranked and plotted."""
         return "rank0" if self.table.is_from_thesis else "mean"
 
-    def of_choice(self, choice: Choice) -> "RowRuns":
+    def of_choice(self, choice: Choice) -> RowRuns:
         """Returns the runs of one choice from the grid."""
         found = [one for one in self.trials if self.row.choice_of(one.settings) == choice]
         found.sort(key=lambda record: record.settings["seed"])
         return dataclasses.replace(self, row=self.row.at(choice), records=tuple(found), stopped=())
 
-    def trials_along(self, name: str) -> list["RowRuns"]:
+    def trials_along(self, name: str) -> list[RowRuns]:
         """Returns the tuning run of each value of a tuned setting, at the others' best values."""
         if name not in (names := [*dict(self.row.grid)]):
             return [self]
@@ -248,9 +246,9 @@ def is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def grouped(items: Iterable[_T], key: Callable[[_T], Any]) -> dict[Any, list[_T]]:
+def grouped[T](items: Iterable[T], key: Callable[[T], Any]) -> dict[Any, list[T]]:
     """Groups items by a key, keeping their order."""
-    groups: dict[Any, list[_T]] = {}
+    groups: dict[Any, list[T]] = {}
     for item in items:
         groups.setdefault(key(item), []).append(item)
     return groups
@@ -299,7 +297,7 @@ class Results:
                     self._match_divergence(note)
 
     @classmethod
-    def of_folder(cls, directory: Path, tables: Sequence[Table] = ()) -> "Results":
+    def of_folder(cls, directory: Path, tables: Sequence[Table] = ()) -> Results:
         """Reads all records, with the folder's copies of tables. `tables` replace their copies.
 
         The copy of one that has since moved to another group stays, marked as an earlier version.
@@ -317,7 +315,7 @@ class Results:
         return cls(directory, [*tables, *kept], all_groups=True)
 
     @classmethod
-    def of_paths(cls, paths: Sequence[Path], tables: Sequence[Table] = ()) -> "Results":
+    def of_paths(cls, paths: Sequence[Path], tables: Sequence[Table] = ()) -> Results:
         """Reads a results folder with its tables, or else all runs in these folders and files.
 
         Raises:
@@ -335,7 +333,7 @@ class Results:
         return results
 
     @classmethod
-    def of_runs(cls, found: Mapping[Path, Record]) -> "Results":
+    def of_runs(cls, found: Mapping[Path, Record]) -> Results:
         """Makes one table of records, by their files. Raises ValueError if their metrics differ."""
         folders = grouped(found, lambda path: os.path.abspath(path.parent))
         common = os.path.commonpath([*map(os.path.dirname, folders)])

@@ -83,4 +83,4 @@ def _clear_frames(raised: BaseException) -> None:
                 with contextlib.suppress(RuntimeError):  # it is still running
                     frame.clear()
         if error.__suppress_context__ and error.__cause__ is None:
-            error.__context__ = None  # in Python 3.11, a cleared frame keeps what its function encloses
+            error.__context__ = None  # a cleared frame may keep what its function encloses

@@ -57,7 +57,7 @@ class Cell:
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._shown = self._content()
 
-    def __enter__(self) -> "Cell":
+    def __enter__(self) -> Cell:
         display = importlib.import_module("IPython.display").display
         self._handle = display(self._shown, raw=True, display_id=True)
         self._thread.start()
@@ -184,7 +184,7 @@ class EpochProgress:
             get_renderable=lambda: _bars([(label, self._now())], console.width),
         )
 
-    def __enter__(self) -> "EpochProgress":
+    def __enter__(self) -> EpochProgress:
         if self._cell is not None:
             self._cell.run = lambda: (self._position / self._total, f"{self._label}, {self._line()}")
         elif self._has_bar:
@@ -302,7 +302,7 @@ class RunsProgress:
             redirect_stderr=False,
         )
 
-    def __enter__(self) -> "RunsProgress":
+    def __enter__(self) -> RunsProgress:
         if has_bars(self._console):
             self._live.start()
         return self

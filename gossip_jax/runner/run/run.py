@@ -36,7 +36,7 @@ OnPhase = Callable[[str], object]
 Callback = Callable[[EpochMetrics], object]
 
 EpochSource = Callable[
-    [Journal, Progress, Path, Callable[[int], bool], OnPhase], Generator[list[Epoch], None, None]
+    [Journal, Progress, Path, Callable[[int], bool], OnPhase], Generator[list[Epoch]]
 ]
 """Trains in place of `loop.epochs`, as `asynchronous.driver.epochs` does."""
 
@@ -67,7 +67,7 @@ class Run:
         self.saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
 
     @classmethod
-    def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> "Run":
+    def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> Run:
         """Starts or resumes a table's runs that differ only in their seed. Raises like `open`."""
         journals = [Journal(*pair) for pair in zip(setups, checkpoints, strict=True)]
         progress = restore.latest(journals)
@@ -75,7 +75,7 @@ class Run:
         return cls(journals, progress)
 
     @classmethod
-    def open(cls, setup: Setup, directory: RunDirectory, flags: str = "") -> "Run":
+    def open(cls, setup: Setup, directory: RunDirectory, flags: str = "") -> Run:
         """Starts, resumes or rejoins the run in a directory. `flags` end each suggested command.
 
         Raises:
@@ -237,7 +237,7 @@ class Run:
 
     def _epochs(
         self, hooks: Hooks, source: EpochSource | None, may_end: bool
-    ) -> Generator[list[Epoch], None, None]:
+    ) -> Generator[list[Epoch]]:
         """Returns the epochs of training. If a callback `may_end` the run, any epoch may be saved."""
 
         def is_saved(epoch: int) -> bool:

@@ -60,7 +60,7 @@ class Changes(NamedTuple):
         return "; ".join(found)
 
     @classmethod
-    def of_all(cls, several: Iterable["Changes"]) -> "Changes":
+    def of_all(cls, several: Iterable[Changes]) -> Changes:
         """Returns their union."""
         changed, unknown = zip(cls(), *several, strict=True)
         return cls(

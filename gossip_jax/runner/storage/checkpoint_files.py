@@ -202,7 +202,7 @@ def _declared_format(path: Path) -> int:
     """Returns the number in the format file. If that is damaged, `verify` detects it."""
     try:
         return int(strict_json.read(path / _FORMAT_FILE)["format"])
-    except (FileNotFoundError, ValueError, TypeError, KeyError, OverflowError):
+    except FileNotFoundError, ValueError, TypeError, KeyError, OverflowError:
         return earlier.UNDECLARED
 
 

@@ -128,7 +128,7 @@ class Journal:
                 self.checkpoints.confirm(self.confirmed)
 
     @property
-    def ranking(self) -> "Ranking":
+    def ranking(self) -> Ranking:
         """Ranks the epochs whose checkpoints may be kept for their validation scores."""
         metrics = self.metrics if self.has_directory and self.setup.has_validation else []
         return Ranking(metrics, self.provenance, self.setup.config.task.metric)

@@ -44,7 +44,7 @@ class Log:
         self._write: Write | None = None
         self._has_failed = False
 
-    def __enter__(self) -> "Log":
+    def __enter__(self) -> Log:
         journal, directory = self._journal, self._directory
         with self._guarded():
             if self._name == "tensorboard":

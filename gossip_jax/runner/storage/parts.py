@@ -153,7 +153,7 @@ def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) 
             checkpoints.finish()
 
 
-def _intact(checkpoints: Checkpoints, epoch: int) -> "Saved | None":
+def _intact(checkpoints: Checkpoints, epoch: int) -> Saved | None:
     try:
         return Saved.open(checkpoints, Position(epoch)) if epoch in checkpoints.epochs() else None
     except DamagedCheckpointError:
@@ -173,7 +173,7 @@ class Saved(Checkpoint):
     mean: Checkpoint | None
 
     @classmethod
-    def open(cls, checkpoints: Checkpoints, position: Position) -> "Saved":
+    def open(cls, checkpoints: Checkpoints, position: Position) -> Saved:
         """Verifies all parts, and keeps those of the latest origin. Raises like `Checkpoints.open`."""
         names = checkpoints.parts(position)
         if WHOLE in names or not names:

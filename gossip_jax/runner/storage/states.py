@@ -1,7 +1,7 @@
 """The states of single workers on the host: off and onto the devices, and from process to process."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
@@ -10,8 +10,6 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer import randomness
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-
-Tree = TypeVar("Tree")
 
 States = dict[int, WorkerState]
 """The states of this process's workers on the host, by worker."""
@@ -36,7 +34,7 @@ def to_devices(setup: Setup, states: Mapping[int, WorkerState]) -> WorkerState:
     return program.from_local(jax.tree.map(lambda *leaf: program.local.scatter(stack(*leaf)), *rows))
 
 
-def split(stacked: Tree, workers: Sequence[int]) -> dict[int, Tree]:
+def split[Tree](stacked: Tree, workers: Sequence[int]) -> dict[int, Tree]:
     """Returns the rows of a stacked state on the host as the states of these workers."""
     return {
         worker: jax.tree.map(lambda leaf, row=row: leaf[row, ...], stacked)

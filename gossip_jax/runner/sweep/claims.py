@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 import psutil
@@ -28,8 +28,6 @@ from gossip_jax.runner.sweep.table import digest
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.files import past_stale_handles, reason
 from gossip_jax.runner.util.messages import progress
-
-T = TypeVar("T")
 
 _HEARTBEAT = 5.0  # seconds
 _TIMEOUT = 60.0  # seconds without a heartbeat, by the observer's clock, since those of hosts differ
@@ -251,7 +249,7 @@ def _read(file: Path) -> tuple[Holder | None, object]:
     return None, heartbeat
 
 
-def _insist(call: Callable[[], T]) -> T:
+def _insist[T](call: Callable[[], T]) -> T:
     """Repeats a call that fails, for a moment."""
     for _ in range(_ATTEMPTS - 1):
         with contextlib.suppress(OSError):

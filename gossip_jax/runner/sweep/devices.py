@@ -42,7 +42,7 @@ class Devices(NamedTuple):
     per_chip: int = 1  # some TPU chips are two devices, which one process must own
 
     @classmethod
-    def of_jax(cls) -> "Devices":
+    def of_jax(cls) -> Devices:
         """Asks JAX, which then holds the accelerators until this process ends."""
         platform, devices = jax.default_backend(), jax.local_devices()
         if platform == "cpu":
@@ -65,7 +65,7 @@ class Devices(NamedTuple):
         by_memory = memory.host_limit() // max(needs.memory, _MEMORY_OF_A_JOB)
         return max(min(by_devices, by_memory, needs.runs), 1)
 
-    def divide(self, jobs: int | Literal["auto"], needs: Needs) -> list["Share"]:
+    def divide(self, jobs: int | Literal["auto"], needs: Needs) -> list[Share]:
         """Returns a share for each job, but for no more jobs than there are runs.
 
         Raises:

@@ -71,7 +71,7 @@ class Failure(NamedTuple):
     is_in_training: bool = False  # whether an error in training may have spoilt the devices
 
     @classmethod
-    def of(cls, error: Exception, label: str = "", runs: Sequence[Entry] = ()) -> "Failure":
+    def of(cls, error: Exception, label: str = "", runs: Sequence[Entry] = ()) -> Failure:
         """Describes an exception in one line. It keeps no frame, since frames hold arrays."""
         if is_runtime_failure(error) and "Traceback" in brief(error):  # of a callback in a program
             return cls(label, runs, str(error).strip().splitlines()[-1], 1)
@@ -86,7 +86,7 @@ class Failure(NamedTuple):
         return cls(label, runs, f"{type(error).__name__}: {brief(error)}{where}", 1)
 
     @classmethod
-    def before_training(cls, error: Exception, label: str = "") -> "Failure":
+    def before_training(cls, error: Exception, label: str = "") -> Failure:
         """Like `of`, for an error that is final if it `is_bad_input`."""
         return cls.of(error, label)._replace(is_final=is_bad_input(error))
 

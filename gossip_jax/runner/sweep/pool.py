@@ -89,7 +89,7 @@ class Job:
         proofs = sum(any(run.has_record for run in one.runs) for one in self.streak)
         return len(self.streak) >= FAILURES_IN_A_ROW and proofs >= _PROOFS
 
-    def is_cleared_by(self, jobs: Sequence["Job"]) -> bool:
+    def is_cleared_by(self, jobs: Sequence[Job]) -> bool:
         """Returns whether all runs of its last series have finished, or failed in other jobs too."""
         series = self.streak[-FAILURES_IN_A_ROW:]
         in_doubt = {run.record for one in series for run in one.runs if not run.has_record}
@@ -283,7 +283,7 @@ class Process(ForkProcess):
         while not self._messages.closed and self._messages.poll():
             try:
                 yield self._messages.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self._messages.close()
 
     def close(self) -> None:

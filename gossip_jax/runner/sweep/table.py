@@ -45,7 +45,7 @@ class Length(NamedTuple):
     steps: int | None = None
 
     @classmethod
-    def of(cls, settings: Resolved | Mapping[str, Any]) -> "Length":
+    def of(cls, settings: Resolved | Mapping[str, Any]) -> Length:
         """Returns the length in a config, or in the settings of a record."""
         steps = settings["steps"]
         return cls(None if steps else settings["epochs"], settings["train_examples"], steps)
@@ -162,7 +162,7 @@ class Row:
             )
         return values
 
-    def at(self, choice: Choice) -> "Row":
+    def at(self, choice: Choice) -> Row:
         """Returns the row with the values of a choice. Raises ValueError if they are not allowed."""
         if not (self.grid and self.configure):
             return self

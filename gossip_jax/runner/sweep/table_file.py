@@ -95,7 +95,7 @@ def save_copy(table: Table, results: Path) -> None:
     ownership.write(copy_path(table, results), f"{text}\n\n{tomli_w.dumps({_RESOLVED: last})}".encode())
 
 
-def _stored(table: Table, results: Path) -> "Source | None":
+def _stored(table: Table, results: Path) -> Source | None:
     try:
         return Source.read(copy_path(table, results), _MAX_COPY_BYTES)
     except ValueError:  # there is no copy
@@ -159,7 +159,7 @@ class Source:
         self._expanded = self._expand()
 
     @classmethod
-    def read(cls, path: Path, max_bytes: int = MAX_BYTES) -> "Source":
+    def read(cls, path: Path, max_bytes: int = MAX_BYTES) -> Source:
         """Reads a file or an installed table, or raises ValueError."""
         file = locate(path)
         with prefixed(f"table {path}"):

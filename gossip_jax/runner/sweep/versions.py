@@ -105,7 +105,7 @@ class Matcher:
             return run._replace(has_other_source=is_comparable and then != now)
         try:
             found = Source(Resolved.unchecked(row.config, init_folders=table.folders_of(row)))
-        except (ValueError, OSError):  # it may have been deleted since
+        except ValueError, OSError:  # it may have been deleted since
             return run
         origin = run.config["origin"]
         return run._replace(has_other_source=(found.run, found.step) != (origin.run, origin.step))
@@ -183,7 +183,7 @@ class Matcher:
         try:
             if now := self._identity(config):
                 _ = changes.described(now), now.data.first_batches()
-        except (ValueError, OSError):
+        except ValueError, OSError:
             return None
         return now
 

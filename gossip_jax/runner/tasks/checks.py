@@ -13,7 +13,7 @@ def require_arrays(tree: PyTree, what: str) -> None:
     for path, leaf in jax.tree.leaves_with_path(tree):
         try:
             jax.typeof(leaf)
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             raise ValueError(
                 f"{what} must return only arrays; got {type(leaf).__name__}{_at(path)}. Keep the rest "
                 f"outside, as equinox.partition and nnx.split do"

@@ -51,7 +51,7 @@ class TaskInfo:
     defaults: tuple[tuple[str, Any], ...] = ()
 
     @classmethod
-    def of(cls, task: Task | TaskSpec) -> "TaskInfo":
+    def of(cls, task: Task | TaskSpec) -> TaskInfo:
         """Returns that of a task."""
         defaults = {
             name: value.item() if isinstance(value, np.generic) else value
@@ -68,7 +68,7 @@ class TaskInfo:
         return {"metrics": [*map(dataclasses.asdict, self.metrics)], "defaults": dict(self.defaults)}
 
     @classmethod
-    def from_json(cls, content: Any) -> "TaskInfo":
+    def from_json(cls, content: Any) -> TaskInfo:
         """Inverts `to_json`, or raises ValueError."""
         try:
             metrics = tuple(Metric(**metric) for metric in content["metrics"])

@@ -3,7 +3,7 @@
 import dataclasses
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import numpy as np
@@ -14,8 +14,6 @@ from numpy.typing import ArrayLike
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.util.shuffling import permutations
 from gossip_jax.runner.util.spelling import flag
-
-T = TypeVar("T")  # a pytree of arrays whose first axis indexes the examples
 
 _PART_BYTES, _PART_EXAMPLES = 2**24, 2**14  # of a source that is read from end to end, at once
 
@@ -84,12 +82,12 @@ class LazyExamples:
     def __len__(self) -> int:
         return len(self.indices)
 
-    def __getitem__(self, chosen: np.ndarray | slice) -> "LazyExamples":
+    def __getitem__(self, chosen: np.ndarray | slice) -> LazyExamples:
         if isinstance(self.indices, range) and not isinstance(chosen, slice):
             return dataclasses.replace(self, indices=self.indices.start + self.indices.step * chosen)
         return dataclasses.replace(self, indices=self.indices[chosen])  # pyright: ignore
 
-    def parts(self, multiple: int = 1) -> Iterator["LazyExamples"]:
+    def parts(self, multiple: int = 1) -> Iterator[LazyExamples]:
         """Yields consecutive parts that are small enough to read. Their length has this divisor."""
         each = sum(leaf[0].nbytes for leaf in jax.tree.leaves(self.sample))
         size = max(min(_PART_BYTES // max(each, 1), _PART_EXAMPLES) // multiple, 1) * multiple
@@ -182,7 +180,7 @@ def checksum(arrays: Iterable[np.ndarray]) -> str:
     return digest.hexdigest()
 
 
-def hold_out(train: T, num_validation: int, key: Array) -> tuple[T, T]:
+def hold_out[T](train: T, num_validation: int, key: Array) -> tuple[T, T]:
     """Splits the training set at random into training and validation examples.
 
     Raises:
@@ -199,17 +197,17 @@ def hold_out(train: T, num_validation: int, key: Array) -> tuple[T, T]:
     return take(train, order[num_validation:]), take(train, order[:num_validation])
 
 
-def shuffled(train: T, key: Array) -> T:
+def shuffled[T](train: T, key: Array) -> T:
     """Returns the training set in the random order that `hold_out` uses."""
     return take(train, _split_order(number_of(train), key))
 
 
-def take(examples: T, indices: np.ndarray | slice | int) -> T:
+def take[T](examples: T, indices: np.ndarray | slice | int) -> T:
     """Returns the examples at these indices."""
     return jax.tree.map(lambda leaf: leaf[indices], examples)
 
 
-def first(train: T, num_examples: int | None) -> T:
+def first[T](train: T, num_examples: int | None) -> T:
     """Returns the first `num_examples` examples, or all if it is None.
 
     Raises:
@@ -223,7 +221,7 @@ def first(train: T, num_examples: int | None) -> T:
     return take(train, slice(num_examples))
 
 
-def shard(train: T, num_workers: int) -> T:
+def shard[T](train: T, num_workers: int) -> T:
     """Splits the training set into disjoint, equal shards, stacked: leaves [W, n / W, ...].
 
     Raises:

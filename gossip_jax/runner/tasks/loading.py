@@ -36,7 +36,7 @@ class Sources(NamedTuple):
     versions of Python. TEXT is compared with runs that stored nothing else."""
 
     @classmethod
-    def of(cls, file: Path, root: Path) -> "Sources":
+    def of(cls, file: Path, root: Path) -> Sources:
         """Reads the files without running them."""
         files, digests = [file], (hashlib.sha256(), hashlib.sha256())
         for path in files:
@@ -45,7 +45,7 @@ class Sources(NamedTuple):
                     tree = ast.parse(path.read_bytes())
                 for digest, text in zip(digests, (ast.unparse(tree), syntax(tree)), strict=True):
                     digest.update(text.encode(errors="surrogatepass") + b"\0")
-            except (OSError, SyntaxError, ValueError, RecursionError):  # importing it says why
+            except OSError, SyntaxError, ValueError, RecursionError:  # importing it says why
                 continue
             found = (
                 one for one in dict.fromkeys(_imported_files(tree, path, root)) if one not in files
@@ -113,7 +113,7 @@ def user_code(what: str) -> Iterator[None]:
     """Turns an exception of a user's code into a UserCodeError that names the line that caused it."""
     try:
         yield
-    except (MemoryError, UserCodeError):
+    except MemoryError, UserCodeError:
         raise
     except Exception as error:
         frames = traceback.extract_tb(error.__traceback__)

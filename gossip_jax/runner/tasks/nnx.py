@@ -63,7 +63,7 @@ def parts(
     """Returns the arguments of `Task`, except `data`, for those of `Task.from_nnx`.
 
     Raises:
-      ValueError: an argument is no function or comes from the model, or flax.nnx cannot be imported.
+      ValueError: an argument is no function or comes from the model.
     """
     nnx = _import_nnx()
     if isinstance(make_model, nnx.Module):
@@ -197,13 +197,7 @@ def parts(
 
 
 def _import_nnx() -> Any:
-    try:
-        return importlib.import_module("flax.nnx")
-    except (ImportError, AttributeError) as error:
-        raise ValueError(
-            f"flax.nnx cannot be imported with jax {jax.__version__} ({error}); the extra `nnx` of "
-            f"gossip_jax installs versions of jax and flax that work together"
-        ) from error
+    return importlib.import_module("flax.nnx")  # only for those who use it
 
 
 def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:

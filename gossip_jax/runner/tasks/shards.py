@@ -1,6 +1,6 @@
 """Partitions the training set into shards, IID or non-IID."""
 
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import jax
 import numpy as np
@@ -12,8 +12,6 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.util.spelling import flag
 
-T = TypeVar("T")  # a pytree of arrays, whose first axis indexes the examples
-
 Shards = Literal["iid", "dirichlet", "by_label", "two_pieces", "dirichlet_unequal", "by_group"]
 """How the examples are partitioned."""
 
@@ -23,7 +21,7 @@ EQUAL = ("iid", "dirichlet", "by_label")
 _MOST_DRAWS = 1_000
 
 
-def divide(
+def divide[T](
     train: T, labels: np.ndarray | None, num_workers: int, shards: Shards, alpha: float, key: Array
 ) -> T:
     """Divides the training set into disjoint, equal shards, stacked: leaves [W, n / W, ...].
@@ -65,7 +63,7 @@ def divide(
     return data.shard(data.take(train, taken), num_workers)
 
 
-def divide_unequally(
+def divide_unequally[T](
     train: T, ids: np.ndarray, num_workers: int, shards: Shards, alpha: float, key: Array
 ) -> T:
     """Like `divide`, but keeps every example. Each leaf is an array of W objects, the workers' arrays.

@@ -135,7 +135,7 @@ class Task:
         data: Callable[..., Dataset] | Dataset,
         wrt: Any = None,
         **parts: Any,
-    ) -> "Task":
+    ) -> Task:
         """Returns the task of a Flax NNX model. Its keys, statistics and modes need no further code.
 
         Args:

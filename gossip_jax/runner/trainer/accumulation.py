@@ -20,13 +20,13 @@ class Gradient(NamedTuple):
     model_state: PyTree
 
     @classmethod
-    def zero(cls, learner: Learner, params: PyTree, model_state: PyTree, num_values: int) -> "Gradient":
+    def zero(cls, learner: Learner, params: PyTree, model_state: PyTree, num_values: int) -> Gradient:
         """Returns what the gradients of micro-batches are added to."""
         units = None if learner.count is None else jnp.float32(0)
         values = jnp.zeros(num_values, jnp.float32) if num_values else None
         return cls(jnp.zeros((), float), _zeros(params), units, values, model_state)
 
-    def plus(self, later: "Gradient") -> "Gradient":
+    def plus(self, later: Gradient) -> Gradient:
         """Adds the next micro-batch."""
         return Gradient._make((*jax.tree.map(jnp.add, self[:-1], later[:-1]), later.model_state))
 

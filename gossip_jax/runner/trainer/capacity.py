@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
-import jaxlib.version
 from jaxtyping import PyTree
 from rich.filesize import decimal
 
@@ -22,9 +21,7 @@ from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.spelling import flag
 
 _FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
-_DEFAULT_FRACTION = 0.75  # of a GPU's memory
 _LARGEST_FRACTION = 0.95  # the driver and NCCL need the rest
-_POOL_GROWS_FROM = (0, 12, 1)  # the first jaxlib whose default limit is a GPU's whole memory
 
 
 class Memory(NamedTuple):
@@ -197,7 +194,7 @@ def require_steps_fit(
     held, temporary = sharing * needed.held + copied, sharing * needed.temporary
     if held + temporary <= available:
         return
-    settings, is_gpu = config.training, placement.devices[0].platform == "gpu"
+    settings = config.training
     # Micro-batches shrink the activations, but not the gradients, their sum or an exchange's buffers.
     fixed = 3 * sharing * num_bytes(state.params) / _num_devices(placement)
     activations = max(temporary - fixed, 0) * settings.accumulate
@@ -206,12 +203,6 @@ def require_steps_fit(
     count = next((one for one in counts if held + fixed + activations / one <= available), None)
     if count:
         remedy = f"use {flag('accumulate', count)}, which keeps the batch size"
-    elif (
-        is_gpu
-        and not (os.environ.keys() & _FRACTION_VARIABLES or _limit_is_whole_gpu())
-        and held + temporary <= available * _LARGEST_FRACTION / _DEFAULT_FRACTION
-    ):
-        remedy = f"set {_FRACTION_VARIABLES[-1]}={_LARGEST_FRACTION}, to use more of each GPU"
     else:
         remedy = _smaller_state(placement)
         if config.communication.overlap:
@@ -282,13 +273,8 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
         return num_sharing(placement), memory.host_limit()
     # An allocator whose pool grows on demand reports a limit of 0.
     limit = min((device.memory_stats() or {}).get("bytes_limit") or math.inf for device in local)
-    is_whole = local[0].platform == "gpu" and _limit_is_whole_gpu()
+    is_whole = local[0].platform == "gpu" and not os.environ.keys() & _FRACTION_VARIABLES
     return 1, limit * _LARGEST_FRACTION if is_whole else limit
-
-
-def _limit_is_whole_gpu() -> bool:
-    is_default = not os.environ.keys() & _FRACTION_VARIABLES
-    return is_default and jaxlib.version.__version_info__ >= _POOL_GROWS_FROM
 
 
 def in_use(placement: gj.Placement, frozen: PyTree) -> int:

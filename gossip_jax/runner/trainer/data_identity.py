@@ -3,7 +3,7 @@
 import functools
 import json
 from collections.abc import Callable, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,8 +19,6 @@ from gossip_jax.runner.trainer import readings
 from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.lowering import INCOMPLETE
 from gossip_jax.runner.trainer.readings import Reading
-
-T = TypeVar("T")
 
 FROZEN = "frozen parameters"
 
@@ -198,7 +196,7 @@ class DataIdentity:
             return INCOMPLETE
         return hashing.of_arrays(np.unique(found, return_inverse=True)[1])
 
-    def _once(self, name: str, make: Callable[[], T], *key: Hashable) -> T:
+    def _once[T](self, name: str, make: Callable[[], T], *key: Hashable) -> T:
         if (known := (name, self._config.source, *key)) not in self._known:
             self._known[known] = make()
         return self._known[known]

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +11,6 @@ import numpy as np
 import optax
 from jaxtyping import PyTree
 from optax import Params
-from typing_extensions import override
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer import capacity, layout, plan

@@ -8,7 +8,7 @@ A source or a stream is read in pieces by `ReadAhead`, and blocks are cut from t
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -33,8 +33,6 @@ from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.spelling import flag
-
-T = TypeVar("T")
 
 _BLOCKS_AHEAD = 3  # blocks for which a source or a stream is read, including the present one
 _FIRST_STEPS = 8  # steps in the first block of a source or a stream
@@ -103,7 +101,7 @@ class Feed:
         if pieces and self._batches[0].is_streamed:  # a stream may pad each epoch differently
             self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
 
-    def serve(
+    def serve[T](
         self,
         take_steps: Callable[[], T],
         end: int,

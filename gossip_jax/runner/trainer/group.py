@@ -12,7 +12,7 @@ import json
 import math
 import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -21,8 +21,6 @@ from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
 _CHARACTERS = 1 << 17  # of all processes in one message
-
-Value = TypeVar("Value")
 
 
 class DisagreementError(ValueError):
@@ -93,7 +91,7 @@ class ProcessGroup:
         """Like `all_gather`, within an epoch and without waiting. The result waits for the values."""
         return lambda: [value]
 
-    def gather(self, value: Value, kind: type[Value], name: str) -> list[Value]:
+    def gather[Value](self, value: Value, kind: type[Value], name: str) -> list[Value]:
         """Like `barrier`, for typed values of any size."""
         if self.size == 1:
             return [value]
@@ -183,7 +181,7 @@ class Wish(enum.IntEnum):
     STOP = 2  # if any does
 
     @classmethod
-    def of_all(cls, wishes: Sequence["Wish"]) -> "Wish":
+    def of_all(cls, wishes: Sequence[Wish]) -> Wish:
         """Returns what processes with these wishes do."""
         return cls.STOP if cls.STOP in wishes else min(wishes, default=cls.NONE)
 

@@ -7,7 +7,7 @@ docs/changes.md is the user's view of this.
 
 import functools
 from collections.abc import Callable, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -31,8 +31,6 @@ from gossip_jax.runner.trainer.totals import Totals
 from gossip_jax.runner.trainer.traces import Trace, as_unknown
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Spec
-
-T = TypeVar("T")
 
 Parts = dict[str, str]
 """Digests by the name of their part. One that begins with `INCOMPLETE` cannot show an equality."""
@@ -135,7 +133,7 @@ class Identity:
         drawn = self._digest(lambda key, t: draw(jax.random.wrap_key_data(key), t), _KEY, _COUNT)
         return _joined(drawn, hash(draw.graph))
 
-    def _once(self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
+    def _once[T](self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
         if (key := (function.__name__, self.config.source, key)) not in self._known:
             self._known[key] = function(*arguments)
         return self._known[key]

@@ -81,7 +81,7 @@ def epochs(
     runs: Sequence[Progress],
     recover: Callable[[Position, list[Progress]], list[Progress]] = lambda began, after: after,
     hooks: Hooks = NO_HOOKS,
-) -> Generator[list[Epoch], None, None]:
+) -> Generator[list[Epoch]]:
     """Trains, and yields the runs after each epoch and at each pause that the hooks ask for.
 
     Args:

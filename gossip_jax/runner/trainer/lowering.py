@@ -11,7 +11,7 @@ from typing import Any
 
 import jax
 import xxhash
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.trainer.traces import Trace, equations, kept, shape_of, without_dead_code
@@ -49,7 +49,7 @@ def _digest(traced: Trace) -> str:
     staged: Any = traced.with_jaxpr(_rewritten(traced.jaxpr, _for_cpu)).staged()
     lowered = staged.lower(lowering_platforms=("cpu",))
     text = lowered.compiler_ir().operation.get_asm()
-    # From jax 0.12 on, those of inner functions are arguments too. No public name gives their values.
+    # Those of inner functions are arguments too. No public name gives their values.
     constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
     program = hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
     choices = [one.params["platforms"] for one in live if _chooses_platform(one)]
@@ -106,12 +106,10 @@ def _rewritten(
         if type(value) is tuple:
             new = (*map(of_parameter, value),)
             return value if _are_same(new, value) else new
-        if isinstance(value, ClosedJaxpr):
-            new = _rewritten(value.jaxpr, rewrite, dropped)
-            return value if new is value.jaxpr else ClosedJaxpr(*without_dead_code(new, value.consts))
         if isinstance(value, Jaxpr):
-            new = _rewritten(value, rewrite, dropped)
-            return value if new is value else without_dead_code(new, [])[0]
+            if (new := _rewritten(value, rewrite, dropped)) is not value:
+                live, constants = without_dead_code(new, value.consts)
+                return live.with_consts(constants)
         return value
 
     def of_equation(equation: JaxprEqn) -> JaxprEqn:

@@ -24,7 +24,7 @@ class Infinite(frozenset[str]):
     """The paths of the arrays in a `WorkerState` that may hold infinities. NaN is a fault anywhere."""
 
     @classmethod
-    def of(cls, has_infinity: WorkerState) -> "Infinite":
+    def of(cls, has_infinity: WorkerState) -> Infinite:
         """Takes the result of `infinities` for the initial state."""
         names = {name for name, found in _leaves(has_infinity) if np.any(found)}
         if any(name.startswith(".params") for name in names):  # protocols keep copies of them

@@ -46,7 +46,7 @@ class Programs:
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
-    ) -> "Program":
+    ) -> Program:
         """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
         # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
         # A program built without that code would be cached for later calls under the wrong key.

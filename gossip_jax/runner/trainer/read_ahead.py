@@ -10,7 +10,7 @@ thread reads, and the steps run in a new thread.
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jaxtyping import PyTree
 
@@ -19,8 +19,6 @@ from gossip_jax.runner.trainer import readings
 from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.readings import Reading, Readings
 from gossip_jax.runner.util import xla
-
-T = TypeVar("T")
 
 
 class Key(NamedTuple):
@@ -96,7 +94,7 @@ class ReadAhead:
             raise piece.error
         return piece.batches
 
-    def serve(
+    def serve[T](
         self, take_steps: Callable[[], T], stopped: threading.Event, must_stop: Callable[[], bool]
     ) -> T:
         """Calls `take_steps` in a new thread, reads until it has ended, and returns its result.

@@ -34,7 +34,7 @@ class Reading(NamedTuple):
     sums: tuple[tuple[int, str], ...] = ()
     """Each level, and the sum of the sketches of its pieces."""
 
-    def with_piece(self, batches: Batches, piece: int, sketch: Sketch | None) -> "Reading":
+    def with_piece(self, batches: Batches, piece: int, sketch: Sketch | None) -> Reading:
         """Adds a piece and the result of `sampled`, unless the piece was read before a pause."""
         *earlier, (start, stop) = self.pieces or [(piece, piece)]
         if piece < stop:

@@ -23,7 +23,7 @@ class Rows:
     shapes: tuple[tuple[int, ...], ...] = dataclasses.field(metadata={"static": True})  # of one
 
     @classmethod
-    def of(cls, examples: PyTree, num_axes: int) -> "Rows":
+    def of(cls, examples: PyTree, num_axes: int) -> Rows:
         """Flattens examples that are indexed by so many leading axes."""
         leaves, structure = jax.tree.flatten(examples)
         shapes = tuple(leaf.shape[num_axes:] for leaf in leaves)

@@ -77,7 +77,7 @@ class EpochMetrics(NamedTuple):
         )
 
     @classmethod
-    def of(cls, flat: dict[str, Any]) -> "EpochMetrics":
+    def of(cls, flat: dict[str, Any]) -> EpochMetrics:
         """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
         values = cls._field_defaults | flat
         values["mean_age"] = flat["updates"] - values.pop("mean_updates", flat["updates"])
@@ -113,7 +113,7 @@ class Result(NamedTuple):
         return _flat(self._asdict())
 
     @classmethod
-    def of(cls, flat: dict[str, Any]) -> "Result":
+    def of(cls, flat: dict[str, Any]) -> Result:
         """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
         values = cls._field_defaults | flat
         return cls(**_divided(values, cls._fields, ("rank0_", "aggregate_", "worker_")))

@@ -141,7 +141,7 @@ class Setup(NamedTuple):
         steps = epoch * self.updates_per_epoch
         return min(steps, self.config.training.steps or steps)
 
-    def steps_done(self, at: "Position | Progress") -> int:
+    def steps_done(self, at: Position | Progress) -> int:
         """Returns the number of steps that a run has taken."""
         return self.steps_after(at.epoch) + at.offset
 

@@ -41,7 +41,7 @@ class Shares:
     weigh_mean: bool = True
 
     @classmethod
-    def initial(cls, config: Resolved) -> "Shares":
+    def initial(cls, config: Resolved) -> Shares:
         """Returns those of `--shares`, or equal ones."""
         return cls(((0, config.communication.shares or (full_share(config),) * config["workers"]),))
 
@@ -50,11 +50,11 @@ class Shares:
         """Those after the last change: int [W]."""
         return np.array(self.history[-1][1])
 
-    def changed(self, step: int, shares: Sequence[int]) -> "Shares":
+    def changed(self, step: int, shares: Sequence[int]) -> Shares:
         """Returns a history with other shares after a step."""
         return dataclasses.replace(self, history=(*self.history, (step, (*shares,))))
 
-    def up_to(self, step: int) -> "Shares":
+    def up_to(self, step: int) -> Shares:
         """Returns the history under which a run's first steps were taken."""
         count = bisect.bisect_left(self.history, max(step, 1), key=lambda change: change[0])
         return dataclasses.replace(self, history=self.history[:count])
@@ -151,7 +151,7 @@ class Progress(NamedTuple):
     loss: EpochLoss = EpochLoss()
     exchange: ExchangeState = None  # of --overlap
     shares: Shares | None = None  # of --balance
-    before_end: "Progress | None" = None  # if the run's end has completed an exchange
+    before_end: Progress | None = None  # if the run's end has completed an exchange
     diverged: bool = False
     """Whether an active worker held NaN or infinity at the last pause; see `--on-nan continue`."""
     readings: Readings = MappingProxyType({})
@@ -160,7 +160,7 @@ class Progress(NamedTuple):
     """How many all workers have trained on. None if an earlier release began the run."""
 
     @property
-    def resumable(self) -> "Progress":
+    def resumable(self) -> Progress:
         """The state from which further steps continue."""
         return self.before_end or self
 

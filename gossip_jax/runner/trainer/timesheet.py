@@ -2,10 +2,9 @@
 
 import contextlib
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import numpy as np
-from typing_extensions import override
 
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.trainer.results import ACTIVITIES, COMPUTING, OF_PROCESSES, PEERS, Speed

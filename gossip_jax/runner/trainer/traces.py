@@ -7,14 +7,14 @@ import copy
 import functools
 import itertools
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray, Tracer, eval_jaxpr
 from jax.extend.backend import register_backend_cache
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 from jax.interpreters.partial_eval import dce_jaxpr, dce_jaxpr_consts
 from jax.sharding import AbstractMesh
 from jaxtyping import PyTree
@@ -24,8 +24,6 @@ from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.util import retracing
-
-T = TypeVar("T")
 
 Keep = Callable[[Hashable, Callable[[], Any]], Any]
 """Returns the result that is cached under a key, or makes it by calling the second argument."""
@@ -192,7 +190,7 @@ def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
                     yield from equations(inner, times * length)
 
 
-def kept(key: Hashable, make: Callable[[], T]) -> T:
+def kept[T](key: Hashable, make: Callable[[], T]) -> T:
     """Returns `make()`, or what it returned for an equal key under the same settings of JAX.
 
     The key must hold the `Trace.code` of all of a user's code on which the result depends. The result
@@ -210,7 +208,7 @@ def keeper(scope: Hashable, for_process: bool) -> Keep:
     """Returns a cache for one run's programs. With `for_process`, later runs reuse them by `kept`."""
     made = dict[Hashable, Any]()
 
-    def keep(key: Hashable, make: Callable[[], T]) -> T:
+    def keep[T](key: Hashable, make: Callable[[], T]) -> T:
         if key not in made:
             with retracing.anew():
                 made[key] = kept((key, scope), make) if for_process else make()
@@ -249,10 +247,10 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
     """
     if isinstance(value, tuple):
         return (*(_described(one, known, constants) for one in value),)
-    if not isinstance(value, Jaxpr | ClosedJaxpr):
+    if not isinstance(value, Jaxpr):
         return value
     if id(value) not in known:
-        jaxpr, numbers = getattr(value, "jaxpr", value), dict[Any, int]()
+        jaxpr, numbers = value, dict[Any, int]()
 
         def of_variables(variables: list[Any]) -> Hashable:
             return tuple(
@@ -264,7 +262,7 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
 
         first = len(constants) if jaxpr.constvars else None
         found = [first, of_variables([*jaxpr.constvars, *jaxpr.invars])]
-        constants += getattr(value, "consts", ())
+        constants += value.consts
         for one in jaxpr.eqns:
             # The rules of a custom derivative are new in each trace, and have been applied by now.
             has_rules = one.primitive.name in ("custom_jvp_call", "custom_vjp_call")

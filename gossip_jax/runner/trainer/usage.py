@@ -144,7 +144,7 @@ def _of_optimizer(
     form = "held" if may_skip or config["asynchronous"] else "itself"
     try:
         return _with_accepted(usage._replace(schedule=form), "accepted", trace)
-    except (TypeError, ValueError):  # without a schedule, the same error comes again
+    except TypeError, ValueError:  # without a schedule, the same error comes again
         return _with_accepted(usage._replace(schedule="value"), "accepted", trace)
 
 

@@ -38,7 +38,7 @@ class Address(NamedTuple):
     port: int
 
     @classmethod
-    def parse(cls, text: str) -> "Address":
+    def parse(cls, text: str) -> Address:
         """Parses HOST:PORT. Raises ValueError for anything else."""
         host, _, port = text.rpartition(":")
         if not (host and port.isascii() and port.isdecimal() and 0 < int(port) < 2**16):

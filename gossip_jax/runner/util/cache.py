@@ -13,16 +13,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import jax
-import jaxlib.utils
-import jaxlib.version
 import numpy as np
 
-from gossip_jax.runner.util import plugins
 from gossip_jax.runner.util.files import sync, user_cache
 
 Arrays = Mapping[str, np.ndarray]
-
-_FATAL = 3  # a level of XLA's log. Its errors still arrive as exceptions
 
 _place: Path | None = None  # None before `use`, or if the cache cannot be used
 
@@ -64,9 +59,6 @@ def use() -> None:
     jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
     # An entry that is being written, or that a kill has truncated, is just compiled again.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache entry")
-    # On CPUs with AVX-512, this version logs a long, false error for each program that it loads.
-    if jaxlib.version.__version__ == "0.10.1" and not plugins.installed():
-        jaxlib.utils.absl_set_min_log_level(_FATAL)
 
 
 def directory(name: str) -> Path | None:

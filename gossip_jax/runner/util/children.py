@@ -11,13 +11,11 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import jax
 
 from gossip_jax.runner.util.interrupts import stop_signals
-
-T = TypeVar("T")
 
 OnStage = Callable[[str], object]
 """Called with the name of each stage as it begins, such as "the check of diloco"."""
@@ -43,7 +41,9 @@ def how_it_ended(code: int) -> str:
     return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
 
 
-def ask(function: Callable[[], T], what: str, timeout: float | None = None, on_cpu: bool = False) -> T:
+def ask[T](
+    function: Callable[[], T], what: str, timeout: float | None = None, on_cpu: bool = False
+) -> T:
     """Returns a function's result from a forked process, so that this one gets no JAX backend.
 
     Args:
@@ -66,7 +66,7 @@ def ask(function: Callable[[], T], what: str, timeout: float | None = None, on_c
     return ask_in_stages(call, what, timeout)
 
 
-def ask_in_stages(function: Callable[[OnStage], T], stage: str, timeout: float | None) -> T:
+def ask_in_stages[T](function: Callable[[OnStage], T], stage: str, timeout: float | None) -> T:
     """Like `ask`, for a function that announces further stages. Each has the whole timeout."""
     reader, writer = multiprocessing.Pipe(duplex=False)
     flush_output()

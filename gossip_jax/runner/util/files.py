@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import filelock
 
@@ -21,7 +21,6 @@ from gossip_jax.runner.util.spelling import flag
 LOCK = ".lock"
 """The name of the file that a process locks while it writes to a directory."""
 
-T = TypeVar("T")
 
 _STALE_HANDLES = 3  # in a row: those of the file, and of folders above it
 _NEW_FOLDERS = 4  # above a file, whose entries may be new: as in RESULTS/runs/GROUP/ROW
@@ -192,7 +191,7 @@ def require_renames(directory: Path, what: str) -> None:
         raise OSError(f"{what} cannot be written: {error.strerror}{remedy}") from error
 
 
-def past_stale_handles(call: Callable[[], T]) -> T:
+def past_stale_handles[T](call: Callable[[], T]) -> T:
     """Repeats a call that fails because another host has deleted or replaced its file.
 
     NFS then forgets its handle of that file, and looks the name up again.
@@ -210,7 +209,7 @@ def exists(path: Path) -> bool:
     """Like `Path.exists`, but raises OSError if the answer is unknown, as for a dangling link."""
     try:
         past_stale_handles(path.stat)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         if os.path.islink(path):  # its target may be on a file system that is not mounted
             raise
         return False

@@ -33,7 +33,7 @@ class Grid:
     links: tuple[str, ...] = ()
     """In Markdown, the link target of each line's first cell."""
 
-    def without_empty_columns(self) -> "Grid":
+    def without_empty_columns(self) -> Grid:
         """Returns the table without the columns in which no line has a text."""
         kept = [any(cells) for cells in zip(*self.lines, strict=True)]
         header, *lines = ((*itertools.compress(line, kept),) for line in (self.header, *self.lines))

@@ -120,7 +120,7 @@ class Interrupts:
         """Has the effect of a first SIGTERM. Unlike a second signal, it never cuts a save short."""
         self._handled.add(signal.SIGTERM)
 
-    def __enter__(self) -> "Interrupts":
+    def __enter__(self) -> Interrupts:
         if threading.current_thread() is not threading.main_thread():
             return self
         # A Python handler runs only when the compiled program returns, which may take long. So a

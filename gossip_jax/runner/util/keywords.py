@@ -40,7 +40,7 @@ def parse_value(text: str) -> Any:
     """Returns a Python literal, `true`, `false` or `inf` as its value, and any other text unchanged."""
     try:
         return _WORDS[text] if text in _WORDS else ast.literal_eval(text)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
         return text
 
 

@@ -8,11 +8,9 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from rich.console import Console
 
-T = TypeVar("T")
 Show = Callable[[str], object]
 
 WARNING = "warning: "
@@ -73,7 +71,7 @@ def redirected(logger: logging.Logger, to: Show | Console) -> Iterator[None]:
         handler.shows.remove(show)
 
 
-def counted(examples: Iterable[T], total: int) -> Iterator[T]:
+def counted[T](examples: Iterable[T], total: int) -> Iterator[T]:
     """Yields the examples, and reports their count every few seconds."""
     report = Reporter()
     for count, example in enumerate(examples, 1):

@@ -1,8 +1,6 @@
 """`Position`: how far a run has trained."""
 
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 
 class Position(NamedTuple):

@@ -8,11 +8,8 @@ each call gives a new value. Outside `anew`, the caller's functions keep their t
 import contextlib
 import functools
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import jax
-
-T = TypeVar("T")
 
 CALLS_BETWEEN_CLEARING = 100
 """JAX keeps the traces of its own functions for every past call, which takes 0.6 MB a call or more."""
@@ -40,7 +37,7 @@ def anew() -> Iterator[None]:
         yield
 
 
-def once_per_call(function: Callable[[], T]) -> Callable[[], T]:
+def once_per_call[T](function: Callable[[], T]) -> Callable[[], T]:
     """Caches the result of a function without arguments until the next call begins."""
     of_call = functools.lru_cache(1)(lambda _: function())
     return lambda: of_call(_calls)

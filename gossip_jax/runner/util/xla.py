@@ -12,17 +12,16 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jaxlib.version
 
-Result = TypeVar("Result")
 Options = dict[str, Any]  # JAX declares no integer values, but XLA takes them
 
 _OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
 _SCHEDULER = "xla_cpu_scheduler_type"
-_KNOWS_ALL_FLAGS = (0, 12, 1)  # the latest jaxlib with which they were tested
+_KNOWS_ALL_FLAGS = (0, 12, 2)  # the latest jaxlib with which they were tested
 
 _STATUS = re.compile(
     # JAX wraps the status if a peer is lost while the processes exchange their devices.
@@ -94,9 +93,8 @@ def quick_to_compile(level: int = 0) -> Options:
 
 
 def for_small_program() -> Options:
-    """Like `quick_to_compile`. CPUs then take a third of the time, but much memory for a large one."""
-    in_one_part = _option("xla_cpu_parallel_codegen_split_count", 1)
-    return quick_to_compile() | in_one_part | _option("xla_cpu_use_fusion_emitters", False)
+    """Like `quick_to_compile`. It also saves splitting the program among threads."""
+    return quick_to_compile() | _option("xla_cpu_parallel_codegen_split_count", 1)
 
 
 class Jits:
@@ -157,7 +155,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     return is_runtime_failure(error) and bool(_OUT_OF_MEMORY.search(str(error)))
 
 
-def as_here(function: Callable[..., Result]) -> Callable[..., Result]:
+def as_here[Result](function: Callable[..., Result]) -> Callable[..., Result]:
     """Gives a function this thread's values of the settings that JAX reads at run time."""
     for setting in (jax.enable_x64, jax.debug_nans, jax.debug_infs):
         function = setting(setting.value)(function)

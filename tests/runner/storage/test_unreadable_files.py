@@ -136,7 +136,7 @@ def test_an_unreadable_checkpoint_is_not_skipped(stopped, train_cli):
 def mount(*arguments: str) -> None:
     try:
         subprocess.run(["mount", *arguments], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("needs the right to mount a file system")
 
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
-import jaxlib.version
 import numpy as np
 import pytest
 
@@ -34,14 +33,8 @@ def on_gpu(**statistics):
     return gj.Placement(2, "vmap", "workers", (device,))
 
 
-@pytest.mark.parametrize(
-    ("version", "fraction", "limit"),
-    [((0, 12, 0), "", 1000), ((0, 12, 1), "", 950), ((0, 13), ".8", 1000)],
-)
-def test_a_limit_that_is_the_whole_gpu_leaves_room_for_the_driver(
-    version, fraction, limit, monkeypatch
-):
-    monkeypatch.setattr(jaxlib.version, "__version_info__", version)
+@pytest.mark.parametrize(("fraction", "limit"), [("", 950), (".8", 1000)])
+def test_a_limit_that_is_the_whole_gpu_leaves_room_for_the_driver(fraction, limit, monkeypatch):
     monkeypatch.setattr("os.environ", {"XLA_CLIENT_MEM_FRACTION": fraction} if fraction else {})
     assert capacity.free(on_gpu(bytes_limit=1000), capacity.Host(), 0) == limit
 

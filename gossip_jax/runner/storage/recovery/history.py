@@ -35,7 +35,7 @@ class Mark(NamedTuple):
         return f"{self.start}@{epoch}" + f"+{offset}" * bool(offset)
 
     @classmethod
-    def parse(cls, text: str) -> "Mark":
+    def parse(cls, text: str) -> Mark:
         """Inverts `text`, or raises ValueError."""
         if not (match := re.fullmatch(r"([\w-]+)@([0-9]{1,18})(?:\+([0-9]{1,18}))?", text)):
             raise ValueError(

@@ -11,7 +11,7 @@ import unicodedata
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import PIL
@@ -30,7 +30,6 @@ MAX_PIXELS = 2**27
 
 _FORMATS = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
 
-T = TypeVar("T")
 
 _SUFFIXES = {
     *(".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".avif"),
@@ -110,7 +109,7 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
     return images[..., :1].copy() if is_grey_in_colour else images
 
 
-def _each(function: Callable[[Image.Image], T], files: list[Path], threads: int) -> Iterator[T]:
+def _each[T](function: Callable[[Image.Image], T], files: list[Path], threads: int) -> Iterator[T]:
     """Yields the result of a function for the image of each file, and shows progress."""
 
     def of_file(file: Path) -> T:

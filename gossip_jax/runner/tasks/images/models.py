@@ -205,7 +205,7 @@ def _conv(
 def _dense(x: Array, features: int, init: Initializer = _he_normal) -> Array:
     bound = x.shape[-1] ** -0.5
 
-    def uniform(key: Array, shape: tuple[int, ...], dtype: jnp.dtype = jnp.float32) -> Array:
+    def uniform(key: Array, shape: tuple[int, ...], dtype: jax.typing.DTypeLike = jnp.float32) -> Array:
         return jax.random.uniform(key, shape, dtype, -bound, bound)
 
     return nn.Dense(features, kernel_init=init, bias_init=uniform, dot_general=multiply)(x)

@@ -103,7 +103,7 @@ class Shades:
     """Whether deep images are rounded to bytes, as by `Reader.PARTIAL`."""
 
     @classmethod
-    def of(cls, surveys: Iterable[Survey], rounds: bool) -> "Shades":
+    def of(cls, surveys: Iterable[Survey], rounds: bool) -> Shades:
         """Chooses ranges and a background that keep the content of all surveyed images.
 
         Raises:

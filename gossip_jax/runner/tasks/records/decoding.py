@@ -59,7 +59,7 @@ def check_encoding(encoding: str) -> None:
     """Raises ValueError unless Python knows this text encoding."""
     try:
         "a".encode(encoding.removesuffix(_REPLACE))
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ValueError(
             f"{flag('text_encoding')} must name an encoding, such as utf-8, cp1252 or shift_jis; got "
             f"{encoding}"

@@ -26,7 +26,7 @@ def is_json(name: str, head: str) -> bool:
     try:
         lines = head.lstrip().split("\n", 2)[:2]
         return all(isinstance(json.loads(line), dict) for line in lines if line.strip())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

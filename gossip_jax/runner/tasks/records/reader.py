@@ -7,7 +7,6 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import (
@@ -27,8 +26,6 @@ from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import reason
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
-
-T = TypeVar("T")
 
 _LFS_POINTER = b"version https://git-lfs."
 _COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")
@@ -263,7 +260,7 @@ def _is_columnar(name: str, head: bytes) -> bool:
     )
 
 
-def _with_errors_named(items: Iterator[T]) -> Iterator[T]:
+def _with_errors_named[T](items: Iterator[T]) -> Iterator[T]:
     with errors_named():
         yield from items
 

@@ -28,7 +28,7 @@ def parsed(value: object) -> object:
         try:
             with warnings.catch_warnings(action="ignore"):
                 return parse(value)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             continue
     return value
 

@@ -44,7 +44,7 @@ class Corpus(NamedTuple):
     pieces: Callable[[np.ndarray, int], np.ndarray]
     """(ascending offsets int [n], length) -> uint8 [n, length]"""
     sha256: str | None  # None for a long text
-    held_out: tuple["Corpus", ...] = ()  # its own validation and test texts; one for both; or none
+    held_out: tuple[Corpus, ...] = ()  # its own validation and test texts; one for both; or none
 
 
 def from_bytes(name: str, content: bytes) -> Corpus:

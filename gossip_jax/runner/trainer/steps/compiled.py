@@ -8,11 +8,11 @@ import contextlib
 import functools
 import math
 from collections.abc import Callable, Iterator
+from typing import override
 
 import jax
 import numpy as np
 from jaxtyping import PyTree
-from typing_extensions import override
 
 import gossip_jax as gj
 from gossip_jax._training.training import WorkerState

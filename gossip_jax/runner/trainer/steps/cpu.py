@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Callable
+from typing import override
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +11,6 @@ import optax
 from jax import Array, lax
 from jax.sharding import NamedSharding, PartitionSpec
 from jaxtyping import PyTree
-from typing_extensions import override
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.accumulation import Gradient

@@ -13,10 +13,10 @@ import contextlib
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import override
 
 import jax
 from jax import Array
-from typing_extensions import override
 
 from gossip_jax._base import axis
 from gossip_jax.runner.trainer.results import COMPUTING
