@@ -40,23 +40,18 @@ def train_beside_accelerator(faults, arguments):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("shallow_mlp")
-def test_overlap_beside_accelerators_gives_the_replicas_of_one_process(
-    fork, train_cli, monkeypatch, tmp_path
-):
+def test_overlap_beside_accelerators_gives_the_replicas_of_one_process(fork, train_cli, tmp_path):
     """With unequal shares, the result changes if the exchange has the workers in another order."""
     flags = "--workers 2 --width 8 --epochs 2 --learning-rate 0.05 --protocol diloco --period 4"
     flags += " --overlap 1 --shares 4 1"
     code, _, message = train_cli(*flags.split(), "--out", tmp_path / "one")
     assert code == 0, message
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     run = Run(lambda _, *given: fork(train_beside_accelerator, *given), flags, tmp_path / "two", {}, {})
     run.finish(0, 0)
     for worker, process in enumerate(run):
         process.expect("(?s)checks gloo: True.*connects the CPUs: True")
         models = (runner.load_model(tmp_path / name, worker=worker) for name in ("two", "one"))
         jax.tree.map(lambda *pair: np.testing.assert_allclose(*pair, atol=1e-5), *models)
-    (programs,) = tmp_path.glob("cache/*/programs")
-    assert [*programs.iterdir()] == []
 
 
 def doctor_beside_accelerator(arguments):

@@ -106,10 +106,9 @@ def _rewritten(
         if type(value) is tuple:
             new = (*map(of_parameter, value),)
             return value if _are_same(new, value) else new
-        if isinstance(value, Jaxpr):
-            if (new := _rewritten(value, rewrite, dropped)) is not value:
-                live, constants = without_dead_code(new, value.consts)
-                return live.with_consts(constants)
+        if isinstance(value, Jaxpr) and (new := _rewritten(value, rewrite, dropped)) is not value:
+            live, constants = without_dead_code(new, value.consts)
+            return live.with_consts(constants)
         return value
 
     def of_equation(equation: JaxprEqn) -> JaxprEqn:
