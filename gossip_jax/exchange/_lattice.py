@@ -88,7 +88,7 @@ def rotate(leaf: Array, noise: Noise) -> Blocks:
     return _hadamard(_finite.without_masks(blocks) * noise.signs)
 
 
-def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Array, ...]:
+def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Array, "..."]:
     """Inverts `rotate`."""
     return (_hadamard(blocks) * noise.signs).ravel()[: math.prod(shape)].reshape(shape)
 

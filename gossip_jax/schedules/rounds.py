@@ -61,7 +61,7 @@ class Round:
     """
 
     peer: Int32[Array, "... W"]  # None in a route round
-    step: Int32[Array, ...]
+    step: Int32[Array, "..."]
     graph: Graph
     num_routes: range = dataclasses.field(init=False, repr=False)
     """The numbers of routes that may be in use, as far as is known at compile time. Static. range(1)
@@ -350,7 +350,7 @@ def constant_p(p: Any) -> float:
     return p
 
 
-def as_int32(name: str, value: Values) -> Int32[Array, ...]:
+def as_int32(name: str, value: Values) -> Int32[Array, "..."]:
     """Converts to int32. Raises TypeError for non-integers, and ValueError on overflow."""
     if not isinstance(value, jax.Array):
         value = np.asarray(value)

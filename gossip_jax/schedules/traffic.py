@@ -196,12 +196,12 @@ def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
     return _needed_by_active(sent, rounds, period)
 
 
-def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, ...]:
+def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, "..."]:
     """Whether the step of each round is a multiple of the period."""
     return np.asarray(rounds.step) % period == 0
 
 
-def select_rounds(rounds: Round, which: Bool[np.ndarray, ...]) -> Round:
+def select_rounds(rounds: Round, which: Bool[np.ndarray, "..."]) -> Round:
     """Selects from stacked rounds by a boolean mask. The result has one leading axis."""
     return jax.tree.map(lambda leaf: np.asarray(leaf)[which], rounds)
 

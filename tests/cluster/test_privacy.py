@@ -24,6 +24,7 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.util import address, cli
 from gossip_jax.runner.util.address import Address, UntrustedNetworkError, free_port, plain
 from tests.support.commands import PATIENCE
+from tests.support.skips import import_if_built
 
 PUBLIC = "203.0.113.1"
 
@@ -195,7 +196,7 @@ SLURM = {"JOB_ID": "1", "STEP_NODELIST": PUBLIC, "NTASKS": "2", "PROCID": "1", "
 )
 def test_a_public_address_is_refused_before_anything_is_sent(command, flags, machines, fork, tmp_path):
     if "--ray" in flags:
-        pytest.importorskip("ray")
+        import_if_built("ray")
     environment = {f"SLURM_{name}": value for name, value in SLURM.items()}
     out = ["--out", str(tmp_path / "run")] if command is train else []
     process = fork(inside, machines[1], command.main, [*flags.split(), *out], environment)

@@ -5,7 +5,6 @@ import signal
 import sqlite3
 import threading
 
-import grain
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -16,6 +15,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer.batches import Batches
 from tests.support.regression import assert_close, set_up, trained
+from tests.support.skips import import_if_built
 
 X = np.random.default_rng(0).normal(size=(160, 3)).astype(np.float32)
 Y = (X.sum(axis=1) > 0).astype(np.int64)
@@ -103,6 +103,7 @@ def of_arrays(tmp_path_factory):
 
 
 def of_grain(size):
+    grain = import_if_built("grain")
     return grain.MapDataset.range(size).map(lambda index: {"x": X[index], "y": Y[index]})
 
 

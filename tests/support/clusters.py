@@ -5,11 +5,12 @@ import importlib.util
 import pytest
 
 from experiments.links import namespaces
+from tests.support.skips import UNBUILT
 
 
 def skip_without_isolated_ray() -> None:
     if importlib.util.find_spec("ray") is None:
-        pytest.skip("needs the extra `ray`")
+        pytest.skip(UNBUILT)
     try:
         with namespaces.network(1, namespaces.UNLIMITED):
             pass

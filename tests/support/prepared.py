@@ -5,13 +5,14 @@ import struct
 from pathlib import Path
 
 import numpy as np
-import tensorflow_datasets as tfds
-from array_record.python.array_record_module import ArrayRecordWriter
 from PIL import Image
+
+from tests.support.skips import import_if_built
 
 
 def write_tfds(data_dir: Path, name: str, features, splits, file_format="array_record") -> Path:
     """Writes version 1.0.0 of NAME or NAME/CONFIG, and returns its folder. `splits` holds examples."""
+    tfds = import_if_built("tensorflow_datasets")
     folder, features = data_dir / name / "1.0.0", tfds.features.FeaturesDict(features)
     folder.mkdir(parents=True)
     infos = []
@@ -21,7 +22,9 @@ def write_tfds(data_dir: Path, name: str, features, splits, file_format="array_r
         if file_format == "tfrecord":  # with zeros for checksums
             file.write_bytes(b"".join(struct.pack("<QI", len(r), 0) + r + bytes(4) for r in records))
         else:
-            writer = ArrayRecordWriter(str(file), "group_size:1")
+            writer = import_if_built("array_record.python.array_record_module").ArrayRecordWriter(
+                str(file), "group_size:1"
+            )
             for record in records:
                 writer.write(record)
             writer.close()

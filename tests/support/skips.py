@@ -5,6 +5,8 @@ from collections import defaultdict
 
 import pytest
 
+UNBUILT = "needs a library without a build for this Python"
+
 # What a job may lack, and how the reasons of the skips that follow from it begin.
 REASONS = {
     "hub": ("needs SmolLM2",),
@@ -17,9 +19,14 @@ REASONS = {
         "Ray is only started in a network namespace",
     ),
     "shared": ("needs the folder of shared material",),
-    "unbuilt": ("needs a library without a build for this Python",),
+    "unbuilt": (UNBUILT,),
     "tpu": ("needs libtpu",),
 }
+
+
+def import_if_built(module: str):
+    """Returns a module that the extra `test` installs on Python 3.14 only, or skips the test."""
+    return pytest.importorskip(module, reason=UNBUILT)
 
 
 def allowed_reasons(listed: str) -> tuple[str, ...]:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from tensorflow_datasets.core.hashing import Hasher
 
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets, standard
+from tests.support.skips import import_if_built
 
 SIZES = {"train": 60, "test": 20}
 
@@ -49,7 +49,8 @@ def files(arrays, tmp_path) -> Path:
 
 
 def in_order_of_tfds(split: str, examples: Examples) -> Examples:
-    hasher = Hasher(split)
+    hashing = import_if_built("tensorflow_datasets.core.hashing")
+    hasher = hashing.Hasher(split)
     order = sorted(range(len(examples.label)), key=hasher.hash_key)
     return Examples(examples.image[order], examples.label[order])
 
@@ -66,11 +67,12 @@ def test_the_files_hold_what_was_written_in_the_order_of_tensorflow_datasets(nam
 
 @pytest.mark.slow
 def test_mnist_is_the_same_from_either_source(shared, tmp_path):
+    hashing = import_if_built("tensorflow_datasets.core.hashing")
     prepared = datasets.load("mnist", shared / "data" / "tfds")
     published = {}
     for split in SIZES:
         examples = getattr(prepared, split)
-        hasher = Hasher(split)
+        hasher = hashing.Hasher(split)
         back = np.argsort(sorted(range(len(examples.label)), key=hasher.hash_key))
         published[split] = Examples(examples.image[back], examples.label[back])
     # Known values of the original dataset.

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import tensorflow_datasets as tfds
 from PIL import Image
 
 from gossip_jax.runner.config import Config, resolve
@@ -19,6 +18,7 @@ from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.tasks.images import arrays, datasets, folder
 from gossip_jax.runner.util import cache
 from tests.support.prepared import write_tfds
+from tests.support.skips import import_if_built
 
 GREY = np.random.default_rng(0).integers(0, 256, (30, 8, 8, 1), np.uint8)
 COLOUR = np.random.default_rng(1).integers(0, 256, (30, 6, 8, 3), np.uint8)
@@ -283,6 +283,7 @@ def test_a_folder_without_classes_is_refused():
 
 
 def prepare(name="plants", images=COLOUR, shape=(6, 8, 3), file_format="array_record", **splits):
+    tfds = import_if_built("tensorflow_datasets")
     examples = [{"photo": x, "kind": y} for x, y in zip(images, LABELS, strict=True)]
     features = {
         "photo": tfds.features.Image(shape=shape),
@@ -313,6 +314,7 @@ def test_a_prepared_dataset_may_have_mixed_sizes_and_an_unlabelled_test_set():
 
 
 def test_a_prepared_split_is_found_under_another_name_or_refused():
+    tfds = import_if_built("tensorflow_datasets")
     examples = [{"photo": x, "kind": y} for x, y in zip(COLOUR, LABELS, strict=True)]
     features = {
         "photo": tfds.features.Image(shape=(6, 8, 3)),
@@ -331,6 +333,7 @@ def test_a_prepared_drawing_in_white_stays_visible_when_it_is_scaled():
 
 
 def test_a_prepared_dataset_that_is_truncated_or_no_classification_is_refused():
+    tfds = import_if_built("tensorflow_datasets")
     (file,) = prepare(file_format="tfrecord").glob("*-test*")
     file.write_bytes(file.read_bytes()[:-9])
     with pytest.raises(ValueError, match="ends within a record"):

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import tensorflow_datasets
 
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks.data import Examples
@@ -18,6 +17,7 @@ from gossip_jax.runner.util import messages
 from tests.runner.tasks import test_cifar, test_idx
 from tests.support.commands import PATIENCE
 from tests.support.mirror import ARCHIVE, Handler, serving
+from tests.support.skips import import_if_built
 
 
 @pytest.fixture
@@ -27,6 +27,7 @@ def mirror(tmp_path, monkeypatch):
 
 
 def test_the_addresses_and_checksums_are_those_of_tensorflow_datasets():
+    tensorflow_datasets = import_if_built("tensorflow_datasets")
     folder = Path(tensorflow_datasets.__file__).with_name("url_checksums")
     for name, files in published.FILES.items():
         ours = [[f"{published.ADDRESSES[name]}/{file}", str(size), sha] for file, size, sha in files]

@@ -14,7 +14,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import tensorflow_datasets as tfds
 
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Config, resolve
@@ -28,6 +27,7 @@ from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import cache, memory
 from tests.support.prepared import write_tfds
+from tests.support.skips import import_if_built
 from tests.support.trainer import set_up
 
 LETTERS = b"abcdefghijklmnopqrstuvwxyz" * 2_000
@@ -117,6 +117,7 @@ def whole(text: corpus.Corpus) -> bytes:
 
 
 def test_shakespeare_is_read_from_its_prepared_dataset(tmp_path):
+    tfds = import_if_built("tensorflow_datasets")
     with pytest.raises(ValueError, match=r"tiny_shakespeare is not prepared.*tfds build"):
         corpus.tiny_shakespeare(tmp_path)
     splits = {"train": "Enter ", "validation": "a ", "test": "ghost"}

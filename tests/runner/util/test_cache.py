@@ -7,11 +7,11 @@ import threading
 
 import numpy as np
 import pytest
-import tensorflow_datasets as tfds
 
 from gossip_jax.runner.tasks.images import datasets, prepared
 from gossip_jax.runner.util import cache
 from tests.support.prepared import write_tfds
+from tests.support.skips import import_if_built
 
 
 @pytest.fixture
@@ -113,6 +113,7 @@ def test_concurrent_writers_leave_one_complete_copy(kept):
 
 
 def test_a_dataset_is_decoded_again_only_if_its_files_changed(kept, monkeypatch, tmp_path, rng):
+    tfds = import_if_built("tensorflow_datasets")
     pixels = rng.integers(0, 256, (40, 4, 4, 3), np.uint8)
     examples = [{"image": image, "label": n % 2} for n, image in enumerate(pixels)]
     features = {
