@@ -68,7 +68,8 @@ os.fsync = lambda fd: None
 # Tracing allocates many objects, and at the default threshold the collector takes 7% of the time.
 gc.set_threshold(50_000)
 
-collect_ignore = ["support/users_file.py"]  # it has no tests, and computes on import
+# These have no tests. The first computes on import, and the second needs Ray.
+collect_ignore = ["support/users_file.py", "asynchronous/ray_scenario.py"]
 
 _CRASHES = Path(os.environ["XDG_CACHE_HOME"], "crashes")  # another session may run in this checkout
 

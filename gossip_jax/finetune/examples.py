@@ -3,13 +3,13 @@
 A rendered chat is compared with its record: what a template drops is repaired or named.
 """
 
+import bisect
 import collections
 import contextlib
 import dataclasses
 import functools
 import itertools
 import json
-import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -164,7 +164,7 @@ class Encoder:
                 before, after = self._around(chat, index, marker)
             except ValueError:  # a strict template takes no answer in place of a tool call
                 before, after = self._around(_answered_at_once(chat, index), index, marker)[0], None
-            start = len(os.path.commonprefix([before, text]))  # noqa: RUF071
+            start = common_length(before, text)
             if has_others and index and not self.is_literal:  # whose prompts must not be found below
                 end = max(end, self._start_of_turn(chat, index - 1, marker, text[:start]))
             # The model also writes what follows the generation prompt, such as an empty <think> block.
@@ -188,7 +188,7 @@ class Encoder:
         if not asked.messages:
             return ""
         plain, prompted = self._render(asked), self._render(asked, to_answer=True)
-        return prompted[len(os.path.commonprefix([plain, prompted])) :]  # noqa: RUF071
+        return prompted[common_length(plain, prompted) :]
 
     def _around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
         """The text before and after the answer at an index."""
@@ -223,7 +223,7 @@ class Encoder:
         # A token that comes later than at the chat's end belongs to another turn.
         if last and token and (len(after[: token.start()].strip()) <= last.start() or self.is_literal):
             return token.end()
-        return len(os.path.commonprefix([after, closing]))  # noqa: RUF071
+        return common_length(after, closing)
 
 
 def _answered_at_once(chat: Chat, index: int) -> Chat:
@@ -368,3 +368,9 @@ _REWRITES: list[Callable[[Message], Message]] = [
     *(functools.partial(_with_other_role, role) for role in _OTHER_ROLE),
 ]
 """Other spellings of a turn with the same meaning."""
+
+
+def common_length(first: str, second: str) -> int:
+    """Returns the length of the longest prefix of both texts."""
+    ends = range(1, len(first) + 1)
+    return bisect.bisect(ends, False, key=lambda end: not second.startswith(first[:end]))

@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import itertools
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from gossip_jax.finetune import dropping, generation, hub, lora, packing, passes, settings, splits
-from gossip_jax.finetune.examples import Encoder, Example
+from gossip_jax.finetune.examples import Encoder, Example, common_length
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig, Request
 from gossip_jax.finetune.splits import Text, Texts
@@ -340,7 +339,7 @@ def _example(text: Text, encoder: Encoder) -> str:
         end += len([*group])
         # Decoded from the start each time, since a token's text may depend on those before it.
         whole = encoder.tokenizer.decode(example.tokens[:end].tolist(), keep_special=True)
-        part, done = whole[len(os.path.commonprefix([done, whole])) :], whole  # noqa: RUF071
+        part, done = whole[common_length(done, whole) :], whole
         if len(part) > _MAX_SHOWN:
             part = f"{part[: _MAX_SHOWN // 2]} … {part[-_MAX_SHOWN // 2 :]}"
         shown += f"{_OPEN}{part}{_CLOSE}" if counts else part

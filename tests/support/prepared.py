@@ -23,9 +23,7 @@ def write_tfds(data_dir: Path, name: str, features, splits, file_format="array_r
             file.write_bytes(b"".join(struct.pack("<QI", len(r), 0) + r + bytes(4) for r in records))
         else:
             module = import_if_built("array_record.python.array_record_module")
-            writer = module.ArrayRecordWriter(
-                str(file), "group_size:1"
-            )
+            writer = module.ArrayRecordWriter(str(file), "group_size:1")
             for record in records:
                 writer.write(record)
             writer.close()

@@ -234,7 +234,7 @@ class Program:
 
         return self.keep(("shapes", self._code, signature(model)), of_worker)
 
-    def workload(self, batch: PyTree) -> workload.Workload:
+    def workload(self, batch: PyTree) -> "workload.Workload":
         """Classifies a worker's step on batches like this one."""
         if (shapes := signature(batch)) not in self._workloads:
             state, parts = self.worker_state, self._config.training.accumulate

@@ -19,6 +19,7 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks.images import datasets
+from tests.support.skips import import_if_built
 
 FLAGS = ["--width", "8", "--epochs", "3", "--p", "0.5", "--backend", "vmap"]
 FLAGS += ["--checkpoint-every", "1"]
@@ -233,6 +234,7 @@ def test_an_unreadable_record_is_not_run_again(what, tmp_path):
 
 @pytest.fixture
 def mnist(shared, tmp_path) -> Path:
+    import_if_built("tensorflow_datasets")
     """A copy for --data-dir; only the requested examples are read."""
     copy = tmp_path / "mnist" / "3.0.1"
     shutil.copytree(shared / "data" / "tfds" / "mnist" / "3.0.1", copy, copy_function=shutil.copyfile)
