@@ -31,7 +31,7 @@ Keep = Callable[[Hashable, Callable[[], Any]], Any]
 MOST_KEPT = 32
 """The number of results that `kept` caches for later runs. A run adds about fifteen."""
 
-_EMBEDDED_BYTES = 1024  # from jax 0.12 on, a program refers to a larger constant instead of copying it
+_EMBEDDED_BYTES = 1024  # a program refers to a larger constant instead of copying it
 _COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that kept programs may hold
 
 
@@ -100,7 +100,7 @@ class Trace:
         """
         inner = list[Any]()
         described = _described(self.jaxpr, {}, inner)
-        del inner[: len(getattr(self.jaxpr, "consts", ()))]  # from jax 0.12 on, it names its own too
+        del inner[: len(self.jaxpr.consts)]  # it names its own too
         foreign = [*itertools.filterfalse(_is_copied, self.constants), *inner]
         if self.jaxpr.effects or any(getattr(one, "nbytes", 0) > _EMBEDDED_BYTES for one in foreign):
             return Unique()
