@@ -22,6 +22,9 @@ from typing import Any
 
 from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED
 
+# The Hugging Face client's sockets overflow at a timeout of 25 days, which may stand for "none".
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 0) > 86_400:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "86400"
 os.environ["XLA_FLAGS"] = " ".join(
     [
         # A deadlocked collective aborts the process after a minute.
