@@ -243,7 +243,8 @@ def test_commands_that_do_not_end_are_cut_off():
 @pytest.mark.slow
 @needs_namespaces
 @pytest.mark.parametrize("name", ["all_reduce", "ddp"])
-def test_an_entrant_saves_a_model_that_has_learned(name, tmp_path):
+def test_an_entrant_saves_a_model_that_has_learned(name, monkeypatch, tmp_path):
+    monkeypatch.setattr("experiments.race.entrants.PEERS_PYTHON", sys.executable)  # DDP runs on ours
     for module in ENTRANTS[name].needs:
         pytest.importorskip(module, reason="needs the extra oracles")
     preparation.prepare(COURSE, None).save(file := tmp_path / "data.npz")
