@@ -175,12 +175,12 @@ def test_a_slower_link_gets_fewer_bytes_and_non_iid_data_no_long_period():
         ("all_reduce", 1, 0),
         ("diloco", 16, 4),
         ("diloco", 64, 16),
-        ("corrected_gossip", 86, 86),
+        ("corrected_gossip", 115, 86),
     ]
     assert chosen(is_iid=False)[1:] == [
         ("diloco", 16, 4),
-        ("sparse_loco", 8, 0),
-        ("sparse_loco", 14, 0),
+        ("sparse_loco", 8, 2),
+        ("sparse_loco", 27, 6),
     ]
     assert suggested(0.1, False, devices=[1] * 32)["protocol"] == "corrected_gossip"
     assert [suggested(seconds)["collect_models"] for seconds in (0.5, 0.1)] == [True, False]

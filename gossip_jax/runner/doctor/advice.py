@@ -73,9 +73,9 @@ def flags(
     coded = steps(2 * pairs, _CODED_BYTES * pairs)  # two messages, one after the other
     sparse = steps(workers - 1, _SPARSE_BYTES * (workers - 1))  # each worker's goes to all others
     if not work.is_iid and sparse < coded:
-        return line(
-            "sparse_loco", value_bits=2, chunk=4096, period=max(math.ceil(sparse / 2), shortest)
-        )
+        period = max(math.ceil(sparse), shortest)
+        return line("sparse_loco", value_bits=2, chunk=4096, period=period, overlap=period // 4)
     overlap = math.ceil(coded / _LOAD)
     in_pairs = {"peers": "pairing", "p": 1, "wire_bits": 4}
-    return line("corrected_gossip", **in_pairs, period=max(overlap, shortest), overlap=overlap)
+    period = max(math.ceil(overlap * 4 / 3), shortest)
+    return line("corrected_gossip", **in_pairs, period=period, overlap=overlap)
