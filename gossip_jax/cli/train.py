@@ -18,7 +18,7 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.cluster.supervisor import Rescue
 from gossip_jax.runner.asynchronous import driver, pool
-from gossip_jax.runner.config import Config, Resolved, portable
+from gossip_jax.runner.config import Config, Resolved, own, portable
 from gossip_jax.runner.run import frontend, resume
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.provenance import versions
@@ -137,7 +137,8 @@ def run(
         return resume.hint(directory(proposal), config, flags)
 
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
-    finished = supervise(train, processes, settings, out, Rescue(save, hint), exchanges_on_cpu=overlaps)
+    has_pairs = config.spec.needs_schedule or own.is_own(config["protocol"])
+    finished = supervise(train, processes, settings, out, Rescue(save, hint), overlaps, has_pairs)
     if finished:  # the processes have parted, so a failure or a delay affects no other
         _export(config, Path(finished), is_alone=True)
 

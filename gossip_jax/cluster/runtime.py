@@ -37,6 +37,7 @@ def supervise(
     proposal: str = "",
     rescue: Rescue | None = None,
     exchanges_on_cpu: bool = False,
+    has_pairs: bool = True,
 ) -> str | None:
     """Calls `train(group, proposal)`, and again in a new child process after every change of members.
 
@@ -51,6 +52,7 @@ def supervise(
         every generation, gets the one that the first process proposed.
       rescue: called in the supervisor if the coordinator's machine is lost.
       exchanges_on_cpu: whether the CPU devices communicate even beside accelerators, as for --overlap.
+      has_pairs: whether two devices may exchange by themselves, as in gossip.
 
     Returns:
       The result of the last call of `train`. By then, this process depends on no other.
@@ -69,7 +71,7 @@ def supervise(
     platforms = jax.config.values["jax_platforms"]
     if exchanges_on_cpu and platforms and "cpu" not in platforms.split(","):
         jax.config.update("jax_platforms", f"{platforms},cpu")  # JAX creates only those listed
-    run_trainer = functools.partial(_run_trainer, train, options, exchanges_on_cpu)
+    run_trainer = functools.partial(_run_trainer, train, options, exchanges_on_cpu, has_pairs)
     with reported(ValueError, OSError):
         supervisor = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue)
         code = supervisor.run()
@@ -79,7 +81,11 @@ def supervise(
 
 
 def _run_trainer(
-    train: Train, options: ProcessOptions, exchanges_on_cpu: bool, assignment: Assignment
+    train: Train,
+    options: ProcessOptions,
+    exchanges_on_cpu: bool,
+    has_pairs: bool,
+    assignment: Assignment,
 ) -> int:
     """Runs one trainer, tells the supervisor how it ended, and returns its exit code."""
     client, code, result = assignment.client, 0, None
@@ -87,7 +93,7 @@ def _run_trainer(
     try:
         try:
             with reported(ValueError):
-                _join_network(assignment, options, group, exchanges_on_cpu)
+                _join_network(assignment, options, group, exchanges_on_cpu, has_pairs)
             with reported():
                 result = train(group, assignment.start.proposal)
         except SystemExit as exit:
@@ -113,7 +119,11 @@ def _run_trainer(
 
 
 def _join_network(
-    assignment: Assignment, options: ProcessOptions, group: DistributedGroup, exchanges_on_cpu: bool
+    assignment: Assignment,
+    options: ProcessOptions,
+    group: DistributedGroup,
+    exchanges_on_cpu: bool,
+    has_pairs: bool,
 ) -> None:
     """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
     start = assignment.start
@@ -142,7 +152,7 @@ def _join_network(
     elif platform == "cpu":
         transport.cache_programs_in_every_process()
     if uses_gloo:
-        warm_up = transport.compile_warm_up(group.sort_devices(jax.devices("cpu")))
+        warm_up = transport.compile_warm_up(group.sort_devices(jax.devices("cpu")), has_pairs)
         group.all_gather(None, "the first connection")
         warm_up()
 

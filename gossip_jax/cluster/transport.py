@@ -104,11 +104,12 @@ def without_proxy() -> Iterator[None]:
         os.environ.update(hidden)
 
 
-def compile_warm_up(devices: Sequence[Any]) -> Callable[[], object]:
-    """Compiles a collective of all devices and one of every pair: the groups that training uses.
+def compile_warm_up(devices: Sequence[Any], has_pairs: bool) -> Callable[[], object]:
+    """Compiles a collective of each group that training uses: all devices, and perhaps every pair.
 
     Gloo connects a group at its first collective, and waits only 30 seconds for its members.
     Connections that are made right after a barrier cannot miss that limit, and they stay open.
+    The pairs take several round trips for each device, so only a run that `has_pairs` connects them.
 
     Returns:
       A function that runs them. All processes must call it at the same time.
@@ -117,7 +118,7 @@ def compile_warm_up(devices: Sequence[Any]) -> Callable[[], object]:
 
     def communicate(x: Array) -> Array:
         x = x + lax.psum(x, "devices")
-        for partners in matchings(len(devices)).tolist():
+        for partners in matchings(len(devices)).tolist() if has_pairs else ():
             # Each sum depends on the last, which orders them. An unmatched device is its own group.
             pairs = [sorted({i, k}) for i, k in enumerate(partners) if i <= k]
             x = x + lax.psum(x, "devices", axis_index_groups=pairs)

@@ -48,8 +48,14 @@ def compression_options(options: dict[str, Any]) -> dict[str, Any]:
     return {one.name: options[one.name] for one in COMPRESSION if one.name in options}
 
 
-def make_compressor(
-    compressor: str | Compressor,
+def make_compressor(compressor: str | Compressor, **options: Any) -> Compressor:
+    """Creates a compressor from the `COMPRESSION` options. A `Compressor` is returned unchanged."""
+    return compressor if isinstance(compressor, Compressor) else _by_name(compressor, **options)
+
+
+@functools.lru_cache(typed=True)  # each count of the traffic would trace a new compressor again
+def _by_name(
+    compressor: str,
     fraction: float,
     bits: int,
     chunk: int | None = None,
@@ -57,9 +63,6 @@ def make_compressor(
     value_bits: int | None = None,
     pack_indices: bool = False,
 ) -> Compressor:
-    """Creates a compressor from the `COMPRESSION` options. A `Compressor` is returned unchanged."""
-    if isinstance(compressor, Compressor):
-        return compressor
     match compressor:
         case "top_k":
             if value_bits is not None and value_bits not in range(1, 9):

@@ -30,9 +30,10 @@ def train_beside_accelerator(faults, arguments):
         print(f"checks gloo: {is_gloo}")
         require_peers(self, is_gloo)
 
-    def connect(devices):
+    def connect(devices, has_pairs):
         print(f"connects the CPUs: {devices == jax.devices('cpu') != jax.devices()}")
-        return compile_warm_up(devices)
+        print(f"connects pairs: {has_pairs}")
+        return compile_warm_up(devices, has_pairs)
 
     transport.compile_warm_up, Reachability.require_peers = connect, check
     script(faults, arguments)
@@ -49,7 +50,7 @@ def test_overlap_beside_accelerators_gives_the_replicas_of_one_process(fork, tra
     run = Run(lambda _, *given: fork(train_beside_accelerator, *given), flags, tmp_path / "two", {}, {})
     run.finish(0, 0)
     for worker, process in enumerate(run):
-        process.expect("(?s)checks gloo: True.*connects the CPUs: True")
+        process.expect("(?s)checks gloo: True.*connects the CPUs: True.*connects pairs: False")
         models = (runner.load_model(tmp_path / name, worker=worker) for name in ("two", "one"))
         jax.tree.map(lambda *pair: np.testing.assert_allclose(*pair, atol=1e-5), *models)
 

@@ -67,7 +67,8 @@ def test_each_sum_is_an_integer_sum_over_one_pair_or_matching(over_gloo, num_wor
 
 
 @pytest.mark.parametrize("num_devices", [1, 4, 5])
-def test_warm_up_connects_all_devices_and_every_pair(num_devices, monkeypatch):
+@pytest.mark.parametrize("has_pairs", [True, False])
+def test_warm_up_connects_all_devices_and_the_pairs_in_use(num_devices, has_pairs, monkeypatch):
     devices, psum, summed_groups = jax.devices()[:num_devices], jax.lax.psum, list[list[int]]()
 
     def sum_of(x, axis_name, axis_index_groups=None):
@@ -76,8 +77,8 @@ def test_warm_up_connects_all_devices_and_every_pair(num_devices, monkeypatch):
 
     monkeypatch.setattr(jax, "devices", lambda: devices)
     monkeypatch.setattr(jax.lax, "psum", sum_of)
-    transport.compile_warm_up(jax.devices())()
+    transport.compile_warm_up(jax.devices(), has_pairs)()
     everyone = list(range(num_devices))
     assert summed_groups[0] == everyone
-    every_two = set(map(frozenset, itertools.combinations(everyone, 2)))
+    every_two = set(map(frozenset, itertools.combinations(everyone, 2))) if has_pairs else set()
     assert {frozenset(group) for group in summed_groups[1:] if len(group) > 1} == every_two
