@@ -147,7 +147,7 @@ def corrected_exchange(
       partner: as in `elastic_exchange`.
       active: as in `elastic_exchange`.
       alpha: the moving rate α.
-      gain: from 0 to 1. With α up to 0.5, take an eighth of a worker's exchanges a step.
+      gain: from 0 to 1. `gj.corrected_gossip` says how to choose it.
       axis_name: the worker axis.
     """
     wide = _wide(_checked("params", params))

@@ -48,6 +48,9 @@ _ACCUMULATES = {"MultiStepsState", "ApplyEvery"}
 _ADDS_TO_UPDATES = TrackingState, DiffusionState, QuasiGlobalState
 """State classes of protocols that move a worker even if its local update is zero."""
 
+_CHANGES_RATE = optax.ScaleByScheduleState, optax.contrib.ReduceLROnPlateauState
+"""State classes of optimizers whose learning rate is not constant."""
+
 
 class DecentralisedState(NamedTuple):
     """State of an optimizer that counts its steps in order to draw its own rounds."""
@@ -117,8 +120,9 @@ def decentralise(
       TypeError: an argument has the wrong type.
       ValueError: optimizer and protocol are swapped, or there is a key without a schedule. In `init`:
         the local optimizer keeps a copy of the parameters that the protocol would not exchange, or
-        accumulates gradients inside a protocol that adds to every update. In `update`: an exchange of
-        parameters is chained before the local optimizer, or before a learning rate.
+        accumulates gradients inside a protocol that adds to every update, or has a changing learning
+        rate that `corrected_gossip` was not given. In `update`: an exchange of parameters is chained
+        before the local optimizer, or before a learning rate.
 
     Examples:
       >>> import gossip_jax as gj
@@ -253,6 +257,7 @@ def _checked_local(
                 "are only accumulated. Accumulate around it: "
                 "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
             )
+        _check_rate_is_known(state, protocol)
         if protocol.place != "before" and not is_wrapped:  # a wrapper may only average gradients
             _check_master_weights(optimizer, params)
         return state
@@ -308,6 +313,23 @@ def _check_state(state: Any, is_before: bool) -> None:
         raise ValueError(
             f"decentralise: {_UNDOES_EXCHANGE[name]}, which undoes each exchange. Use another "
             f"local optimizer, or all_reduce"
+        )
+
+
+def _check_rate_is_known(state: optax.OptState, protocol: Protocol) -> None:
+    """Refuses corrections that would keep their size while the learning rate falls."""
+
+    def changes_rate(node: optax.OptState) -> bool:
+        is_injected = "learning_rate" in getattr(node, "hyperparams_states", ())
+        return is_injected or isinstance(node, _CHANGES_RATE)
+
+    name, arguments = protocol.origin or ("", {})
+    is_untold = name == "corrected_gossip" and arguments["learning_rate"] is None
+    if is_untold and any(map(changes_rate, jax.tree.leaves(state, is_leaf=changes_rate))):
+        raise ValueError(
+            "corrected_gossip: the optimizer's learning rate changes, and the corrections must change "
+            "with it, or the replicas drift apart. Pass its schedule as learning_rate=, or in a task "
+            "keep it outside the optimizer, as in Task(optimizer=optax.adamw, schedule=...)"
         )
 
 

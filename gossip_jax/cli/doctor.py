@@ -124,8 +124,12 @@ def _check(options: Options) -> None:
     for name, (least, most) in _RANGES.items():
         if (value := getattr(options, name)) is not None and not least <= value <= most:
             raise ValueError(f"{flag(name)} must be {least:g} to {most:g}; got {value}")
-    if options.link_mbit is not None and options.coordinator is not None:
-        raise ValueError("--link-mbit describes a link, and --coordinator measures one: give only one")
+    for name in ("coordinator", "num_processes", "process_id") if options.link_mbit else ():
+        if getattr(options, name) is not None:
+            raise ValueError(
+                f"--link-mbit describes a link between --workers machines, and {flag(name)} is for "
+                f"measuring one: give only one of them"
+            )
     for name in ("latency_ms", "workers") if options.link_mbit is None else ():
         if getattr(options, name) != getattr(Options, name):
             raise ValueError(f"{flag(name)} needs --link-mbit")

@@ -57,14 +57,15 @@ def corrected_gossip(
 
     Args:
       alpha: the moving rate α, as in `elastic_gossip`.
-      gain: in [0, 1], or an optax schedule of it. With α up to 0.5, take an eighth of a worker's
-        exchanges a step, such as 1/128 for pairs that exchange every 16 steps. From about twice
-        that, or with a larger α, replicas can oscillate and diverge.
+      gain: in [0, 1], or an optax schedule of it. Take an eighth of the share of steps at which a
+        worker exchanges, such as 1/128 for every 16th step, and an α of at most 0.5 divided by its
+        peers at such a step. From about twice that gain, or with a larger α, replicas can diverge.
       axis_name: the worker axis.
       wire_dtype: as in `elastic_gossip`.
       wire_bits: as in `elastic_gossip`.
-      learning_rate: the local optimizer's learning rate. Pass it if it is a schedule, so that c is
-        scaled with it, as the drift is. It is read at `round.step - 1`; a number has no effect.
+      learning_rate: the local optimizer's learning rate. If it changes, c must be scaled with it, as
+        the drift is, so `decentralise` then requires its schedule here. That is read at
+        `round.step - 1`; a number states that the rate is constant.
 
     Returns:
       A protocol that goes after the optimizer and needs a communication schedule. Its state is a

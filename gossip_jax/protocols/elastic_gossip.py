@@ -132,22 +132,25 @@ def check_rate(
       is_late: whether the protocol is `delayed`.
       owner: the protocol's public name.
     """
+    if alpha >= (highest := highest_rate(round, is_late)):
+        raise ValueError(
+            f"{owner}: alpha must be less than {highest:.3g} on {round.graph.name}, where a "
+            f"worker has several peers at once: otherwise replicas diverge; got {alpha}. dpsgd "
+            f"scales its weights by the number of peers"
+        )
+
+
+def highest_rate(round: Round, is_late: bool = False) -> float:
+    """Returns the α from which replicas diverge, if all rounds are like this one; else infinity."""
     graph, counts = round.graph, {*round.num_routes} - {0}
     if round.peer is not None or not counts or graph.inverse is None:
-        return
+        return math.inf
     turn_sizes, is_late = np.bincount(graph.turns), is_late and 0 not in round.num_routes
     if counts == {graph.num_routes}:
-        highest = _max_rate(graph, is_late=is_late)
-    elif counts == {*range(turn_sizes.min(), turn_sizes.max() + 1)}:
-        highest = min(_max_rate(graph, number, is_late) for number in range(graph.num_turns))
-    else:
-        return
-    if alpha >= highest:
-        raise ValueError(
-            f"{owner}: alpha must be less than {highest:.3g} on {graph.name}, where a worker "
-            f"has several peers at once: otherwise replicas diverge; got {alpha}. dpsgd scales its "
-            f"weights by the number of peers"
-        )
+        return _max_rate(graph, is_late=is_late)
+    if counts == {*range(turn_sizes.min(), turn_sizes.max() + 1)}:
+        return min(_max_rate(graph, number, is_late) for number in range(graph.num_turns))
+    return math.inf
 
 
 @functools.cache

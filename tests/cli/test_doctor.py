@@ -229,6 +229,7 @@ def test_the_suggested_protocol_is_our_fastest_in_the_race(rules, parameters, ra
         "--link-mbit 0",
         "--workers 8",
         "--link-mbit 10 --coordinator localhost:1",
+        "--link-mbit 10 --num-processes 8",
     ],
 )
 def test_bad_input_is_named(flags, called):

@@ -71,10 +71,32 @@ def test_workers_stay_at_the_optimum_if_the_learning_rate_changes(factor):
     rate = optax.piecewise_constant_schedule(0.05, {1000: factor})
     told, untold = (
         descend(gj.corrected_gossip(0.5, 1 / 32, learning_rate=one), rate, 1100)[1][:, 1000:]
-        for one in (rate, None)
+        for one in (rate, 0.05)
     )
     assert abs(told - OPTIMUM).max() < 1e-4
     assert abs(untold - OPTIMUM).max() > 0.1
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        optax.adamw,
+        optax.inject_hyperparams(optax.sgd),
+        lambda rate: optax.MultiSteps(optax.sgd(rate), 2),
+        lambda rate: optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau()),
+    ],
+)
+def test_a_changing_learning_rate_that_it_is_not_told_of_is_refused(make):
+    rate, params = optax.cosine_decay_schedule(0.05, 60), jnp.zeros(2)
+    gj.decentralise(make(rate), gj.corrected_gossip(0.5, 1 / 32, learning_rate=rate)).init(params)
+    with pytest.raises(ValueError, match="Pass its schedule as learning_rate="):
+        gj.decentralise(make(rate), gj.corrected_gossip(0.5, 1 / 32)).init(params)
+
+
+def test_schedules_of_other_hyperparameters_are_accepted():
+    local = optax.inject_hyperparams(optax.sgd)(0.1, momentum=optax.linear_schedule(0.5, 0.9, 10))
+    state = gj.decentralise(local, gj.corrected_gossip(0.5, 1 / 32)).init(jnp.ones(2))
+    assert not state[1].correction.any()
 
 
 @pytest.mark.slow

@@ -1,8 +1,11 @@
 """The default gain of corrected gossip: the later a worker learns of its drift, the smaller it is."""
 
+import jax
 import numpy as np
 from jax.typing import ArrayLike
 
+from gossip_jax._base import keys
+from gossip_jax.protocols.elastic_gossip import highest_rate
 from gossip_jax.runner.config.resolved import Resolved
 
 _GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about twice this
@@ -12,15 +15,18 @@ def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
     """Returns a stable gain for each value of p and α.
 
     The gain is an eighth of the inverse of the lag. That is the mean number of steps between two
-    exchanges of the worker that has the fewest, plus twice the delay of `--overlap`. An α above 0.5
-    overshoots, and lowers the gain further.
+    exchanges of the worker that has the fewest, plus twice the delay of `--overlap`. An α above half
+    of its limit overshoots, and lowers the gain further. That limit is 1 for pairs, and less on a graph
+    where a worker has several peers at once.
     """
+    round = jax.eval_shape(lambda: config.draw(keys.run_key(0), 1))
+    margin = np.clip(2 - 2 * np.asarray(alpha) / min(highest_rate(round), 1), 0, 1)
     contacts = config.schedule(1.0, 1).contact_probability().sum(axis=1)
     contacts = min(contacts[contacts > 0], default=0) * np.asarray(p if config.depends_on_p else 1.0)
     present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
     frequency = np.minimum(contacts, 1) * present / config["period"]
     delay = np.minimum(config["overlap"] * frequency, 1)  # the next exchange ends it at the latest
-    return _GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * np.minimum(2 - 2 * np.asarray(alpha), 1)
+    return _GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * margin
 
 
 def default(config: Resolved) -> dict[str, float]:

@@ -266,7 +266,7 @@ def _check_control(config: Resolved) -> None:
     if config.has_own_peers and "gain" in config.spec.traced and config["gain"] is None:
         raise ValueError(
             f"train: your own {flag('peers')} does not say how often workers exchange, so give "
-            f"{flag('gain')}: an eighth of a worker's exchanges a step"
+            f"{flag('gain')}: an eighth of the share of steps at which a worker exchanges"
         )
     if config.has_own_peers and not config.spec.has("period"):
         allowed = f"left out with your own {flag('peers')}, which says when workers communicate"

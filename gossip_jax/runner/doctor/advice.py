@@ -32,7 +32,7 @@ def flags(
     speeds: Sequence[float] = (1.0,),
     direct: Timing | None = None,
 ) -> str:
-    """Returns the flags of the protocol that sends the most that the link carries with little waiting.
+    """Returns the flags of the protocol that sends the most, of those that the link can carry.
 
     Args:
       work: the model and its data.

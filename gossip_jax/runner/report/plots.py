@@ -30,7 +30,7 @@ class Link(NamedTuple):
     """A network link of each worker, behind which to estimate a run's seconds."""
 
     mbit: float  # a second, in each direction
-    latency_ms: float = 0.0  # of a message
+    latency_ms: float = 0.0  # of a round trip
     step_seconds: float | None = None  # of computing; None for the time that the run has recorded
 
 
@@ -178,7 +178,7 @@ def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[
     volume = plotted_volume(rows)
     if link is not None:
         latency = f", {link.latency_ms:g} ms" * bool(link.latency_ms)
-        axis = Axis(f"estimated seconds behind {link.mbit:,g} Mbit/s{latency}")
+        axis = Axis(f"estimated seconds behind {link.mbit:,g} Mbit/s{latency} (log scale)", is_log=True)
         return axis, lambda runs, values: _seconds_behind(link, runs.config, values)
     if x == "examples":
         return Axis("examples of all workers"), _examples

@@ -139,7 +139,7 @@ class TableResults:
           ax: matplotlib axes to draw all rows on, or an array with axes for each panel.
           link_mbit: makes x the estimated seconds if each worker had a link of so many Mbit/s: the time
             of computing, plus that of the bytes sent, as far as `overlap` does not hide them.
-          latency_ms: that link's latency. Default: 0.
+          latency_ms: the time of a round trip on that link. Default: 0.
           step_seconds: a worker's time of computing a step. Default: the run's recorded time, in which
             its workers may have shared a device.
 

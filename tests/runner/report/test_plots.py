@@ -82,7 +82,7 @@ def test_the_seconds_behind_a_link_add_the_transfers_that_overlap_does_not_hide(
         assert [found[name].x[0] for name in "ABC"] == pytest.approx(expected, 1e-5)
     assert series_of(rows, link=Link(1e9))["C"].x == (8,)
     (figure,) = TableResults(Results(tmp_path, [rows[0].table])).plot(link_mbit=1000, latency_ms=2)
-    assert figure.axes[0].get_xlabel() == "estimated seconds behind 1,000 Mbit/s, 2 ms"
+    assert figure.axes[0].get_xlabel() == "estimated seconds behind 1,000 Mbit/s, 2 ms (log scale)"
 
 
 def test_examples_that_an_earlier_release_did_not_count_are_not_guessed(tmp_path):

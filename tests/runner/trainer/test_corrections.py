@@ -3,10 +3,12 @@
 tests/runner/test_pairs.py compares whole runs with NumPy.
 """
 
+import dataclasses
 import json
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import gossip_jax as gj
@@ -61,6 +63,7 @@ def replayed(gain):
         ({"peers": "pairing", "p": 1.0, "period": 16, "drop_rate": 0.5}, 32),
         ({"workers": 16, "p": 1 / 32}, 32 / (2 - 1 / 15)),
         ({"peers": "graph", "graph": "ring", "period": 4, "alpha": 0.25}, 4),
+        ({"peers": "graph", "graph": "ring", "period": 4, "alpha": 0.45}, 20),
         ({"p": 0.0}, np.inf),
         ({"workers": 1}, np.inf),
     ],
@@ -90,11 +93,33 @@ def test_the_default_gain_follows_a_schedule_of_p_and_the_loss_of_peers():
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     "settings",
-    [{"overlap": 2}, {"peers": "uniform", "p": "1/2,1/16@20,1/4@400", "period": 1}, {"alpha": 0.9}],
+    [
+        {"overlap": 2},
+        {"peers": "uniform", "p": "1/2,1/16@20,1/4@400", "period": 1},
+        {"alpha": 0.9},
+        {"peers": "graph", "graph": "ring", "period": 1, "alpha": 0.45},
+    ],
     ids=str,
 )
 def test_with_the_default_gain_every_worker_reaches_the_optimum(settings):
     setup = set_up(configured(**settings))
+    progress = loop.train_to(setup, initial_progress(setup), STEPS)
+    np.testing.assert_allclose(progress.state.params, OPTIMA.mean(), atol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap", [0, 2])
+def test_a_schedule_inside_the_optimizer_is_refused_until_the_task_states_it(overlap):
+    rate = optax.piecewise_constant_schedule(0.125, {STEPS - 20: 0.01})
+    settings = {
+        name: one for name, one in SETTINGS.items() if name not in ("learning_rate", "momentum")
+    }
+    settings |= {"steps": STEPS, "eval_every": STEPS, "overlap": overlap, "task": TASK.name}
+    hidden = dataclasses.replace(TASK, optimizer=optax.sgd(rate))
+    with pytest.raises(ValueError, match=r"Task\(optimizer=optax.adamw, schedule=\.\.\.\)"):
+        set_up(Config(**settings, task_object=hidden))
+    stated = dataclasses.replace(TASK, optimizer=optax.sgd, schedule=rate)
+    setup = set_up(Config(**settings, task_object=stated))
     progress = loop.train_to(setup, initial_progress(setup), STEPS)
     np.testing.assert_allclose(progress.state.params, OPTIMA.mean(), atol=1e-3)
 
