@@ -7,11 +7,12 @@ from typing import NamedTuple
 from gossip_jax.runner.doctor.timing import Timing
 from gossip_jax.runner.util.spelling import flag
 
-_WAIT = 0.25  # of a step, for which All-reduce may wait
+_WAIT = 0.25  # the time that a run may wait, relative to its computing
 _LOAD = 0.9  # the part of the overlapping steps that an exchange may take
 _UNEQUAL = 1.25  # the ratio of speeds from which --balance is worth a run's reproducibility
 _SHORTEST_PERIOD = 8  # an exchange also costs computation, and shares are whole steps
-_DILOCO_PERIODS = (16, 32, 64, 128)  # on non-IID data, already the second needs many more steps
+_PERIOD = 16  # on non-IID data, twice as much needs many more steps
+_DILOCO_PERIODS = (_PERIOD, 32, 64, 128)
 _SLOW = 32  # steps that a replica needs on the link; from here on, collecting the models is costly
 # Bytes for each parameter in one message, with the probes or the indices.
 _CODED_BYTES, _SPARSE_BYTES = 0.5 + 1 / 32, 0.036
@@ -67,15 +68,15 @@ def flags(
             wait, overlap = ring(2, direct), {}
         else:
             wait, overlap = ring(2, link) - hidden, {"overlap": hidden}
-        if wait <= period * (_WAIT if work.is_iid else 1):
+        if wait <= period * _WAIT:
             return line("diloco", wire_dtype="bfloat16", period=period, **overlap)
     pairs = max(min(count, workers - count) for count in devices)  # on the busiest link
     coded = steps(2 * pairs, _CODED_BYTES * pairs)  # two messages, one after the other
     sparse = steps(workers - 1, _SPARSE_BYTES * (workers - 1))  # each worker's goes to all others
-    if not work.is_iid and sparse < coded:
+    overlap = math.ceil(coded / _LOAD)
+    period = max(math.ceil(overlap * 4 / 3), _PERIOD, shortest)
+    if not work.is_iid and period > _PERIOD and sparse < coded:
         period = max(math.ceil(sparse), shortest)
         return line("sparse_loco", value_bits=2, chunk=4096, period=period, overlap=period // 4)
-    overlap = math.ceil(coded / _LOAD)
     in_pairs = {"peers": "pairing", "p": 1, "wire_bits": 4}
-    period = max(math.ceil(overlap * 4 / 3), shortest)
     return line("corrected_gossip", **in_pairs, period=period, overlap=overlap)
