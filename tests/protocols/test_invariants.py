@@ -92,9 +92,10 @@ def test_an_initial_learning_rate_of_zero_is_harmless(case, rng):
         return jnp.where(count < 5, 0.0, 0.1)
 
     start, gradients = values(rng, 4)
-    found, state = run(
-        case.make(), drawn(case.draw(4)), start, gradients, local=optax.sgd(warm_up, momentum=0.9)
-    )
+    protocol, local = case.make(), optax.sgd(warm_up, momentum=0.9)
+    if case.protocol == "corrected_gossip":  # which must be told
+        protocol = gj.corrected_gossip(**protocol.origin[1] | {"learning_rate": warm_up})
+    found, state = run(protocol, drawn(case.draw(4)), start, gradients, local=local)
     assert np.isfinite(found).all()
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state))
     assert np.abs(found[-1] - start).max() > 0.01
