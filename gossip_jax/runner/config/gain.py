@@ -1,5 +1,7 @@
 """The default gain of corrected gossip: the later a worker learns of its drift, the smaller it is."""
 
+import functools
+
 import jax
 import numpy as np
 from jax.typing import ArrayLike
@@ -7,6 +9,7 @@ from jax.typing import ArrayLike
 from gossip_jax._base import keys
 from gossip_jax.protocols.elastic_gossip import highest_rate
 from gossip_jax.runner.config.resolved import Resolved
+from gossip_jax.schedules.rounds import CommunicationSchedule
 
 _GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about twice this
 
@@ -19,14 +22,18 @@ def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
     of its limit overshoots, and lowers the gain further. That limit is 1 for pairs, and less on a graph
     where a worker has several peers at once.
     """
-    round = jax.eval_shape(lambda: config.draw(keys.run_key(0), 1))
-    margin = np.clip(2 - 2 * np.asarray(alpha) / min(highest_rate(round), 1), 0, 1)
+    margin = np.clip(2 - 2 * np.asarray(alpha) / _limit_of_alpha(config.draw), 0, 1)
     contacts = config.schedule(1.0, 1).contact_probability().sum(axis=1)
     contacts = min(contacts[contacts > 0], default=0) * np.asarray(p if config.depends_on_p else 1.0)
     present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
     frequency = np.minimum(contacts, 1) * present / config["period"]
     delay = np.minimum(config["overlap"] * frequency, 1)  # the next exchange ends it at the latest
     return _GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * margin
+
+
+@functools.lru_cache(maxsize=8)  # if p or α changes, the trainer derives gains for every plan
+def _limit_of_alpha(schedule: CommunicationSchedule) -> float:
+    return min(highest_rate(jax.eval_shape(lambda: schedule(keys.run_key(0), 1))), 1)
 
 
 def default(config: Resolved) -> dict[str, float]:
