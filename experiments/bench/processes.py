@@ -28,12 +28,14 @@ class Worker(NamedTuple):
 
 
 @contextlib.contextmanager
-def started(name: str, arguments: Sequence[str], variables: Mapping[str, str]) -> Iterator[Worker]:
+def started(
+    name: str, arguments: Sequence[str], variables: Mapping[str, str], python: str = sys.executable
+) -> Iterator[Worker]:
     """Runs `python -m ARGUMENTS` with further environment variables, and kills it at the end."""
     with (
         tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as log,
         subprocess.Popen(
-            [sys.executable, "-m", *arguments],
+            [python, "-m", *arguments],
             bufsize=0,  # a buffer would hide lines from `connection.wait`
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

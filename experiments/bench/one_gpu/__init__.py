@@ -1,0 +1,1 @@
+"""Times training on one GPU, beside plain JAX and PyTorch."""
