@@ -138,14 +138,14 @@ def runs_of(
 ) -> list[PlannedRun]:
     """Returns the runs of all rows, or of those that `hypotheses` need, ordered by seed."""
     needed = None if hypotheses is None else [need for one in hypotheses for need in one.requirements]
-    step, found = options.seeds_at_once, list[PlannedRun]()
-    for chunk in [seeds[:1], *(seeds[i : i + step] for i in range(1, len(seeds), step))]:
+    found = list[PlannedRun]()
+    for seed in seeds:
         for table in tables:
             rows = table.rows
             if needed is not None:
                 labels = {label for one in needed if one.table == table.name for label in one.labels}
                 rows = tuple(row for row in table.rows if row.label in labels)
-            found += options.runs(table, rows, chunk)
+            found += options.runs(table, rows, [seed])
     return distinct(found)
 
 

@@ -29,6 +29,13 @@ def at_least_one(owner: str, name: str, value: Any) -> int:
     return number
 
 
+def period(owner: str, value: Any) -> Any:
+    """Like `at_least_one` for a period. A traced integer is returned unchecked, as in `in_range`."""
+    if isinstance(value, Tracer) and jnp.issubdtype(value.dtype, jnp.integer):
+        return value.astype(jnp.int32)
+    return at_least_one(owner, "period", value)
+
+
 _WIRE_TYPES = ("bfloat16", "float16", "float32")
 
 

@@ -71,16 +71,19 @@ def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Arra
         return lax.cond(predicate, run, lambda leaves: otherwise(*leaves), leaves)
 
     def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
-        def run(leaves: Any) -> Any:
-            is_running = jnp.zeros_like(predicate)
+        def run(before: Any) -> Any:
+            is_running, leaves = jnp.zeros_like(predicate), before
             for stage, own in zip(stages, constants[:-1], strict=True):
                 # Depending on the previous loop's flag keeps XLA from overlapping the two.
                 is_running, leaves = _loop_once(predicate & ~is_running, stage.jaxpr, own, leaves)
-            return leaves
+            if other.jaxpr.outvars == other.jaxpr.invars:
+                return leaves
+            others = eval_jaxpr(other.jaxpr, constants[-1], *before)  # XLA drops them for a single run
+            return [*map(functools.partial(lax.select, is_due), leaves, others)]
 
         # Under a vmap over runs, the loops leave out the runs that are not due, as an identity would.
-        is_identity = other.jaxpr.outvars == other.jaxpr.invars
-        return choose(_over_runs(predicate)[0] if is_identity else predicate, run, constants, leaves)
+        is_needed, is_due = _over_runs(predicate)
+        return choose(is_needed, run, constants, leaves)
 
     def plain(predicate: Array, constants: Any, leaves: Any) -> Any:
         def run(leaves: Any) -> Any:

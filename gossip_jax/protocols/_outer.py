@@ -66,7 +66,7 @@ def periodic(
     Raises:
       ValueError: τ is out of range.
     """
-    period = checks.at_least_one(owner, "period", period)
+    period = checks.period(owner, period)
 
     def is_due(round: Round) -> Array:
         is_multiple = round.step % period == 0

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.core import Tracer
 from jaxtyping import Array, Key
 
 from gossip_jax import exchange
@@ -54,7 +55,8 @@ class CompressedOuterState(NamedTuple):
 
 def nesterov(learning_rate: float = 0.7, momentum: float = 0.9) -> optax.GradientTransformation:
     """Returns the outer optimizer of the DiLoCo paper: SGD with Nesterov momentum."""
-    return optax.sgd(learning_rate, momentum=momentum or None, nesterov=bool(momentum))
+    has_momentum = isinstance(momentum, Tracer) or bool(momentum)  # 0 would keep a buffer
+    return optax.sgd(learning_rate, momentum if has_momentum else None, nesterov=has_momentum)
 
 
 @built_in
@@ -245,13 +247,14 @@ MESSAGE_OPTIONS = (
 """All are unset by default, so that the settings of uncompressed runs stay as they were stored."""
 _COMPRESSION_DEFAULTS = {one.name: one.default for one in COMPRESSION}
 OUTER = (
-    Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7),
+    Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7, is_traced=True),
     Option(
         "outer_momentum",
         float,
         "Nesterov momentum of the outer SGD. Unless it is given, a run of fewer than 20 periods has "
         "none, and its outer learning rate defaults to 1.",
         0.9,
+        is_traced=True,
     ),
 )
 DEFAULTS = SGD_DEFAULTS | {"learning_rate": 0.005}

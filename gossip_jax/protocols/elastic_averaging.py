@@ -86,7 +86,7 @@ def elastic_averaging(
       (https://arxiv.org/abs/1412.6651)
     """
     alpha = checks.number_or_schedule("elastic_averaging", "alpha", alpha, "(0, 1]")
-    period = checks.at_least_one("elastic_averaging", "period", period)
+    period = checks.period("elastic_averaging", period)
 
     if phase not in get_args(Phase):
         raise ValueError(f"elastic_averaging: phase must be 'together' or 'staggered'; got {phase!r}")
@@ -100,7 +100,7 @@ def elastic_averaging(
     def checked(params: Any, round: Any) -> Round:
         round = _arguments.checked_round("elastic_averaging", params, round, axis_name)
         _arguments.refuse_masked("elastic_averaging", round)
-        if isinstance(alpha, int | float):
+        if isinstance(alpha, int | float) and isinstance(period, int):
             check_rate(round, alpha, period, phase)
         return round
 
@@ -175,8 +175,9 @@ def check_rate(round: Round, alpha: float, period: int, phase: Phase) -> None:
 
 def _offsets(num_workers: int, period: int, phase: Phase) -> np.ndarray:
     """Returns by how many steps each worker's turn comes earlier: int32 [W]."""
-    workers = np.arange(num_workers) * (phase == "staggered")
-    return (workers * period // num_workers).astype(np.int32)
+    workers = np.arange(num_workers, dtype=np.int32) * (phase == "staggered")
+    whole, rest = divmod(period, num_workers)  # a product with the period could overflow
+    return workers * whole + workers * rest // num_workers
 
 
 def _traffic(rounds: Round, params: Any, period: int, phase: Phase) -> Traffic:

@@ -132,12 +132,14 @@ SPEC = Spec(
             "Momentum of the outer steps. Unless it is given, a run of fewer than 10 periods has none, "
             "and its pair learning rate defaults to 1.",
             0.5,
+            is_traced=True,
         ),
         Option(
             "pair_learning_rate",
             float,
             "Rate at which workers follow their pair's mean change and mean parameters.",
             0.7,
+            is_traced=True,
         ),
     ),
     make=lambda period, pair_momentum, pair_learning_rate: noloco(

@@ -132,7 +132,7 @@ SPEC = Spec(
     is_of_every_update=True,
     traffic=point_to_point,
     options=(
-        Option("beta", float, "Momentum β.", 0.9),
+        Option("beta", float, "Momentum β.", 0.9, is_traced=True),
         Option("mu", float, "Decay μ of the momentum buffer.", 0.9),
         Option("nesterov", bool, "Use Nesterov momentum.", False),
         WIRE_DTYPE,

@@ -18,6 +18,8 @@ from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.spec._protocol import Protocol, built_in
 
+_CHUNK = 256  # steps whose learning rates are computed at once
+
 
 @built_in
 def slowmo(
@@ -77,7 +79,7 @@ def slowmo(
     """
     beta = checks.in_range("slowmo", "beta", beta, "[0, 1)")
     alpha = checks.in_range("slowmo", "alpha", alpha, "(0, inf)")
-    period = checks.at_least_one("slowmo", "period", period)
+    period = checks.period("slowmo", period)
     rate = 1.0 if learning_rate is None else learning_rate
     outer = _slow_momentum(beta, alpha, rate, period, axis_name)
     return outer_mean("slowmo", outer, period, axis_name, extra_args=("optimizer_step",))
@@ -101,13 +103,12 @@ def _slow_momentum(
         if not callable(rate):
             return jnp.asarray(rate, float), optax.safe_increment(periods)
         if optimizer_step is None:
-            steps = periods * period + jnp.arange(period)  # schedules count from 0
-            return jnp.mean(jax.vmap(rate)(steps), dtype=float), optax.safe_increment(periods)
+            first = periods * period  # schedules count from 0
+            return _mean_over(rate, first, first + period - 1, period), optax.safe_increment(periods)
         # Workers that skipped gradients have made fewer steps, but φ must stay equal on all of them.
         last = exchange.all_gather(optimizer_step, axis_name).max()
-        steps = last - jnp.arange(period, dtype=last.dtype)
-        rates = jax.vmap(rate)(jnp.maximum(steps, 0))
-        return jnp.mean(rates, dtype=float, where=steps >= jnp.minimum(periods, last)), last + 1
+        first = jnp.maximum(jnp.minimum(periods, last), last - period + 1)
+        return _mean_over(rate, first, last, period), last + 1
 
     def update(
         updates: Any, state: Any, params: Any = None, *, optimizer_step: Any = None, **_: Any
@@ -128,6 +129,18 @@ def _slow_momentum(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
+def _mean_over(rate: optax.Schedule, first: Array, last: Array, most: int) -> Array:
+    """Returns a schedule's mean from step `first` to `last`. These are at `most` so many."""
+
+    def add(chunk: Array, total: Array) -> Array:
+        steps = first + chunk * _CHUNK + jnp.arange(_CHUNK, dtype=first.dtype)
+        rates = jax.vmap(rate)(jnp.minimum(steps, last))
+        return total + jnp.sum(rates, dtype=float, where=steps <= last)
+
+    total = jax.lax.fori_loop(0, -(-most // _CHUNK), add, jnp.zeros_like(first, float))
+    return total / (last - first + 1).astype(float)
+
+
 SPEC = Spec(
     factory=slowmo,
     label="SlowMo",
@@ -144,8 +157,9 @@ SPEC = Spec(
             float,
             "Slow momentum β. Unless it is given, a run of fewer than 10 periods has none.",
             0.5,
+            is_traced=True,
         ),
-        Option("slow_learning_rate", float, "Slow learning rate α.", 1.0),
+        Option("slow_learning_rate", float, "Slow learning rate α.", 1.0, is_traced=True),
         communication_period(48),
     ),
     make=lambda slow_momentum, slow_learning_rate, period, learning_rate=None: slowmo(

@@ -155,7 +155,7 @@ SPEC = Spec(
         *(replace(one, default=1 / 32) if one.name == "fraction" else one for one in COMPRESSION),
         communication_period(15),
         Option("error_decay", float, "Decay of the error-feedback buffer per outer step.", 0.95),
-        Option("sparse_learning_rate", float, "Learning rate of the outer steps.", 1.0),
+        Option("sparse_learning_rate", float, "Learning rate of the outer steps.", 1.0, is_traced=True),
         Option(
             "mean_over_senders",
             bool,

@@ -149,10 +149,11 @@ def streaming_diloco(
     check_outer(_NAME, outer)
     count = checks.at_least_one(_NAME, "fragments", fragments)
     limits.check(_NAME, "fragments", count, limits.MAX_FRAGMENTS)
-    period = checks.at_least_one(_NAME, "period", period)
-    if period % count:
+    period = checks.period(_NAME, period)
+    is_known = isinstance(period, int)
+    if is_known and period % count:
         raise ValueError(f"{_NAME}: period must be a multiple of fragments, {count}; got {period}")
-    if not (isinstance(delay, int) and 0 <= delay < period // count):
+    if not (isinstance(delay, int) and delay >= 0) or (is_known and delay >= period // count):
         raise ValueError(
             f"{_NAME}: delay must be a whole number in [0, {period // count}), less than period / "
             f"fragments; got {delay!r}"

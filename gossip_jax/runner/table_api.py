@@ -54,7 +54,7 @@ def table(
     epochs: int | None = None,
     steps: int | None = None,
     train_examples: int | None = None,
-    seeds_at_once: int = 1,
+    runs_at_once: int | Literal["auto"] = "auto",
     jobs: Literal[1, "auto"] = 1,
     on_nan: OnNan | None = None,
     backend: Backend = "auto",
@@ -86,7 +86,8 @@ def table(
       epochs: train for this many instead of the table's. Such runs are stored and shown separately.
       steps: likewise.
       train_examples: train on a subset of this size, likewise.
-      seeds_at_once: the number of seeds to train in one program.
+      runs_at_once: the most runs to train together in one program. "auto": as many as fill a device,
+        or with a `callback` one.
       jobs: only one, since this process holds the devices.
       on_nan: what to do when a worker diverges, as in `Config`.
       backend: where the replicas are placed, as in `Config`.
@@ -111,9 +112,9 @@ def table(
             f"table: jobs must be 1, since a table from Python runs in the process that holds the "
             f"devices; got {jobs!r}. Several processes with the same `out` divide its runs"
         )
-    if callback is not None and not (callable(callback) and seeds_at_once == 1):
+    if callback is not None and not (callable(callback) and runs_at_once in (1, "auto")):
         raise ValueError(
-            "table: `callback` must be a function, and needs seeds_at_once=1, since it may end a run"
+            "table: `callback` must be a function, and needs runs_at_once=1, since it may end a run"
         )
     with caller.call(quiet) as console:
         results, outlook = train_table(

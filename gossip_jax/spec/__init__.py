@@ -29,7 +29,7 @@ class Option:
       default: its default, or a function that maps the number of workers to it.
       shown: the default in words, if `default` does not show it.
       is_traced: whether it is an input of the compiled program, so that one program serves all values.
-        The factory then gets it as a float32 scalar. All other options are compile-time constants.
+        The factory then gets it as a scalar array, unless it is 0. Other options are compiled in.
     """
 
     name: str
@@ -52,12 +52,13 @@ def moving_rate(default: float | Callable[[int], float], shown: str = "") -> Opt
 
 
 def communication_period(default: int = 1) -> Option:
-    """Returns the option τ."""
+    """Returns the option τ, which is traced."""
     return Option(
         "period",
         int,
         "Communication period: the number of steps between opportunities to communicate.",
         default,
+        is_traced=True,
     )
 
 

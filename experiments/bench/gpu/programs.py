@@ -27,6 +27,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer import capacity, compiler, layout
+from gossip_jax.runner.trainer.optimizer import as_arguments
 from gossip_jax.runner.trainer.program import Program, traces_of
 from gossip_jax.runner.trainer.resident import Indexed, Rows
 from gossip_jax.runner.trainer.step import FROZEN, Column, Shared, Tally
@@ -215,9 +216,8 @@ def _epoch(
     rounds = jax.eval_shape(lambda: training.draw_rounds(config.draw, key, 1, length))
     if not config.spec.needs_schedule:
         rounds = jax.eval_shape(lambda step: silent_round(placement.num_workers, step), rounds.step)
-    traced = {name: jnp.float32(value) for name, value in config.traced.items()}
-    rounds, key, traced = _shared(placement, (rounds, key, traced))
-    traced |= {} if frozen is None else {FROZEN: frozen}
+    rounds, key, settings = _shared(placement, (rounds, key, as_arguments(config.traced)))
+    common = {} if frozen is None else {FROZEN: frozen}
     state = program.worker_state
     states = _stacked(placement, state)
     if is_evaluation:
@@ -231,12 +231,12 @@ def _epoch(
         return Built.of_one(compiled, traffic.num_bytes(state.params))
     size = config.training.batch_size // placement.num_workers
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), leaf.dtype), shard)
-    way, *_ = compiler.choose(config, program, program.workload(batch), rounds, has_seeds=False)
+    way, *_ = compiler.choose(config, program, program.workload(batch), rounds, is_group=False)
     batches = jax.tree.map(lambda leaf: leaf.update(shape=(length, *leaf.shape)), batch)
     if way.form.is_resident:
         rows = jax.eval_shape(lambda examples: Rows.of(examples, 1), shard)
         batches = Indexed(rows, jax.eval_shape(lambda: jnp.zeros((length, size), jnp.int32)))
-    inputs = Inputs(_stacked(placement, batches), Shared(rounds, None, key, traced))
+    inputs = Inputs(_stacked(placement, batches), Shared(rounds, None, key, settings, common))
     tally = Tally(_stacked(placement, jax.ShapeDtypeStruct((len(Column),), jnp.float32)))
     steps = way.kind(program.step, placement, states, tally, inputs)
     assert steps.memory is not None

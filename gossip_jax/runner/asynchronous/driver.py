@@ -132,7 +132,7 @@ class _Unvalidated:
         totals, steps = combined(setup, new), setup.steps_done(after) - setup.steps_done(before)
         examples = int(totals[Column.STEPS]) * number_of(setup.batches.batch)
         work = Work(steps, examples, float(totals[Column.UNITS]), after.seconds - before.seconds)
-        setup.timesheet.add(setup.config.training.seed, work)
+        setup.timesheet.add(id(setup.config), work)
         setup.timesheet.of_workers = [report.spent for report in reports]
 
     def loss(self, present: list[Report]) -> EpochLoss:

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 import optax.contrib
+from jax.core import Tracer
 from jaxtyping import PyTree
 
 from gossip_jax.runner.util import keywords
@@ -45,6 +46,7 @@ def make(
     clip: float = 0.0,
     stacked: Callable[[PyTree], PyTree] | None = None,
     outputs_first: Callable[[PyTree], PyTree] | None = None,
+    **traced: jax.Array,
 ) -> optax.GradientTransformation:
     """Builds an optimizer.
 
@@ -56,13 +58,14 @@ def make(
       clip: the largest global norm of the gradient; 0 for no limit.
       stacked: `TaskSpec.stacked`, for `--layerwise`.
       outputs_first: `TaskSpec.outputs_first`. It counts only with `stacked`.
+      traced: values that replace those in `arguments`. The momentum and `clip` may be traced too.
 
     Raises:
       ValueError: the name or an argument is unknown.
     """
-    given = _parsed(name, arguments)
-    if name == "sgd":
-        given = {"momentum": momentum or None, "nesterov": True} | given  # 0 would keep a buffer
+    given = _parsed(name, arguments) | traced
+    if name == "sgd":  # a momentum of 0 would keep a buffer
+        given = {"momentum": momentum if _is_set(momentum) else None, "nesterov": True} | given
     if stacked and name == "muon":
         given.setdefault("muon_weight_dimension_numbers", functools.partial(jax.tree.map, _as_matrix))
     made = _function(name)(learning_rate, **given)
@@ -71,6 +74,17 @@ def make(
         if outputs_first and name == "muon":  # no other optimizer tells inputs from outputs
             made = _with_outputs_last(made, outputs_first, stacked)
     return clipped(made, clip)
+
+
+def weight_decay(name: str, arguments: Sequence[str]) -> float | None:
+    """Returns the weight decay that AdamW is given, if that is a number."""
+    value = _parsed(name, arguments).get("weight_decay") if name == "adamw" and arguments else None
+    return float(value) if isinstance(value, int | float) else None
+
+
+def _is_set(number: float | jax.Array) -> bool:
+    """Returns whether a setting is not 0. A traced one never is."""
+    return isinstance(number, Tracer) or bool(number)
 
 
 def _as_matrix(leaf: jax.Array) -> optax.contrib.MuonDimensionNumbers | None:
@@ -135,7 +149,7 @@ def _with_outputs_last(
 
 def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.GradientTransformation:
     """Returns the optimizer for gradients that are clipped to a global norm, unless that is 0."""
-    return optax.chain(optax.clip_by_global_norm(clip), optimizer) if clip else optimizer
+    return optax.chain(optax.clip_by_global_norm(clip), optimizer) if _is_set(clip) else optimizer
 
 
 @functools.cache  # a table checks the same one for each of its rows
@@ -162,7 +176,7 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
 
 
 def schedule(
-    learning_rate: optax.ScalarOrSchedule, warmup: int, num_updates: int | None
+    learning_rate: optax.ScalarOrSchedule, warmup: int | jax.Array, num_updates: int | None
 ) -> optax.ScalarOrSchedule:
     """Adds linear warm-up and cosine decay to a learning rate.
 
@@ -171,15 +185,19 @@ def schedule(
       warmup: the number of warm-up steps.
       num_updates: the step at which the decay reaches a tenth of the peak; None for no decay.
     """
-    if not warmup and num_updates is None:
+    if not _is_set(warmup) and num_updates is None:
         return learning_rate
 
     def rate(update: Any) -> Any:
         highest = learning_rate(update) if callable(learning_rate) else learning_rate
-        rising = jnp.minimum((update + 1) / max(warmup, 1), 1.0)
+        rising = jnp.minimum((update + 1) / (warmup if _is_set(warmup) else 1), 1.0)
         if num_updates is None:
             return highest * rising
-        done = jnp.clip((update - warmup) / float(max(num_updates - warmup, 1)), 0.0, 1.0)
+        if isinstance(length := num_updates - warmup, Tracer):
+            length = jax.lax.full_like(0.0, jnp.maximum(length, 1))
+        else:  # stored runs hold digests of this program
+            length = float(max(length, 1))
+        done = jnp.clip((update - warmup) / length, 0.0, 1.0)
         return highest * rising * (_FLOOR + (1 - _FLOOR) * (1 + jnp.cos(jnp.pi * done)) / 2)
 
     return rate

@@ -26,7 +26,7 @@ def at_frequency(protocol: str, p: float) -> dict[str, Any]:
         settings = {"p": p, "peers": "graph", "graph": "exponential", "routes": "at_random"}
     elif spec.rounds == "peers":
         settings = {"p": p}
-    elif spec.is_of_every_update or (spec.rounds == "none" and "period" not in spec.compiled):
+    elif spec.is_of_every_update or (spec.rounds == "none" and not spec.has("period")):
         settings = {}
     else:
         settings = {"period": round(1 / p)}

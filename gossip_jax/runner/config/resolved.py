@@ -9,7 +9,7 @@ import numpy as np
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
-from gossip_jax.runner.config import outer, own
+from gossip_jax.runner.config import optimizers, outer, own
 from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.origin import Cursor
@@ -19,6 +19,7 @@ from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images.classification import FIXED_WIDTH_MODELS
 from gossip_jax.runner.tasks.spec import TaskSpec
+from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.spec import Option, Spec
@@ -40,6 +41,7 @@ FALLBACKS: dict[str, Any] = {
 
 # Stands for an α or a gain that changes: all checks pass it, and each step gets the real one.
 _STAND_IN = 2**-20
+_TRACED = -1  # no such setting can have this value
 
 DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
@@ -224,18 +226,31 @@ class Resolved(Config):
 
     @property
     def traced(self) -> dict[str, Any]:
-        """The settings that are arguments of the compiled program, which serves all their values."""
-        return self._numbers(("learning_rate", *self.spec.traced))
+        """The settings that are arguments of the compiled program, which serves all their values.
+
+        A value of 0 is compiled in, since it turns off a part of the step, such as a momentum buffer.
+        """
+        names = ["learning_rate", "clip", "warmup", *self.spec.traced]
+        names += ["momentum"] if self["optimizer"] == "sgd" else []
+        found = {name: value for name, value in self._numbers(names).items() if value != 0}
+        decay = optimizers.weight_decay(self["optimizer"], self["optimizer_args"])
+        return found if decay is None else found | {"weight_decay": decay}
 
     def compiled(self) -> Resolved:
         """Returns the settings that are compiled into the program, with all others at their defaults.
 
-        A program is built from this alone, so it is also a safe key for sharing programs.
+        A program is built from this alone, so it is also a safe key for sharing programs. The `traced`
+        settings hold `_TRACED`.
         """
+        traced: dict[str, Any] = dict.fromkeys(self.traced, _TRACED)
+        if traced.pop("weight_decay", None):
+            given = keywords.by_name(self["optimizer_args"]) | {"weight_decay": str(_TRACED)}
+            traced["optimizer_args"] = (*map(keywords.argument, given, given.values()),)
         length = ("epochs", "steps") if self.optimization.schedule == "cosine" else ()
         info = self.communication.protocol_info
         seed = ("seed",) if info and "key" in (info.arguments or ()) else ()  # `init` gets no key
-        return Resolved(**self.select({*names_of("program"), *self.spec.compiled, *length, *seed}))
+        options = (option.name for option in self.spec.options)
+        return Resolved(**self.select({*names_of("program"), *options, *length, *seed}) | traced)
 
     @property
     def cursor(self) -> Cursor | None:

@@ -31,7 +31,7 @@ from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
 
 _PROVISIONAL, _AT_EDGE, _SOME_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
-_SEED_MISSING = "#"
+_SEED_MISSING, _GROUPED = "#", "°"
 _MARKS = {
     _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a non-finite "
     "worker was handled otherwise than the table says.",
@@ -39,6 +39,8 @@ _MARKS = {
     _SOME_DIVERGED: "the other seeds diverged: a worker became NaN or infinite. Means are over the "
     "survivors alone, which flatters the row.",
     _SEED_MISSING: "a seed is missing: its run has not finished, or diverged in an earlier release.",
+    _GROUPED: "these runs trained in a group, and each has an equal share of its time. That is not "
+    "comparable with the speed of a run that trains alone.",
     _EDITED: "the code or the data was changed within a run or between runs, or a change could not be "
     "ruled out, so they may not be comparable.",
     _OTHER_IMAGES: "a run did not have the dataset's standard images and labels, so it is not "
@@ -193,7 +195,7 @@ def details(rows: Sequence[RowRuns]) -> Grid:
             "distance": distance,
             "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
             **{f"MB {one.word}": megabytes(one.size(runs)) for one in counts},
-            "steps/s": f"{runs.values('updates_per_second').mean():.1f}",
+            "steps/s": _speed(runs),
         }
 
     lines = tuple((*cells(runs).values(),) for runs in rows)
@@ -210,6 +212,12 @@ def details(rows: Sequence[RowRuns]) -> Grid:
         + _data_warnings(rows)
         + _footnotes(lines),
     )
+
+
+def _speed(runs: RowRuns) -> str:
+    """Returns the steps a second of the runs that trained alone, or if none did, of the others."""
+    alone = [one.result.updates_per_second for one in runs.records if one.runs_at_once == 1]
+    return f"{np.mean(alone or runs.values('updates_per_second')):.1f}{'' if alone else _GROUPED}"
 
 
 def against_baseline(rows: Sequence[RowRuns]) -> Grid:

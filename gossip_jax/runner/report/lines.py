@@ -43,6 +43,7 @@ def curves(results: Results, is_public: bool = False) -> Lines:
     found = Lines()
     for _, record, key, _ in _each(results, is_public):
         key |= {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
+        key["runs_at_once"] = record.runs_at_once
         found += [key | _validation(metrics) for metrics in record.metrics]
     return found
 
@@ -86,6 +87,7 @@ def origin(record: Record) -> dict[str, Any]:
         "jax": starts[-1]["versions"]["jax"],
         "commit": commit[:7] + "+" * ("+" in commit),
         "seconds": record.metrics[-1].seconds,
+        "runs_at_once": record.runs_at_once,
         "resumed": len(starts) - 1,
     }
 

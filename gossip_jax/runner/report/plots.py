@@ -1,5 +1,6 @@
 """`plot`, which charts any recorded quantity of rows over their progress or a setting."""
 
+import dataclasses
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args
@@ -79,6 +80,8 @@ def plot(
         raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
     if y and not quantity.metric:  # such as a measurement of some protocols only
         rows = [runs for runs in rows if y in _at_end(runs.records[0])]
+    is_timed = x == "seconds" if link is None else link.step_seconds is None
+    rows, of_groups = _timed_alike(rows) if is_timed or "second" in (y or "") else (rows, [])
     shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
     axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x, link)
     is_points = bool(setting) or quantity.is_final or x == "share"
@@ -97,6 +100,7 @@ def plot(
     y_axis = _y_axis(curves, quantity, is_late=not is_points and not axis.is_log)
     counted = "examples" if x == "examples" else "bytes"
     remarks = [f"Left out, since their {counted} are unknown: {', '.join(unknown)}"] * bool(unknown)
+    remarks += of_groups
     if link is not None:
         computing = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
         remarks.append(f"The estimate is {computing}, and the transfers that the steps do not hide")
@@ -115,6 +119,20 @@ def plot(
     source = ". ".join([f"{rows[0].table.title}; {lengths}", *remarks])
     caption = ". ".join([f"{what}; {note.rstrip('.')}", *remarks])
     return Figure(chart(axis, y_axis, panels, note), caption, source)
+
+
+def _timed_alike(rows: Sequence[RowRuns]) -> tuple[Sequence[RowRuns], list[str]]:
+    """Returns the runs whose seconds can be compared, and a remark if some have trained in groups."""
+    alone = [
+        dataclasses.replace(runs, records=records)
+        for runs in rows
+        if (records := tuple(one for one in runs.records if one.runs_at_once == 1))
+    ]
+    if not any(one.runs_at_once > 1 for runs in rows for one in runs.records):
+        return rows, []
+    if alone:
+        return alone, ["Runs that trained in groups are left out, since their seconds are shared"]
+    return rows, ["These runs trained in groups, and each has an equal share of its group's seconds"]
 
 
 def _at_end(record: Record) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from gossip_jax.runner.storage.recovery import nonfinite, restore, snapshots
 from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer import evaluation, loop, run_groups
 from gossip_jax.runner.trainer.loop import Hooks
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
@@ -42,13 +42,13 @@ EpochSource = Callable[
 
 
 class Run:
-    """Opens, trains, saves and finishes a run, or several seeds of one together.
+    """Opens, trains, saves and finishes a run, or a group of runs together.
 
     With several processes, each has a `Run` for its own workers, and all call the same methods.
 
     Attributes:
-      journals: the history of each seed.
-      progress: the state of each seed.
+      journals: the history of each run.
+      progress: the state of each run.
       directory: the run's files. A table's runs have none: they keep checkpoints until they finish.
       saver: decides when to save, and knows the signal that has stopped the run.
     """
@@ -59,7 +59,7 @@ class Run:
         progress: Sequence[Progress],
         directory: RunDirectory | None = None,
     ):
-        """Takes restored states. To start or resume a run, use `open` or `of_seeds`."""
+        """Takes restored states. To start or resume a run, use `open` or `of_table`."""
         self.journals, self.progress = [*journals], [*progress]
         self.directory = directory
         # A bound method would form a reference cycle, which keeps the states alive after the run.
@@ -67,8 +67,9 @@ class Run:
         self.saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
 
     @classmethod
-    def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> Run:
-        """Starts or resumes a table's runs that differ only in their seed. Raises like `open`."""
+    def of_table(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> Run:
+        """Starts or resumes a table's run, or a group of them. Raises like `open`."""
+        setups = [setup._replace(runs_at_once=len(setups)) for setup in setups]
         journals = [Journal(*pair) for pair in zip(setups, checkpoints, strict=True)]
         progress = restore.latest(journals)
         _require_usable_disk(journals[0])
@@ -116,7 +117,7 @@ class Run:
 
     @property
     def setup(self) -> Setup:
-        """The fixed parts of the run, for its first seed."""
+        """The fixed parts of the run, or of the first in a group."""
         return self.journals[0].setup
 
     @property
@@ -146,13 +147,13 @@ class Run:
           interrupts: after a signal to any process, the run is saved and stops within a few steps.
           on_phase: called with each phase.
           should_stop: polled from any thread. True has the effect of a signal.
-          callback: gets each validation, and ends the run by returning True. It is for one seed in a
+          callback: gets each validation, and ends the run by returning True. It is for one run in a
             single process.
-          log_folders: where `--log` writes, for each seed. Default: the run's directory, if it has one.
+          log_folders: where `--log` writes, for each run. Default: the run's directory, if it has one.
           source: trains the epochs of an asynchronous run.
 
         Returns:
-          The record of each seed, or an empty list if a signal or `should_stop` ended the run.
+          The record of each run, or an empty list if a signal or `should_stop` ended the run.
 
         Raises:
           Diverged: a worker became NaN or infinite, and --on-nan is stop.
@@ -168,8 +169,8 @@ class Run:
         folders = log_folders or ([self.directory.path] if self.directory else [])
         with contextlib.ExitStack() as held:
             writers = [
-                held.enter_context(logs.Log(config.output.log, *of_seed))
-                for of_seed in zip(self.journals, self.progress, folders, strict=False)
+                held.enter_context(logs.Log(config.output.log, *of_run))
+                for of_run in zip(self.journals, self.progress, folders, strict=False)
             ]
             held.enter_context(self._saved_after_errors())
             held.enter_context(shown)
@@ -185,8 +186,8 @@ class Run:
                         self.saver(self.progress)
                     if not self.progress[0].offset:
                         shown.update(after)
-                    for seed, writer in enumerate(writers):
-                        writer([after[seed]])
+                    for writer, epoch in zip(writers, after, strict=False):
+                        writer([epoch])
                     if after[0].metrics is not None:
                         count = len(self.journals[0].metrics)
                         evaluation.check_grouping(self.setup, self.progress[0], count)
@@ -252,7 +253,7 @@ class Run:
         return loop.epochs([one.setup for one in self.journals], self.progress, recover, hooks)
 
     def _finish(self, on_phase: OnPhase) -> list[Record]:
-        """Ends the run here, and returns the record of each seed. A directory gets the result."""
+        """Ends the run here, and returns the record of each run. A directory gets the result."""
         config = self.setup.config
         self.saver.confirm_first()
         # A callback has stopped the run, or it was resumed after its last step.
@@ -266,10 +267,10 @@ class Run:
         if len(self.setup.local_workers) < self.setup.config.training.workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
-        records = [
-            journal.record(progress, evaluation.result(journal.setup, progress))
-            for journal, progress in zip(self.journals, self.progress, strict=True)
-        ]
+        setups = [journal.setup for journal in self.journals]
+        tested = run_groups.evaluate(setups, self.progress, [setup.test for setup in setups])
+        results = map(evaluation.result, setups, self.progress, tested)
+        records = [*map(Journal.record, self.journals, self.progress, results)]
         on_phase("saving")
         self.saver.confirm()
         if self.directory is not None:

@@ -282,6 +282,8 @@ class Journal:
         entry["protocol_revision"] = setup.config.spec.revision
         if self.has_directory:  # the seeds of a table have only one history
             entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
+        if setup.runs_at_once > 1:
+            entry["runs_at_once"] = setup.runs_at_once
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
         if every := setup.config.output.keep_every:

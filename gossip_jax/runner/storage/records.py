@@ -45,6 +45,11 @@ class Record:
         return bool(self.metrics) and self.metrics[-1].diverged
 
     @property
+    def runs_at_once(self) -> int:
+        """The largest group in which the run has trained. Its seconds are a share of the group's."""
+        return max(start.get("runs_at_once", 1) for start in self.provenance)
+
+    @property
     def gone(self) -> list[int]:
         """The workers that were lost, or isolated as non-finite, at the end of the run."""
         last = self.provenance[-1]

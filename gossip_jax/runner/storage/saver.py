@@ -147,7 +147,7 @@ class Saver:
         every = self._config.output.checkpoint_every
         if self._saved_at is None and self._journals[0].is_unsaved:
             return True  # the processes have changed
-        if self._journals[0].is_kept(Position(epoch)):
+        if any(journal.is_kept(Position(epoch)) for journal in self._journals):
             return True
         training = self._config.training
         is_uneven = training.steps is not None and training.steps % self._config["eval_every"]

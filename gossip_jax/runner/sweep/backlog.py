@@ -2,7 +2,7 @@
 
 import contextlib
 import threading
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from gossip_jax.runner.sweep.planned_run import Key, PlannedRun
 from gossip_jax.runner.sweep.table import Table, digest
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images import published
+from gossip_jax.runner.trainer import run_groups
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util.messages import log, redirected
@@ -93,6 +94,7 @@ class Backlog:
       known: the keys of all runs that were ever added.
       expected: all runs of the plan, also those of stages that are yet to be added.
       datasets: those that have been read.
+      kinds: for each checked run, what the runs of its group share, and that group's default size.
     """
 
     def __init__(
@@ -109,6 +111,7 @@ class Backlog:
         self.datasets: Datasets = dict(datasets)
         self._results, self._tables, self._claims = results, tables, held
         self._report, self._skipped = report, skipped
+        self.kinds: dict[Key, tuple[Hashable | None, int]] = {}
         self.known, self.unchecked = set[Key](), set[Key]()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
         self._collected: set[Download] = set()
@@ -239,11 +242,11 @@ class Backlog:
         self.drop(runs)
         self._report(failure._replace(runs=self.entries(runs)))
 
-    def label(self, seeds: Sequence[PlannedRun]) -> str:
-        """Names consecutive seeds of a row."""
-        first, last = seeds[0], f" to {seeds[-1].seed}" * (len(seeds) > 1)
+    def label(self, runs: Sequence[PlannedRun]) -> str:
+        """Names a run, or a group by its first run."""
+        first, others = runs[0], f" and {len(runs) - 1} more" if len(runs) > 1 else ""
         has_groups = len({table.group for table in self._tables}) > 1  # their labels may be equal
-        return f"{f'{first.group} ' * has_groups}{first.label}{first.choice} seed {first.seed}{last}"
+        return f"{f'{first.group} ' * has_groups}{first.label}{first.choice} seed {first.seed}{others}"
 
     def entries(self, runs: Iterable[PlannedRun]) -> list[Entry]:
         """Returns runs as events name them."""
@@ -271,6 +274,8 @@ class Backlog:
                         "values: give it one, as in Dataset(validation=...)"
                     )
                 warnings += [f"{seeds[-1].label}: {warning}" for warning in advice.warnings(setup)]
+                kind = run_groups.kind_of(setup), run_groups.default_size(setup)
+                self.kinds |= {run.key: kind for run in seeds}
             except Exception as error:
                 errors.append((seeds, error))
                 continue

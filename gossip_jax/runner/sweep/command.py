@@ -155,7 +155,8 @@ def _needs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
     workers = max((run.config.training.workers for run in runs), default=1)
     needs = Needs(len(runs), 1 if options.backend == "vmap" else workers)
     if options.num_jobs == "auto" and devices.platform == "cpu" and devices.best_jobs(needs) > 1:
-        return needs._replace(memory=footprint(runs, options.seeds_at_once))
+        at_once = 1 if options.runs_at_once == "auto" else options.runs_at_once  # auto takes small ones
+        return needs._replace(memory=footprint(runs, at_once))
     return needs
 
 
@@ -191,7 +192,8 @@ def _train_in_jobs(
 
         with Interrupts(quiet, RESUME_HINT) as interrupts:
             shown = quiet if draws_bars else own
-            Sweep(plan, options, shown, report, deadline, should_stop, command, job.skipped).run()
+            of_job = command, job.skipped, max(map(len, divisions))
+            Sweep(plan, options, shown, report, deadline, should_stop, *of_job).run()
 
     outlook = Outlook()
     pool = Pool(work, outlook, console, deadline)

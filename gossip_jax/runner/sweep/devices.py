@@ -115,7 +115,7 @@ def equal_parts(num_devices: int, num_processes: int) -> list[range]:
     return [range(process * each, (process + 1) * each) for process in range(num_processes)]
 
 
-def footprint(runs: Sequence[PlannedRun], seeds_at_once: int = 1) -> int:
+def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
     """Estimates the bytes that a process on CPU needs for the largest of these runs.
 
     A run that cannot be set up does not count, since it will not train.
@@ -133,7 +133,7 @@ def footprint(runs: Sequence[PlannedRun], seeds_at_once: int = 1) -> int:
                 activations[key] = _activations(setup)
             each = _STATES * num_bytes(setup.worker_state) + activations[key]
             most = max(
-                most, seeds_at_once * training.workers * each + num_bytes(setup.program.local_frozen)
+                most, runs_at_once * training.workers * each + num_bytes(setup.program.local_frozen)
             )
     # A process keeps all datasets that it has read.
     arrays = jax.tree.leaves([(one.train, one.validation, one.test) for one in loaded.values()])

@@ -50,8 +50,9 @@ class SweepOptions:
     """Train on a subset of this size, and cut the table's validation_examples to a fifth of it. Such
     runs are stored and reported separately."""
 
-    seeds_at_once: int = 1
-    """Number of seeds to train in one program, under vmap. This gains nothing on a CPU."""
+    runs_at_once: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="N|auto")] = "auto"
+    """The most runs to train together in one program. They may differ in their seeds and in numbers
+    such as p or the learning rate. auto: as many as fill a device. Give 1 to compare seconds."""
 
     num_jobs: Annotated[int | Literal["auto"], tyro.conf.arg(name="jobs", metavar="N|auto")] = 1
     """Number of processes that train runs side by side, each on its own GPUs or TPU chips. auto: as
@@ -112,15 +113,10 @@ class SweepOptions:
     def check(self) -> None:
         """Raises ValueError if a flag is out of range, or a logger is not installed."""
         _ = self.named_seeds
-        checks.at_least_one("table", flag("seeds_at_once"), self.seeds_at_once)
-        if self.seeds_at_once > MAX_SEEDS:
-            raise ValueError(
-                f"table: {flag('seeds_at_once')} must be {MAX_SEEDS} or less; got {self.seeds_at_once}"
-            )
-        if self.num_jobs != "auto" and not 1 <= self.num_jobs <= MAX_JOBS:
-            raise ValueError(
-                f"table: {flag('jobs')} must be auto, or from 1 to {MAX_JOBS}; got {self.num_jobs}"
-            )
+        counts = ("runs_at_once", self.runs_at_once, MAX_SEEDS), ("jobs", self.num_jobs, MAX_JOBS)
+        for name, count, most in counts:
+            if count != "auto" and not 1 <= count <= most:
+                raise ValueError(f"table: {flag(name)} must be auto, or from 1 to {most}; got {count}")
         check_steps_per_launch("table", self.steps_per_launch)
         logs.require_installed(self.log)
         if self.epochs is not None and self.steps is not None:

@@ -7,10 +7,12 @@ failed. It needs neither the main thread nor a process of its own, and reports t
 import contextlib
 import functools
 import gc
+import itertools
+import math
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,10 +37,12 @@ from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import keywords, ownership
 from gossip_jax.runner.util.awake import Stopwatch
+from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.files import copy_contents, exists_on_server, require_writable
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import either, flag
+from gossip_jax.runner.util.xla import is_out_of_memory
 
 
 class Plan(NamedTuple):
@@ -71,6 +75,7 @@ class Sweep:
       should_stop: polled from any thread; True has the same effect.
       command: a word that the processes of one command have in common. Default: a new one.
       skipped: the records of runs to leave out.
+      jobs: the number of the command's processes. Runs form at least so many groups.
     """
 
     def __init__(
@@ -83,9 +88,11 @@ class Sweep:
         should_stop: Callable[[], bool],
         command: str | None = None,
         skipped: Collection[Path] = (),
+        jobs: int = 1,
     ):
         self._plan, self._results, self._console, self._report = plan, options.out, console, report
         self._options, self._deadline, self._should_stop = options, deadline, should_stop
+        self._jobs, self._most_that_fit = jobs, dict[Hashable, int]()
         self._claims = Claims(command or secrets.token_hex(8))
         self._backlog = Backlog(options.out, plan.tables, plan.datasets, self._claims, report, skipped)
 
@@ -144,7 +151,7 @@ class Sweep:
         return True
 
     def _train_next(self, queue: Iterable[Key]) -> bool:
-        """Trains the first seeds that no process holds, and returns whether there were any."""
+        """Trains the first runs that no process holds, and returns whether there were any."""
         backlog, results = self._backlog, self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
         awaited = set[Download]()  # by more urgent runs
@@ -152,7 +159,7 @@ class Sweep:
         def must_stop() -> bool:
             return self._is_stopped() or any(one.has_ended and not one.error for one in awaited)
 
-        for batch in _batches(runs, results, self._options.seeds_at_once):
+        for batch in self._groups(runs):
             backlog.drop(run for run in batch if run.has_record(results))
             if self._plan.is_by_priority and (download := backlog.awaited(batch[0])):
                 awaited.add(download)
@@ -160,13 +167,25 @@ class Sweep:
                 continue
             if held := {run: claim for run in batch if (claim := self._claim(run))}:
                 try:
-                    for together in _batches([*held], results, len(held)):
-                        self._train_or_give_up({run: held[run] for run in together}, must_stop)
+                    self._train_or_give_up(held, must_stop)
                 finally:
                     for claim in held.values():
                         claim.release()
                 return True
         return False
+
+    def _groups(self, runs: Sequence[PlannedRun]) -> Iterator[list[PlannedRun]]:
+        """Yields the runs in groups that can train together, in the order of each group's first run."""
+        wanted = 1 if self._plan.callback else self._options.runs_at_once  # a callback may end a run
+        alike: dict[Hashable, list[PlannedRun]] = {}
+        for run in runs:
+            kind, size = self._backlog.kinds.get(run.key, (None, 1))
+            size = min(size if wanted == "auto" else wanted, self._most_that_fit.get(kind, math.inf))
+            key = run.key if kind is None or size == 1 else (size, kind, _position(run, self._results))
+            alike.setdefault(key, []).append(run)
+        for key, found in alike.items():
+            count = max(math.ceil(len(found) / key[0]), self._jobs) if len(found) > 1 else 1
+            yield from map(list, itertools.batched(found, math.ceil(len(found) / count), strict=False))
 
     def _claim(self, run: PlannedRun) -> Claim | None:
         """Claims a run if it may train. One that finished or failed meanwhile leaves the backlog."""
@@ -188,7 +207,7 @@ class Sweep:
     def _train_or_give_up(
         self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]
     ) -> None:
-        """Trains seeds together. If that fails, those that may be healthy resume from a checkpoint."""
+        """Trains runs together. If that fails, those that may be healthy resume from a checkpoint."""
         backlog, batches = self._backlog, [[*held]]
         while batches and not must_stop():
             batch, is_finished = batches.pop(0), False
@@ -197,7 +216,9 @@ class Sweep:
             try:
                 is_finished = self._train({run: held[run] for run in batch}, must_stop)
             except Diverged as error:
-                (diverged,) = (run for run in batch if run.seed == error.seed)
+                (diverged,) = (
+                    run for run in batch if run.checkpoints(self._results).path == error.checkpoints
+                )
                 with contextlib.suppress(OSError):  # the divergence is the failure to report
                     path = diverged.record_path(self._results)
                     records.write_divergence(path, diverged.config.settings())
@@ -212,6 +233,10 @@ class Sweep:
                 batch = [run for run in batch if run.key in backlog.missing]  # some may have records
                 if isinstance(error, ClaimLost) or not all(held[run].is_held for run in batch):
                     self._report(Note(f"{label}: another process has taken it over"))
+                elif len(batch) > 1 and (isinstance(error, DoesNotFitError) or is_out_of_memory(error)):
+                    self._most_that_fit[backlog.kinds[batch[0].key][0]] = len(batch) // 2
+                    self._report(Note(f"{label}: the memory is too small; now training fewer at once"))
+                    batches += self._groups(batch)
                 elif len(batch) > 1:
                     self._report(Note(f"{failure.warning()}; now training them one by one"))
                     batches += [[run] for run in batch]
@@ -223,7 +248,7 @@ class Sweep:
             self._report(Ended(is_finished))
 
     def _train(self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]) -> bool:
-        """Trains seeds of a row to their records. Returns False if they are stopped and saved."""
+        """Trains a run or a group to its records. Returns False if they are stopped and saved."""
         backlog, results, runs = self._backlog, self._results, [*held]
         label, entries = backlog.label(runs), backlog.entries(runs)
 
@@ -241,14 +266,16 @@ class Sweep:
         for folder in folders:
             folder.mkdir(parents=True, exist_ok=True)
         with redirected(log, note):
-            seeds = Run.of_seeds([*map(backlog.set_up, runs)], checkpoints)
-            for line in arguments.describe(seeds.setup.config):
+            if len(runs) > 1:
+                log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
+            group = Run.of_table([*map(backlog.set_up, runs)], checkpoints)
+            for line in arguments.describe(group.setup.config):
                 log.info(line)
-            shown = EpochProgress(self._console, label, seeds.setup, seeds.step, show)
+            shown = EpochProgress(self._console, label, group.setup, group.step, show)
             watch = Stopwatch("compiling")
-            if not (finished := seeds.train(shown, None, watch.enter, must_stop, callback, folders)):
+            if not (finished := group.train(shown, None, watch.enter, must_stop, callback, folders)):
                 return False
-        ended = zip(runs, finished, checkpoints, seeds.journals, seeds.progress, strict=True)
+        ended = zip(runs, finished, checkpoints, group.journals, group.progress, strict=True)
         for run, record, saved, journal, progress in ended:
             held[run].require_held()
             model = model_path(run.record_path(results))
@@ -264,6 +291,14 @@ class Sweep:
             held[run].finish()
         self._report(Note(f"{label}, took {watch}"))
         return True
+
+
+def _position(run: PlannedRun, results: Path) -> object:
+    """Returns where a run would resume."""
+    try:
+        return max(run.checkpoints(results).positions(), default=Position())
+    except OSError:  # it will fail alone
+        return run.key
 
 
 def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress) -> None:
@@ -297,32 +332,3 @@ class _ClaimedCheckpoints(Checkpoints):
     def start_save_parts(self, *arguments: Any, **options: Any) -> None:
         self._claim.require_held()
         super().start_save_parts(*arguments, **options)
-
-
-def _batches(runs: Sequence[PlannedRun], results: Path, size: int) -> Iterator[list[PlannedRun]]:
-    """Yields up to `size` consecutive seeds of a row that can train together.
-
-    They must have a checkpoint at the same position, from which none loses more than one epoch.
-    """
-
-    def can_resume_together(runs: Sequence[PlannedRun]) -> bool:
-        try:
-            saved = [{Position(), *run.checkpoints(results).positions()} for run in runs]
-        except OSError:  # the run that it concerns will fail alone
-            return False
-        last = [*map(max, saved)]
-        return max(set.intersection(*saved)) == min(last) and min(last).epoch >= max(last).epoch - 1
-
-    batch: list[PlannedRun] = []
-    for run in runs:
-        if batch and not (
-            len(batch) < size
-            and not run.config.exchanges_apart  # each seed has exchanges at its own steps
-            and (run.group, run.name) == (batch[0].group, batch[0].name)
-            and can_resume_together([*batch, run])
-        ):
-            yield batch
-            batch = []
-        batch.append(run)
-    if batch:
-        yield batch

@@ -44,22 +44,21 @@ def stays_on_devices(settings: TrainingConfig) -> bool:
 
 
 def choose(
-    config: Resolved, program: Program, workload: Workload, rounds: gj.Round, has_seeds: bool
+    config: Resolved, program: Program, workload: Workload, rounds: gj.Round, is_group: bool
 ) -> list[Way]:
     """Returns the fastest way, and then those to fall back on if it does not fit in memory."""
     wanted, placement = config.training.steps_per_launch, program.cohorts.placement
-    updates = [*program.step.kinds_of_update(rounds, has_seeds)]
+    updates = [*program.step.kinds_of_update(rounds, is_group)]
     # XLA may order the collectives of a program differently, if it compiles the gradient differently.
     can_fuse = program.is_uniform
-    # Seeds have different rounds, so within a program, all branches of a conditional would run.
-    # And only the host can skip a step on behalf of all workers of a device.
-    can_loop = can_fuse and not ((has_seeds and len(updates) > 1) or config.communication.balance)
+    # Only the host can skip a step on behalf of all workers of a device.
+    can_loop = can_fuse and not config.communication.balance
     if workload.is_light and can_loop:
         plain = Way(compiled.Looped, _SHORT, _SHORT.steps if wanted == "auto" else wanted)
     elif program.step.usage.calls:  # the optimizer needs the batch
         plain = Way(compiled.Single, _SHORT)
     elif not axis.is_on_cpu():
-        is_whole = updates == ["exchange"] and config.training.accumulate == 1 and not has_seeds
+        is_whole = updates == ["exchange"] and config.training.accumulate == 1 and not is_group
         plain = Way(compiled.Single if can_fuse and is_whole else compiled.Split, _SHORT)
     elif placement.workers_per_device > 1 and (workload.has_convolution or program.frozen is not None):
         plain = Way(cpu.ByRow, _SHORT)  # the activations of a language model are much of the memory
@@ -84,7 +83,7 @@ _HEADROOM = 0.1  # of a device's memory. A way that has a fallback leaves it fre
 
 
 class Compiler:
-    """Finds or compiles the steps of runs that differ only in their seed.
+    """Finds or compiles the steps of a run, or of a group of runs.
 
     Args:
       setups: the runs.
@@ -136,17 +135,14 @@ class Compiler:
             raise AssertionError("the last way is taken or refused")
         if self._is_first:
             self._warn_if_ignored(way, ways)
-            if self._evaluates and stays_on_devices(config.training):
-                evaluation.place_validation(self._setups)
+            if self._evaluates and stays_on_devices(config.training) and len(self._setups) == 1:
+                evaluation.place_validation(self._setup)
         self._is_first = False
         return steps
 
     def _warn_if_ignored(self, way: Way, ways: list[Way]) -> None:
         if (wanted := self._setup.config.training.steps_per_launch) not in ("auto", way.length):
-            reason = (
-                f"{flag('balance', True)}, {flag('seeds_at_once')} and unequal machines need one step "
-                "a launch"
-            )
+            reason = f"{flag('balance', True)} and unequal machines need one step a launch"
             reason = "its program does not fit in memory" if len(ways) > 1 else reason
             log.warning(f"{flag('steps_per_launch', wanted)} has no effect, since {reason}")
 

@@ -11,7 +11,7 @@ it reads the same memory and compiles nothing. Several processes compare checksu
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -56,13 +56,26 @@ from gossip_jax.schedules import traffic
 _PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
 
 
+class Evaluated(NamedTuple):
+    """A run's mean replica and scores, if they were found together with those of other runs."""
+
+    mean: MeanReplica
+    scores: Scores
+
+
 def is_due(setup: Setup, epoch: int) -> bool:
     """Returns whether an epoch is validated."""
     settings = setup.config.training
     return epoch % settings.validate_every == 0 or epoch == settings.epochs
 
 
-def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores | None = None) -> Epoch:
+def measure(
+    setup: Setup,
+    progress: Progress,
+    loss: EpochLoss,
+    reported: Scores | None = None,
+    known: Evaluated | None = None,
+) -> Epoch:
     """Validates the active workers after an epoch, if that is due. All processes must call it.
 
     Args:
@@ -70,13 +83,16 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
       progress: its state, which may be None if the scores are `reported`.
       loss: the epoch's training loss.
       reported: the validation scores, if the workers have scored themselves.
+      known: the evaluation on the validation set, if a group has made it.
     """
     if not is_due(setup, progress.epoch):
         return Epoch(progress, None)
     may_skip = setup.config.training.evaluate_mean == "auto"
     may_skip &= progress.epoch < setup.config.training.epochs
-    mean = None if progress.state is None else _form_mean(setup, progress, may_skip)
-    if reported is None:
+    mean = None if known or progress.state is None else _form_mean(setup, progress, may_skip)
+    if known:
+        mean, scored = known
+    elif reported is None:
         scored = _score(setup, progress.state, mean, setup.validation)
     else:
         scored = reported._replace(of_mean=mean and _score(setup, None, mean, setup.validation).of_mean)
@@ -122,7 +138,7 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
 def _speed(setup: Setup, progress: Progress, scored: Scores) -> Speed | None:
     """Returns the speed since the last validation. An epoch that is validated again keeps its own."""
     totals = scored.timesheets if setup.group.size > 1 else [setup.timesheet.totals()]
-    speed, last = setup.timesheet.report(setup.config.training.seed, totals), progress.metrics
+    speed, last = setup.timesheet.report(id(setup.config), totals), progress.metrics
     return speed or (last.speed if last is not None and last.epoch == progress.epoch else None)
 
 
@@ -201,12 +217,14 @@ def reported_traffic(setup: Setup, progress: Progress) -> np.ndarray | None:
     return found
 
 
-def result(setup: Setup, progress: Progress) -> Result:
-    """Evaluates a finished run on the test set. All processes must call it."""
+def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> Result:
+    """Evaluates a finished run on the test set, unless that is `known`. All processes must call it."""
     num_workers = setup.config.training.workers
     mean, scored = mean_replica(setup, progress), progress.scores
     _require_means(setup, lambda: mean[:2], seed=0)
-    if scored is None or scored.of_mean is None or setup.test is not setup.validation:
+    if known:
+        scored = known.scores
+    elif scored is None or scored.of_mean is None or setup.test is not setup.validation:
         scored = _score(setup, progress.state, mean, setup.test)
     assert scored.of_mean is not None
     found: dict[str, Any] = {}
@@ -343,7 +361,7 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
         sums = [np.asarray(total)] * len(sums)
     elif equals and not share:
         total = sums[setup.rows(equals)[0]]
-    finish = functools.partial(_finished, setup)
+    finish = functools.partial(finished, setup)
     of_workers = [*map(finish, sums)]
     counts = np.array([row[-1] for row in sums]) if has_own_data else None
     return Scores(by_name(of_workers), counts, mean and finish(np.asarray(total)), timesheets)
@@ -355,7 +373,7 @@ def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:
     return {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
 
 
-def _finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:
+def finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:
     """Returns the scores of a whole set, and records what a task's `finish` makes of them."""
     scores = setup.program.scorer.finished(sums, setup.sums)
     if setup.identity.is_own and setup.config.task.own().finish:
@@ -394,20 +412,17 @@ def require_fit(setup: Setup, held: int, host: capacity.Host) -> int:
     return most
 
 
-def place_validation(setups: Sequence[Setup]) -> None:
-    """Puts the validation set of each run on every device, as far as `Program.memory` leaves room."""
-    program = setups[0].program
-    for setup in setups:
-        if isinstance(setup.validation, data.LazyExamples):
-            return
-        if program.memory is None or setup.config.training.devices_per_worker > 1:
-            return
-        (held, temporary), host = program.memory
-        size = capacity.num_bytes(setup.validation)
-        if resident.fits(size, capacity.free(program.local, host, held + temporary)):
-            if setup.resident.get(setup.validation) is None:
-                setup.resident.put(program.scorer.place(setup.validation), setup.validation)
-            program.memory = capacity.Memory(held + size, temporary), host
+def place_validation(setup: Setup) -> None:
+    """Puts the validation set on every device, if `Program.memory` leaves room."""
+    program, is_sharded = setup.program, setup.config.training.devices_per_worker > 1
+    if isinstance(setup.validation, data.LazyExamples) or program.memory is None or is_sharded:
+        return
+    (held, temporary), host = program.memory
+    size = capacity.num_bytes(setup.validation)
+    if resident.fits(size, capacity.free(program.local, host, held + temporary)):
+        if setup.resident.get(setup.validation) is None:
+            setup.resident.put(program.scorer.place(setup.validation), setup.validation)
+        program.memory = capacity.Memory(held + size, temporary), host
 
 
 def _form_mean(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None:
@@ -488,16 +503,14 @@ def _common(setup: Setup, progress: Progress) -> tuple[PyTree, bool]:
     """Returns the active workers' parameters if all are equal, and whether their model states are."""
     state, rows = progress.state, (*setup.rows(progress.workers),)
     is_active = np.isin(np.arange(len(setup.workers)), rows)
-    are_equal = setup.program.jit(_are_equal, static_argnums=2)
-    params, model_state = jax.device_get(
-        are_equal((state.params, state.model_state), is_active, rows[0])
-    )
+    compare = setup.program.jit(are_equal, static_argnums=2)
+    params, model_state = jax.device_get(compare((state.params, state.model_state), is_active, rows[0]))
     if not params:
         return None, False
     return _placed(setup, setup.program.local, _row_of(setup, state.params, rows[0])), bool(model_state)
 
 
-def _are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: int) -> list[Array]:
+def are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: int) -> list[Array]:
     """Like `_equal_rows`, for each tree."""
 
     def by_row(leaf: Array) -> Array:

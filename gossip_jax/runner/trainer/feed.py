@@ -5,6 +5,7 @@ While the steps use one block, a thread sends the next to the devices. Arrays ar
 A source or a stream is read in pieces by `ReadAhead`, and blocks are cut from those pieces.
 """
 
+import functools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -18,9 +19,7 @@ from jaxtyping import PyTree
 from gossip_jax.runner.tasks import data, sources
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.tasks.shards import sizes_of
-from gossip_jax.runner.trainer import capacity, layout, plan, resident
-from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer import capacity, layout, optimizer, plan, resident
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.read_ahead import Key, ReadAhead
@@ -29,7 +28,7 @@ from gossip_jax.runner.trainer.resident import Indexed, Rows
 from gossip_jax.runner.trainer.results import DATA
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress, Shares
-from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
+from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared, Traced
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.spelling import flag
@@ -47,7 +46,7 @@ class Form(NamedTuple):
 
 
 class Feed:
-    """Provides the blocks of runs that differ only in their seed. Call `seek` and `use` first.
+    """Provides the blocks of a run, or of a group of runs. Call `seek` and `use` first.
 
     Attributes:
       plans: each run's rounds in the present epoch.
@@ -56,9 +55,10 @@ class Feed:
 
     def __init__(self, setups: Sequence[Setup]):
         self._setups, self._setup = setups, setups[0]
-        setup, program, traced = setups[0], setups[0].program, setups[0].traced
+        setup, program, common = setups[0], setups[0].program, Traced()
         self.plans, self.batch = list[plan.Plan](), setup.batches.batch
-        self._batches = [one.batches for one in setups]
+        self._batches = [*dict.fromkeys(one.batches for one in setups)]  # runs may share arrays
+        self._source_of_run = [self._batches.index(one.batches) for one in setups]
         is_read = not setup.batches.is_in_memory
         self._ahead = ReadAhead(self._batches, setup.identity.data.needs_readings) if is_read else None
         self._local = np.array(setup.rows(setup.local_workers))
@@ -71,12 +71,13 @@ class Feed:
         self._shares: Shares | None = None
         workers = setup.workers if program.stepping is program.placement else setup.local_workers
         if len(workers) < setup.config.training.workers:
-            traced[WORKERS] = np.array(workers, np.int32)
-        if FROZEN in traced:
-            traced[FROZEN] = layout.view(
+            common[WORKERS] = np.array(workers, np.int32)
+        if program.frozen is not None:
+            common[FROZEN] = layout.view(
                 program.frozen, program.placement, program.stepping, is_stacked=False
             )
-        self._constants = program.stepping.share((stack([one.step_key for one in setups]), traced))
+        own = stack([(one.step_key, optimizer.as_arguments(one.config.traced)) for one in setups])
+        self._constants = program.stepping.share((*own, common))
 
     def seek(self, plans: Sequence[plan.Plan], runs: Sequence[Progress]) -> None:
         """Moves to the runs' next step after a pause, and shuffles or reads the data for that step.
@@ -139,6 +140,7 @@ class Feed:
         """Sets the form of the next blocks. Returns False if resident shards do not fit in memory."""
         self._rows, self._block = self._resident_rows() if form.is_resident else None, None
         each = 4 * number_of(self.batch) if form.is_resident else num_bytes(self.batch)
+        each *= len(self._setups)
         self._length = min(form.steps, self._setup.updates_per_epoch, form.size // each or 1)
         return form.is_resident == (self._rows is not None)
 
@@ -219,14 +221,14 @@ class Feed:
 
     def _send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
         """Puts the inputs of some of this process's workers on the devices. See `Block`."""
-        setup, program, (key, traced) = self._setup, self._setup.program, self._constants
+        setup, program, (key, settings, common) = self._setup, self._setup.program, self._constants
         numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)
         at = numbers - self.plans[0].first_step
         planned = [(one.rounds, one.absent, one.varying) for one in self.plans]
         rounds, absent, varying = stack(jax.tree.map(lambda leaf: leaf[at], planned))
         reads = np.zeros((self._length, len(rows)), bool)
         reads[: len(steps)] = True
-        if self._shares is not None or self._is_sampled:  # one seed, and a program for these workers
+        if self._shares is not None or self._is_sampled:  # one run, and a program for these workers
             reads[: len(steps)] = trains
             absent = ~reads
         workers = np.array(setup.local_workers, np.int32)[rows]
@@ -234,28 +236,32 @@ class Feed:
         batches = self._gather(workers, own_steps, reads)
         if self._is_sampled:
             batches = program.cohorts.placement.scatter(batches)
-            traced = traced | {WORKERS: program.stepping.share(workers)}
+            common = common | {WORKERS: program.stepping.share(workers)}
         else:
             batches = self._scatter(batches)
         batches = batches if self._rows is None else Indexed(self._rows, batches)
         rounds, absent, varying = program.stepping.share((rounds, absent, varying))
-        return Inputs(batches, Shared(rounds, absent, key, traced, varying))
+        return Inputs(batches, Shared(rounds, absent, key, settings, common, varying))
 
     def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
         """Returns the batches, or their indices, of the workers' own steps [K, workers]."""
         like = self.batch if self._rows is None else np.empty(number_of(self.batch), np.int32)
-        (like, structure), seeds = jax.tree.flatten(like), len(self._batches)
-        leaves = [np.zeros((len(workers), seeds, len(steps), *one.shape), one.dtype) for one in like]
+        like, structure = jax.tree.flatten(like)
+        shape = len(workers), len(self._batches), len(steps)
+        leaves = [np.zeros((*shape, *one.shape), one.dtype) for one in like]
         for row, worker in enumerate(workers.tolist()):
             at = np.flatnonzero(reads[:, row])
-            for seed, batches in enumerate(self._batches if len(at) else ()):
+            for run, batches in enumerate(self._batches if len(at) else ()):
                 if self._rows is not None:
-                    leaves[0][row, seed, at] = batches.order.places(worker, steps[at, row])
+                    places = batches.order.places(worker, steps[at, row])
+                    leaves[0][row, run, at] = self._layout[worker][1][run][places]
                     continue
-                for chosen, found in self._read(seed, worker, steps[at, row]):
+                for chosen, found in self._read(run, worker, steps[at, row]):
                     for leaf, values in zip(leaves, jax.tree.leaves(found), strict=True):
-                        leaf[row, seed, at[chosen]] = values
-        return structure.unflatten(leaves if seeds > 1 else [leaf[:, 0] for leaf in leaves])
+                        leaf[row, run, at[chosen]] = values
+        if len(self._setups) == 1:
+            return structure.unflatten(leaf[:, 0] for leaf in leaves)
+        return structure.unflatten(leaf[:, self._source_of_run] for leaf in leaves)
 
     def _read(
         self, seed: int, worker: int, steps: np.ndarray
@@ -282,22 +288,29 @@ class Feed:
             return rows
         if self._ahead or self._is_sampled or setup.config.training.devices_per_worker > 1:
             return None
-        length = max(int(sizes_of(one.shards).max()) for one in self._batches)
-        count = len(self._batches) * local.workers_per_device
-        used = 2 * count * num_bytes(setup.worker_state) + num_bytes(setup.program.frozen)
-        size = count * length * num_bytes(self.batch) // number_of(self.batch)
+        length = max(len(examples) for examples, _ in self._layout.values())
+        states = len(self._setups) * local.workers_per_device * num_bytes(setup.worker_state)
+        used = 2 * states + num_bytes(setup.program.frozen)
+        size = local.workers_per_device * length * num_bytes(self.batch) // number_of(self.batch)
         if not resident.fits(size, capacity.free(local, setup.host, used)):
             return None
-
-        def of_run(batches: Batches) -> PyTree:
-            assert batches.shards is not None
-            padded = [np.resize(batches.shards[worker], length) for worker in setup.local_workers]
-            return data.take(batches.train, np.stack(padded))
-
-        shards = stack([*map(of_run, self._batches)], axis=1)
-        rows = self._scatter(Rows.of(shards, 2 + (len(self._batches) > 1)))
+        padded = np.stack([np.resize(examples, length) for examples, _ in self._layout.values()])
+        rows = self._scatter(Rows.of(data.take(setup.batches.train, padded), 2))
         setup.resident.put(rows, *self._batches)
         return rows
+
+    @functools.cached_property
+    def _layout(self) -> dict[int, tuple[np.ndarray, list[np.ndarray]]]:
+        """Each local worker's resident examples, and the places of each run's shard among them.
+
+        An example is held once, however many runs read it.
+        """
+        found = {}
+        for worker in self._setup.local_workers:
+            shards = [one.shards[worker] for one in self._batches if one.shards is not None]
+            examples = np.unique(np.concatenate(shards))
+            found[worker] = examples, [np.searchsorted(examples, shard) for shard in shards]
+        return found
 
 
 def _require_like(batch: PyTree, batches: PyTree) -> None:
@@ -318,7 +331,7 @@ def _require_like(batch: PyTree, batches: PyTree) -> None:
 
 
 def stack(trees: Sequence[PyTree], axis: int = 0) -> PyTree:
-    """Stacks the values of several seeds along a new axis. A single seed's stay as they are."""
+    """Stacks the values of several runs along a new axis. A single run's stay as they are."""
 
     def of_leaves(*leaves: PyTree) -> PyTree:
         return (np if isinstance(leaves[0], np.ndarray) else jnp).stack(leaves, axis)

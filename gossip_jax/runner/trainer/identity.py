@@ -180,7 +180,7 @@ class Identity:
         key = rate, config["optimizer"], config["schedule"], config.own_optimizer_args
         is_plain = task.wrapper is None and task.eval_params is None
         if not is_plain or (digest := self._once(self._optimizer, key=key)) == INCOMPLETE:
-            digest = self._once(self._whole_step, key=(config.compiled(), config["learning_rate"]))
+            digest = self._once(self._whole_step, key=(config.compiled(), *config.traced.values()))
         return {"optimizer": digest}
 
     def _optimizer(self) -> str:

@@ -17,7 +17,7 @@ from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.nnx import LossAsScore
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.trainer import randomness, scoring
+from gossip_jax.runner.trainer import optimizer, randomness, scoring
 from gossip_jax.runner.trainer.effects import Effects, TracedLoss
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.traces import Trace, signature
@@ -99,7 +99,7 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     found = {f".model_state{path}" for path in streams}
     # Behind an all-reduce, other noise would make the replicas differ.
     if (paths := randomness.paths_of_keys(state.opt_state)) and not step.config.spec.averages_gradients:
-        init = step.parts(dict.fromkeys(step.config.traced, 1.0))[1].join(optax.identity()).init
+        init = step.parts(optimizer.placeholders(step.config))[1].join(optax.identity()).init
         bound = jax.make_jaxpr(init, axis_env=[("workers", step.config["workers"])], return_shape=True)
         with retracing.anew():
             shared = randomness.paths_of_keys(bound(step.exchanged(state.params))[1])
@@ -157,8 +157,11 @@ def check_options(config: Resolved, key: Array) -> None:
     """Raises ValueError if the protocol refuses its options or its rounds."""
     round = jax.eval_shape(config.draw, key, 1)
     config.spec.check(round, **config.protocol_options)  # in the program, α is traced
-    traced = config.spec.name, repr(config.protocol_options), signature(round)
-    if not (own_flags(config) or traced in _passed):
+    if own_flags(config):
+        return
+    config.spec.build(**config.protocol_options)  # which checks the ranges of all options
+    traced = config.spec.name, repr(config.select(config.spec.compiled)), signature(round)
+    if traced not in _passed:
         _trace_protocol(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
         _passed.add(traced)
 

@@ -13,7 +13,6 @@ import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
-from operator import itemgetter
 from typing import NamedTuple
 
 import jax
@@ -28,6 +27,7 @@ from gossip_jax.runner.trainer import (
     layout,
     participation,
     plan,
+    run_groups,
     statistics,
 )
 from gossip_jax.runner.trainer.compiler import Arguments, Compiler
@@ -85,7 +85,7 @@ def epochs(
     """Trains, and yields the runs after each epoch and at each pause that the hooks ask for.
 
     Args:
-      setups: runs that differ only in their seed; they train in one program.
+      setups: a run, or a group of runs that train in one program; see `run_groups`.
       runs: their states, all after the same step. Their buffers are donated.
       recover: handles workers that became non-finite since the pause at `began`.
       hooks: follow the training, and pause it.
@@ -94,14 +94,15 @@ def epochs(
     setups = [setup._replace(timesheet=timesheet) for setup in setups]
     loop, last = Loop(setups, hooks, evaluates=True), setups[0].config.training.epochs
     while runs[0].epoch < last:
-        kept = setups[0].config.next_kept(setups[0].steps_done(runs[0]))
-        runs = recover(runs[0].position, loop.train(runs, until=kept))
+        kept = (one.config.next_kept(one.steps_done(runs[0])) for one in setups)
+        runs = recover(runs[0].position, loop.train(runs, until=min(filter(None, kept), default=None)))
         if runs[0].offset:
             after = [Epoch(progress, None) for progress in runs]
         else:
             hooks.on_phase("scoring")
             with timesheet.during("scoring"):
-                after = [*map(end if runs[0].epoch == last else _validate, setups, runs)]
+                is_open = runs[0].epoch == last and runs[0].exchange is not None
+                after = [end(setups[0], runs[0])] if is_open else _validate(setups, runs)
         runs = [epoch.progress._replace(mean=None) for epoch in after]
         with timesheet.during("saving"):
             yield after
@@ -111,11 +112,17 @@ def end(setup: Setup, progress: Progress) -> Epoch:
     """Ends a run after an epoch: completes its last exchange, and validates it."""
     with setup.timesheet.waiting_for_peers():
         progress = exchanges.ended(setup, progress)
-    return _validate(setup, progress)
+    return _validate([setup], [progress])[0]
 
 
-def _validate(setup: Setup, progress: Progress) -> Epoch:
-    return evaluation.measure(setup, progress, progress.loss)
+def _validate(setups: Sequence[Setup], runs: Sequence[Progress]) -> list[Epoch]:
+    if not evaluation.is_due(setups[0], runs[0].epoch):
+        return [Epoch(progress, None) for progress in runs]
+    found = run_groups.evaluate(setups, runs, [setup.validation for setup in setups])
+    return [
+        evaluation.measure(setup, progress, progress.loss, known=known)
+        for setup, progress, known in zip(setups, runs, found, strict=True)
+    ]
 
 
 def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
@@ -133,7 +140,7 @@ def train_to(setup: Setup, progress: Progress, step: int) -> Progress:
 
 
 class Loop:
-    """Trains runs that differ only in their seed. All processes must make the same calls.
+    """Trains a run, or a group of runs. All processes must make the same calls.
 
     Attributes:
       feed: the inputs of the steps.
@@ -357,13 +364,13 @@ def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: boo
     if is_watched:
         never = np.zeros(totals.shape[:-1], np.int32)
         tally = tally._replace(first_nonfinite=never, infinite=infinite(setup))
-    state = stack([one.state for one in runs], axis=1)
+    state = run_groups.stacked(setup, runs)
     state, tally = program.for_steps(program.placement.scatter((state, tally)))
     return Carry(state, tally, setup.steps_done(first), first.shares, first.exchange)
 
 
 def _local_totals(setup: Setup, carry: Carry) -> np.ndarray:
-    """Waits for the steps, and returns this process's `Tally.totals`: [workers, seeds, columns]."""
+    """Waits for the steps, and returns this process's `Tally.totals`: [workers, runs, columns]."""
     program = setup.program
     found = program.local.gather(layout.view(carry.tally.totals, program.stepping, program.local))
     return found.reshape(len(found), -1, found.shape[-1])
@@ -380,7 +387,8 @@ def _progress_of(
 ) -> list[Progress]:
     """Returns the runs after their steps, given the present workers' `_local_totals`."""
     program, after = setups[0].program, list[Progress]()
-    state, start = program.of_all(carry.state), setups[0].steps_done(runs[0])
+    states = run_groups.unstacked(setups[0], program.of_all(carry.state), len(runs))
+    start = setups[0].steps_done(runs[0])
     taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
     is_complete = carry.step == setups[0].steps_after(plans[0].epoch)
@@ -388,23 +396,23 @@ def _progress_of(
         found = program.placement.gather(program.of_all(carry.tally.first_nonfinite))
         earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
         watch.first_nonfinite = np.where(earlier > 0, earlier, found)
-    for seed, (setup, before) in enumerate(zip(setups, runs, strict=True)):
+    for run, (setup, before) in enumerate(zip(setups, runs, strict=True)):
         earlier = _loss_before(setup, before)
         of_all = _totals(setup, earlier)  # a lost worker keeps its row
-        of_all[[*setup.workers]] = totals[:, seed]
-        examples = int(taken[seed]) * number_of(setup.batches.batch)
+        of_all[[*setup.workers]] = totals[:, run]
+        examples = int(taken[run]) * number_of(setup.batches.batch)
         units = float(of_all[:, Column.UNITS].sum())
         work = Work(carry.step - start, examples, units, seconds / len(runs))
-        setup.timesheet.add(setup.config.training.seed, work)
+        setup.timesheet.add(id(setup.config), work)
         after.append(
             before._replace(
-                state=state if len(runs) == 1 else jax.tree.map(itemgetter(np.s_[:, seed]), state),
+                state=states[run],
                 epoch=before.epoch + is_complete,
                 offset=0 if is_complete else before.offset + carry.step - start,
-                loss=loss_of(setup, of_all, earlier.steps + int(taken[seed])),
+                loss=loss_of(setup, of_all, earlier.steps + int(taken[run])),
                 exchange=carry.exchange,
                 shares=carry.shares,
-                traffic=before.traffic + plan.sent(setup, plans[seed], exchanged),
+                traffic=before.traffic + plan.sent(setup, plans[run], exchanged),
                 seconds=before.seconds + work.seconds,
                 examples=None if before.examples is None else before.examples + examples,
                 mean=None,

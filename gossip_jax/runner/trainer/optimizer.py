@@ -7,6 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array, lax
 from jax.core import Tracer
@@ -53,6 +54,7 @@ class Usage(NamedTuple):
 
 
 GRADIENTS_ONLY = Usage()
+_COUNTS = ("period", "warmup")  # the traced settings that are whole numbers
 
 
 def make_optimizer(
@@ -68,7 +70,7 @@ def make_optimizer(
 
     Args:
       compiled: the settings that are compiled in.
-      traced: the learning rate and the protocol's traced options, by name.
+      traced: the values of `Resolved.traced`.
       updates_per_epoch: converts the milestones of the learning rate to steps.
       key: the run's key, for protocols that are random themselves. Default: that of `compiled`'s seed.
       usage: that of the task's optimizer and wrapper.
@@ -77,7 +79,7 @@ def make_optimizer(
     """
     rate, protocol = make_parts(compiled, traced, updates_per_epoch, key, usage)
     joined = join or functools.partial(decentralised, compiled)
-    local = functools.partial(local_optimizer, compiled, rate, usage)
+    local = functools.partial(local_optimizer, compiled, rate, usage, traced=traced)
     if usage.is_around:
         return wrapped(compiled, rate, usage, lambda given: joined(local(given), protocol), inputs)
     return joined(wrapped(compiled, rate, usage, local, inputs), protocol)
@@ -91,9 +93,10 @@ def make_parts(
     usage: Usage = GRADIENTS_ONLY,
 ) -> tuple[optax.ScalarOrSchedule, Protocol]:
     """Returns the learning rate and the protocol. The arguments are those of `make_optimizer`."""
-    options: dict[str, Any] = dict(traced)
-    peak = options.pop("learning_rate")
-    rate = learning_rate(compiled, usage.rate or like_a_number(peak), updates_per_epoch)
+    numbers = {name: like_a_number(value) for name, value in traced.items()}
+    peak = usage.rate or numbers["learning_rate"]
+    rate = learning_rate(compiled, peak, updates_per_epoch, numbers.get("warmup"))
+    options = {name: numbers[name] for name in compiled.spec.traced if name in numbers}
     return rate, compiled.spec.build(**offered(compiled, rate, key) | options)
 
 
@@ -113,14 +116,21 @@ def is_alone(config: Resolved) -> bool:
 
 
 def like_a_number(scalar: Any) -> Any:
-    """Returns a traced scalar that, like a Python number, takes the dtype of what it multiplies."""
-    is_traced = isinstance(scalar, Tracer) and not has_float64()
+    """Returns a traced float that, like a Python number, takes the dtype of what it multiplies."""
+    is_traced = isinstance(scalar, Tracer) and jnp.issubdtype(scalar.dtype, jnp.floating)
     return lax.full_like(0.0, scalar) if is_traced else scalar
 
 
-def has_float64() -> bool:
-    """Returns whether a Python number has more digits in JAX than a traced rate, which is float32."""
-    return jnp.result_type(float) == jnp.float64
+def as_arguments(traced: Mapping[str, Any]) -> dict[str, np.generic]:
+    """Returns the values of `Resolved.traced` as a program takes them, with all digits that JAX has."""
+    number = jnp.result_type(float).type
+    return {name: (np.int32 if name in _COUNTS else number)(one) for name, one in traced.items()}
+
+
+def placeholders(compiled: Resolved) -> dict[str, Any]:
+    """Returns valid values of the traced settings, for answers that do not depend on them."""
+    period = (compiled["fragments"] or 1) * (1 + (compiled["delay"] or 0))
+    return {name: period if name in _COUNTS else 0.5 for name in compiled.traced}
 
 
 def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
@@ -136,8 +146,10 @@ def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -
     return options
 
 
-def learning_rate(config: Resolved, peak: Any, updates_per_epoch: int) -> optax.ScalarOrSchedule:
-    """Returns `peak` if the learning rate is constant, else a function of the steps done."""
+def learning_rate(
+    config: Resolved, peak: Any, updates_per_epoch: int, warmup: Array | None = None
+) -> optax.ScalarOrSchedule:
+    """Returns `peak` if the rate is constant, else a schedule. `warmup` replaces that of `config`."""
     settings, length = config.optimization, config.training
     if settings.schedule == OWN:
         own = config.task.own().schedule  # None if the task's optimizer has its own learning rate
@@ -151,16 +163,23 @@ def learning_rate(config: Resolved, peak: Any, updates_per_epoch: int) -> optax.
     decay_steps = None
     if settings.schedule == "cosine":
         decay_steps = length.steps or length.epochs * updates_per_epoch
-    return optimizers.schedule(rate, config["warmup"], decay_steps)
+    return optimizers.schedule(rate, config["warmup"] if warmup is None else warmup, decay_steps)
 
 
 def local_optimizer(
-    config: Resolved, rate: Any, usage: Usage = GRADIENTS_ONLY, inputs: Inputs = MappingProxyType({})
+    config: Resolved,
+    rate: Any,
+    usage: Usage = GRADIENTS_ONLY,
+    inputs: Inputs = MappingProxyType({}),
+    traced: Mapping[str, Array] = MappingProxyType({}),
 ) -> Optimizer:
-    """Returns one worker's optimizer, without the protocol and the wrapper."""
-    name, arguments, momentum, clip = config.select(
-        ("optimizer", "optimizer_args", "momentum", "clip")
-    ).values()
+    """Returns one worker's optimizer, without the protocol and the wrapper.
+
+    The values in `traced` replace those of `config`.
+    """
+    name, arguments = config["optimizer"], config["optimizer_args"]
+    momentum, clip = (like_a_number(traced.get(one, config[one])) for one in ("momentum", "clip"))
+    decay = {one: like_a_number(traced[one]) for one in traced.keys() & {"weight_decay"}}
 
     def made(rate: Any) -> Optimizer:
         if name == OWN:
@@ -168,7 +187,7 @@ def local_optimizer(
             return _called(optimizers.clipped(own, clip), usage.accepted, inputs)
         stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
         found = optimizers.make(
-            name, arguments, rate, momentum, clip, stacked, config.task.outputs_first
+            name, arguments, rate, momentum, clip, stacked, config.task.outputs_first, **decay
         )
         return _called(found, frozenset(), inputs)
 

@@ -4,7 +4,8 @@ import dataclasses
 import functools
 import inspect
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple, cast
 
 import jax
@@ -12,13 +13,15 @@ import numpy as np
 from jax import Array
 
 import gossip_jax as gj
+from gossip_jax._base import keys
 from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
-from gossip_jax.runner.config import gain
+from gossip_jax.runner.config import Resolved, gain
 from gossip_jax.runner.config.schedules import without_one_way_edges
 from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.state import Progress, Shares
+from gossip_jax.runner.trainer.traces import signature
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
@@ -69,60 +72,105 @@ class Muted(NamedTuple):
 
 def draw(setup: Setup, first_step: int, num_steps: int, p: float | None = None) -> gj.Round:
     """Returns the stacked rounds of all W workers, on the host. `p` replaces that of the run."""
+    return _draw_each([setup], first_step, num_steps, p)[0]
+
+
+def form_of_rounds(setup: Setup) -> Hashable:
+    """Returns all that a program knows of a run's rounds when it is compiled."""
     if not setup.config.spec.needs_schedule:
-        silent = jax.eval_shape(lambda: silent_round(setup.config.training.workers, 1))
+        return None
+    return _form(_schedule_of(setup, np.arange(1), None)[0])
+
+
+@functools.lru_cache(maxsize=8)
+def _form(schedule: gj.CommunicationSchedule) -> Hashable:
+    return signature(jax.eval_shape(lambda: schedule(keys.run_key(0), 1)))
+
+
+def _draw_each(
+    setups: Sequence[Setup], first_step: int, num_steps: int, p: float | None = None
+) -> list[gj.Round]:
+    """Like `draw` for each run. Those that differ only in their seed and p are drawn together."""
+    config = setups[0].config
+    if not config.spec.needs_schedule:
+        silent = jax.eval_shape(lambda: silent_round(config.training.workers, 1))
         steps = (first_step + np.arange(num_steps)).astype(np.int32)
-        return silent.replace(step=steps, routes=np.zeros((num_steps, *silent.routes.shape), bool))
-    length = max(_DRAWN_AT_ONCE, min(setup.updates_per_epoch + 1, _MOST_DRAWN))
-    config, schedule = setup.config, setup.draw
+        routes = np.zeros((num_steps, *silent.routes.shape), bool)
+        return [silent.replace(step=steps, routes=routes)] * len(setups)
+    length = max(_DRAWN_AT_ONCE, min(setups[0].updates_per_epoch + 1, _MOST_DRAWN))
     steps = first_step + np.arange(num_steps + -num_steps % length)
+    schedules, rates = zip(*(_schedule_of(setup, steps, p) for setup in setups), strict=True)
+    found = dict[int, gj.Round]()
+    for schedule in dict.fromkeys(schedules):
+        runs = [run for run, own in enumerate(schedules) if own == schedule]
+        seeds = np.array([setups[run].config.training.seed for run in runs], np.uint32)
+        each = None if rates[runs[0]] is None else np.stack([rates[run] for run in runs])
+        program = _drawing(schedule, length)
+        parts = [
+            program(each if each is None else each[:, at : at + length], seeds, first_step + at)
+            for at in range(0, num_steps, length)
+        ]
+        rounds = jax.tree.map(lambda *leaves: np.concatenate(leaves, axis=1), *jax.device_get(parts))
+        for row, run in enumerate(runs):
+            found[run] = jax.tree.map(itemgetter(np.s_[row, :num_steps]), rounds)
+            _check_own_peers(setups[run].config, found[run])
+    return [found[run] for run in range(len(setups))]
+
+
+def _schedule_of(
+    setup: Setup, steps: np.ndarray, p: float | None
+) -> tuple[gj.CommunicationSchedule, np.ndarray | None]:
+    """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
+    config = setup.config
     each = setup.control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
-    if each is None and config["peers"] in ("uniform", "pairing") and config["p"] < 1:
-        # One program serves every p. Only at 1 may `pairing` take other routes.
-        each = np.full(len(steps), config["p"], np.float32)
-        schedule = config.schedule(0.5, schedule.period)
-    program = _drawing(schedule, length)
-    parts = [
-        program(each if each is None else each[at:][:length], setup.key, first_step + at)
-        for at in range(0, num_steps, length)
-    ]
-    rounds = jax.tree.map(lambda *leaves: np.concatenate(leaves)[:num_steps], *jax.device_get(parts))
-    if config.has_own_peers and rounds.peer is not None:  # traced values could not be checked
+    if config["peers"] not in ("uniform", "pairing"):
+        return setup.draw, each
+    # One program serves every p and every period. Only at 1 may `pairing` take other routes.
+    schedule = config.schedule(1.0 if each is None and config["p"] == 1 else 0.5, 1)
+    each = np.where(steps % setup.draw.period, 0, config["p"] if each is None else each)
+    return schedule, each.astype(np.float32)
+
+
+def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
+    """Raises ValueError if a user's schedule has drawn invalid peers. Traced ones were not checked."""
+    if config.has_own_peers and rounds.peer is not None:
         peer = np.where(rounds.peer == np.arange(rounds.num_workers), -1, rounds.peer)
         try:
             gj.Round(peer, rounds.step, rounds.graph)
         except ValueError as error:
             raise ValueError(f"{flag('peers', config['peers'])}: {error}") from error
-    return rounds
 
 
 @functools.lru_cache(maxsize=8)
 def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., gj.Round]:
-    """Returns the program that draws so many rounds, with each one's p or else the schedule's own."""
+    """Returns the program that draws so many rounds for each seed, with each step's p or its own."""
 
-    def rounds(p: Array | None, key: Array, first: Array) -> gj.Round:
+    def rounds(p: Array | None, seed: Array, first: Array) -> gj.Round:
         drawn = schedule
         if p is not None:
             drawn = dataclasses.replace(cast(Any, schedule), p=lambda count: p[count + 1 - first])
         # Without its own jit, whose cache would keep the traced p.
-        return inspect.unwrap(training.draw_rounds)(drawn, key, first, length)
+        return inspect.unwrap(training.draw_rounds)(drawn, keys.run_key(seed), first, length)
 
-    return jax.jit(rounds, compiler_options=xla.for_small_program())
+    return jax.jit(jax.vmap(rounds, (0, 0, None)), compiler_options=xla.for_small_program())
 
 
 def of_next_epoch(
     setups: Sequence[Setup], runs: Sequence[Progress], muted: Muted | None = None
 ) -> list[Plan]:
-    """Returns the plan of each seed. A shorter last epoch gets a whole one, which compiles nothing."""
+    """Returns the plan of each run. A shorter last epoch gets a whole one, which compiles nothing."""
     workers, config, plans = setups[0].workers, setups[0].config, list[Plan]()
     isolated = [progress.isolated.keys() & workers for progress in runs]  # the lost have no rows
-    for setup, progress in zip(setups, runs, strict=True):
-        epoch, began = progress.epoch + 1, setup.steps_after(progress.epoch)
-        first, length, last = began, setup.steps_after(1), setup.steps_after(epoch)
-        if config.is_controlled:  # the p of later steps is not decided yet
-            first, length = setup.steps_done(progress), min(length, config["control_every"])
-            last = int(min(last, setup.control.next_decision(first)))
-        rounds, absent = draw(setup, first, 1 + length), None
+    setup, epoch = setups[0], runs[0].epoch + 1
+    began, length, last = setup.steps_after(epoch - 1), setup.steps_after(1), setup.steps_after(epoch)
+    first = began
+    if config.is_controlled:  # the p of later steps is not decided yet
+        first, length = setup.steps_done(runs[0]), min(length, config["control_every"])
+        last = int(min(last, setup.control.next_decision(first)))
+    for setup, progress, rounds in zip(
+        setups, runs, _draw_each(setups, first, 1 + length), strict=True
+    ):
+        absent = None
         if muted is not None:
             is_muted = np.isin(np.arange(rounds.num_workers), [*muted.workers])[None]
             rounds = mask_workers(rounds, is_muted & (rounds.step == muted.step)[:, None])
@@ -134,7 +182,7 @@ def of_next_epoch(
             rounds, absent = rounds.replace(inactive=absent), absent[:, list(workers)]
         if not setup.are_all_there:
             rounds = restrict_to(rounds, workers)
-        if len(runs) == 1 and progress.isolated:  # seeds that train together share their graph
+        if len(runs) == 1 and progress.isolated:  # runs that train together share their graph
             away = tuple(setup.rows(sorted(isolated[0])))
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, away))
         rounds = jax.device_get(rounds)
@@ -146,7 +194,7 @@ def of_next_epoch(
 
 def communicates(setup: Setup, rounds: gj.Round) -> np.ndarray:
     """Returns whether the protocol acts in each of stacked rounds."""
-    if (turns := setup.program.step.turns) is not None:
+    if (turns := setup.turns) is not None:
         return np.asarray(turns.is_due(rounds))
     if setup.config.spec.needs_schedule and 0 in rounds.num_routes:
         return np.any(np.asarray(rounds.routes if rounds.peer is None else rounds.peer >= 0), axis=1)
@@ -163,7 +211,7 @@ def own_steps(setup: Setup, shares: Shares | None, steps: np.ndarray) -> np.ndar
 def trains(
     setup: Setup, plans: Sequence[Plan], shares: Shares | None, start: int, stop: int
 ) -> np.ndarray:
-    """Returns bool [seeds, steps, W]: which present worker takes which step from `start` to `stop`."""
+    """Returns bool [runs, steps, W]: which present worker takes which step from `start` to `stop`."""
     is_read = np.diff(own_steps(setup, shares, np.arange(start, stop + 1)), axis=0) > 0
     part = slice(1 + start - plans[0].first_step, 1 + stop - plans[0].first_step)
     return np.array([is_read if one.absent is None else is_read & ~one.absent[part] for one in plans])

@@ -1,12 +1,12 @@
 """The compiled functions of a run. Runs that differ only in traced settings or seed share them."""
 
 import functools
+import weakref
 import zlib
 from collections.abc import Hashable
 from typing import Any
 
 import jax
-import numpy as np
 from jax import Array
 from jaxtyping import PyTree
 
@@ -19,8 +19,9 @@ from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes, number_of
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, control, layout, measurements
+from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Usage
+from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Usage, as_arguments, placeholders
 from gossip_jax.runner.trainer.participation import Cohorts
 from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
@@ -28,6 +29,8 @@ from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.traces import Trace, Traces, Unique, compiled_once, keeper, signature
 from gossip_jax.runner.util import retracing, xla
+
+_SMALL_MODEL = 2**18  # bytes, which even unoptimised code initialises in milliseconds
 
 
 class Programs:
@@ -38,6 +41,7 @@ class Programs:
         self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
         self._programs: dict[tuple[Hashable, ...], Program] = {}  # the key begins with the settings
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
+        self._batches = weakref.WeakKeyDictionary[Batches, object]()  # with the settings that they read
 
     def __call__(
         self,
@@ -68,6 +72,14 @@ class Programs:
                 *key[:2], traces, placement, frozen, is_uniform, usage, values, shared, keeps
             )
         return self._programs[key]
+
+    def batches(self, config: Resolved, worker: int) -> Batches:
+        """Returns a run's batches. Runs that exist at once share them, if they read the same arrays."""
+        key = config.data, config.training, config.asynchrony
+        if (batches := next((one for one, of in self._batches.items() if of == key), None)) is None:
+            batches = Batches(config, self._dataset, worker)
+            self._batches |= {batches: key} if batches.is_in_memory else {}
+        return batches
 
     def drop(self, config: Resolved) -> None:
         """Forgets the programs for these settings, and frozen parameters that no other one reads."""
@@ -176,7 +188,10 @@ class Program:
         # arguments, since a program that holds them takes long to compile.
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
         arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
-        return compiled_once(self.keep, ("model", trace.code), mapped, *arguments)(*arguments)
+        options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
+        return compiled_once(self.keep, ("model", trace.code), mapped, *arguments, options=options)(
+            *arguments
+        )
 
     @functools.cached_property
     def scorer(self) -> Scorer:
@@ -223,7 +238,7 @@ class Program:
     @functools.cached_property
     def worker_state(self) -> WorkerState:
         """The shapes and dtypes of one worker's state."""
-        traced = {name: np.float32(value) for name, value in self._config.traced.items()}
+        traced = as_arguments(placeholders(self._config))
         traced |= {} if self.frozen is None else {FROZEN: self.frozen}
         count, model = self.placement.num_workers, self.initial_model.result
 

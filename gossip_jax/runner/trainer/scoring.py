@@ -87,6 +87,30 @@ def totals_of(sums: np.ndarray, like: PyTree) -> PyTree:
     )
 
 
+def _over_batches(
+    learner: Learner, model: Model, rows: Rows, first: ArrayLike, total: int, is_chosen: Array | None
+) -> Scored:
+    """Scores the batches of `total` rows from the `first` on. One that is not chosen has no units."""
+
+    def of_batch(index: ArrayLike, length: int) -> Scored:
+        def scored() -> Scored:
+            batch = rows.slice(first + index * size, length)
+            return jax.tree.map(jnp.asarray, score_batch(learner, model, batch))
+
+        if is_chosen is None:
+            return scored()
+        zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
+        return lax.cond(is_chosen[index], scored, lambda: zeros)
+
+    size = min(learner.eval_batch_size or total, total)
+    full, rest = divmod(total, size)
+    found = lax.map(lambda index: of_batch(index, size), jnp.arange(full, dtype=jnp.int32))
+    if not rest:
+        return found
+    last = of_batch(full, rest)
+    return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
+
+
 class Scorer:
     """Scores on this process's devices, each of which takes one replica and one batch at a time.
 
@@ -94,6 +118,7 @@ class Scorer:
 
     Attributes:
       metrics: those that the task lists.
+      workers: the placement of this process's workers.
     """
 
     def __init__(
@@ -108,31 +133,14 @@ class Scorer:
         """`local` holds this process's workers and `frozen`. `model` has the shapes of a replica."""
         self._traces, self._model, self._keep, learner = traces, model, keep, traces.learner
         self._rows, self._frozen, self.metrics = local.workers_per_device, frozen, metrics
-        self._learner = learner(frozen)
+        self._learner, self.workers = learner(frozen), local
         self._devices = dataclasses.replace(local, num_workers=len(local.devices))
 
         def score(model: Model, batch: PyTree, frozen: PyTree) -> Scored:
             return score_batch(learner(frozen), model, batch)
 
         def score_chosen(model: Model, rows: Rows, is_chosen: Array, frozen: PyTree) -> Scored:
-            """Scores some batches of a whole set. The others have no units."""
-
-            def of_batch(start: ArrayLike, is_chosen: Array, size: int) -> Scored:
-                def scored() -> Scored:
-                    return jax.tree.map(jnp.asarray, score(model, rows.slice(start, size), frozen))
-
-                zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
-                return lax.cond(is_chosen, scored, lambda: zeros)
-
-            total = len(rows.leaves[0])
-            size = min(learner(frozen).eval_batch_size or total, total)
-            full, rest = divmod(total, size)
-            batches = jnp.arange(full) * size, is_chosen[:full]
-            found = lax.map(lambda batch: of_batch(batch[0], batch[1], size), batches)
-            if not rest:
-                return found
-            last = of_batch(full * size, is_chosen[full], rest)
-            return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
+            return _over_batches(learner(frozen), model, rows, 0, len(rows.leaves[0]), is_chosen)
 
         self._is_vmapped = local.mesh is None
         self._row_of_each_device = xla.Jits()(_row_of_each_device, static_argnums=2)
@@ -154,6 +162,15 @@ class Scorer:
             chosen = models if self._rows == 1 else self._row_of_each_device(models, row, self._rows)
             found.append(self._sums(chosen, examples, [[batch] * count for batch in batches]))
         return np.stack(found, axis=1).reshape(count * self._rows, -1)
+
+    def all_batches(self, model: Model, rows: Rows, first: Array, total: int, frozen: PyTree) -> Scored:
+        """Within a program, scores each batch of `total` rows, from the `first` on."""
+        return _over_batches(self._traces.learner(frozen), model, rows, first, total, None)
+
+    def sums_of_stacked(self, batches: Scored) -> np.ndarray:
+        """Returns `sums_of` a result of `all_batches`, which is on the host."""
+        rows = map(operator.itemgetter, range(np.size(batches.units)))
+        return self._sums_of(jax.tree.map(row, batches) for row in rows)
 
     def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
         """Returns all scores, given `sums_of` a whole set and the shapes of a user's score."""

@@ -22,6 +22,7 @@ from gossip_jax.runner.trainer import (
     capacity,
     inspection,
     measurements,
+    optimizer,
     outer_defaults,
     randomness,
     shared_state,
@@ -42,6 +43,7 @@ from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
+from gossip_jax.spec._protocol import Turns
 
 _LARGE_STATE = 2**29  # bytes
 
@@ -79,12 +81,19 @@ class Setup(NamedTuple):
     scores_initial: bool = False  # see `Dataset`
     host: capacity.Host = capacity.UNSHARED
     local_bytes: int = 0  # of the states of this process's workers
+    runs_at_once: int = 1  # the size of the group in which the run trains
 
     @property
     def traced(self) -> dict[str, Any]:
         """The program's arguments that all workers share: traced settings and frozen parameters."""
-        settings = {name: np.float32(value) for name, value in self.config.traced.items()}
+        settings = optimizer.as_arguments(self.config.traced)
         return settings if self.program.frozen is None else settings | {FROZEN: self.program.frozen}
+
+    @property
+    def turns(self) -> Turns | None:
+        """The steps at which a periodic protocol synchronises. None for other protocols."""
+        step = self.program.step
+        return step.turns and step.parts(self.config.traced)[1].turns
 
     @property
     def step_key(self) -> Array:
@@ -188,11 +197,11 @@ def set_up(
     """
     settings, key = config.training, keys.run_key(config.training.seed)
     inspection.check_options(config, key)
-    batches = Batches(config, dataset, group.local_workers(settings.workers)[0])
+    programs = programs or Programs(dataset, group)
+    batches = programs.batches(config, group.local_workers(settings.workers)[0])
     config = outer_defaults.with_derived(config, batches.num_steps, group)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     present = config.of_workers(len(workers))
-    programs = programs or Programs(dataset, group)
     program_for = functools.partial(programs, present, batches.updates_per_epoch)
     program = program_for()
     identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, batches)
@@ -344,7 +353,7 @@ def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     if (averages := steps <= step.sums_until).any():
         sending = traffic.select_rounds(rounds, ~averages | step.completes_gradient(steps))
     found = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
-    if config["share_statistics"] and (turns := step.turns):
+    if config["share_statistics"] and (turns := setup.turns):
         found += statistics.count_traffic(turns, rounds, state.model_state)
     if step.shared:
         leaves = step.shared_leaves(state.model_state)

@@ -39,7 +39,7 @@ from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Protocol, _accumulation
 from gossip_jax.spec._protocol import Correcting, Turns
 
-# Keys of `traced`, the programs' shared arguments, beside the traced settings.
+# Keys of `traced`, the programs' arguments, beside the traced settings.
 WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all
 FROZEN = "frozen"  # the task's frozen parameters, if it has any
 
@@ -70,15 +70,17 @@ class Shared(NamedTuple):
     rounds: gj.Round  # [K]
     absent: Array | None  # bool [K, W]: who skips which step; None if nobody can
     key: Array  # the run's
-    traced: Traced
+    settings: Traced  # the run's traced settings
+    common: Traced  # `WORKERS` and `FROZEN`, which runs that train together share
     varying: Traced | None = None  # float32 [K] of each traced setting that changes from step to step
 
     def traced_at(self, index: Array) -> Traced:
-        """Returns `traced` with the values of one step."""
-        return self.traced | _at(self.varying or {}, index)
+        """Returns all `traced` arguments, with the values of one step."""
+        return self.common | self.settings | _at(self.varying or {}, index)
 
 
-OVER_SEEDS = Shared._make((0, 0, 0, None, 0))  # the `in_axes` of runs that train together
+OVER_RUNS = Shared._make(None if name == "common" else 0 for name in Shared._fields)
+"""The `in_axes` of runs that train together."""
 
 
 class Apart(NamedTuple):
@@ -126,11 +128,11 @@ class Step:
     @functools.cached_property
     def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
         """The learning rate and the protocol, with placeholders for the traced settings."""
-        return self.parts(dict.fromkeys(self.config.traced, 1.0))
+        return self.parts(optimizer.placeholders(self.config))
 
     @property
     def turns(self) -> Turns | None:
-        """When a periodic protocol synchronises, and what it does in between. None for others."""
+        """None unless the protocol is periodic. For the steps of a run's period, see `Setup.turns`."""
         return self._parts[1].turns
 
     @property
@@ -186,7 +188,7 @@ class Step:
             lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
         return np.cumsum(np.asarray(lengths, np.int64))
 
-    def kinds_of_update(self, rounds: gj.Round, has_seeds: bool) -> dict[str, range | None]:
+    def kinds_of_update(self, rounds: gj.Round, is_group: bool) -> dict[str, range | None]:
         """Returns the variants of `update` to compile for these rounds, with the `counts` of each."""
         counts = rounds.num_routes
         if self.config.exchanges_apart:
@@ -197,7 +199,7 @@ class Step:
             return {"exchange": counts}
         if len(counts) == 1:
             return {"silent": None}
-        return {"silent": None, "exchange": counts if has_seeds else counts[1:]}
+        return {"silent": None, "exchange": counts if is_group else counts[1:]}
 
     def init(self, params: PyTree, model_state: PyTree, traced: Traced) -> WorkerState:
         """Returns the state before the first step."""
@@ -279,7 +281,7 @@ class Step:
 
     def no_gradient(self, state: WorkerState, shared: Shared) -> Gradient:
         """Returns a zero gradient, to which those of a step's micro-batches are added."""
-        learner = self.learner(shared.traced.get(FROZEN))
+        learner = self.learner(shared.common.get(FROZEN))
         return Gradient.zero(learner, state.params, state.model_state, len(self.values))
 
     def gradient(
@@ -311,7 +313,7 @@ class Step:
         micro_batch: Array,
     ) -> Gradient:
         """Returns a micro-batch's gradient for the worker at a `position`. It needs no worker axis."""
-        learner, worker = self.learner(shared.traced.get(FROZEN)), _worker(shared, position)
+        learner, worker = self.learner(shared.common.get(FROZEN)), _worker(shared, position)
         key = keys.derive(shared.key, Purpose.MODEL, shared.rounds.step[index], worker)
         parts, batch = self.config.training.accumulate, batch_at(batches, index)
         return accumulation.of_micro_batch(learner, parts, params, model_state, batch, key, micro_batch)
@@ -556,7 +558,7 @@ def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTr
 
 def _worker(shared: Shared, position: Array) -> Array:
     """Returns the ID from which the keys of the worker at a position on the axis are derived."""
-    return shared.traced[WORKERS][position] if WORKERS in shared.traced else position
+    return shared.common[WORKERS][position] if WORKERS in shared.common else position
 
 
 def _at(tree: PyTree, index: Array) -> PyTree:

@@ -27,7 +27,7 @@ class Timesheet(Stopwatch):
     """The stopwatch of a process, whose phases are the `ACTIVITIES`.
 
     A wait at one of the group's barriers counts as waiting for peers, in whichever activity it occurs.
-    Runs that train together share a timesheet, and are told apart by their seeds.
+    Runs that train together share a timesheet, and are told apart by a number, `run`.
 
     Attributes:
       of_workers: in an asynchronous run, each worker's `totals`, which are reported as a process's.
@@ -37,8 +37,8 @@ class Timesheet(Stopwatch):
         super().__init__(UNRECORDED)
         self._group, self._waited = group, group.seconds_waited
         self.of_workers: Sequence[Sequence[float]] | None = None
-        self._work = dict[int, Work]()  # by seed, since its last report
-        self._reported = dict[int, tuple[np.ndarray, np.ndarray]]()  # by seed, the totals at that time
+        self._work = dict[int, Work]()  # by run, since its last report
+        self._reported = dict[int, tuple[np.ndarray, np.ndarray]]()  # by run, the totals at that time
 
     @override
     def enter(self, phase: str) -> None:
@@ -61,22 +61,22 @@ class Timesheet(Stopwatch):
         self.enter(self.phase)
         return [self.spent[activity] for activity in ACTIVITIES]
 
-    def add(self, seed: int, work: Work) -> None:
+    def add(self, run: int, work: Work) -> None:
         """Counts steps that a run has taken."""
-        earlier = self._work.get(seed, Work())
-        self._work[seed] = Work._make(one + other for one, other in zip(earlier, work, strict=True))
+        earlier = self._work.get(run, Work())
+        self._work[run] = Work._make(one + other for one, other in zip(earlier, work, strict=True))
 
-    def report(self, seed: int, totals: Sequence[Sequence[float]]) -> Speed | None:
+    def report(self, run: int, totals: Sequence[Sequence[float]]) -> Speed | None:
         """Returns a run's speed since its last report, or None if it has taken no step since.
 
         Args:
-          seed: of the run.
+          run: identifies it.
           totals: those of each present process, by rank.
         """
-        if not (work := self._work.pop(seed, Work())).steps:
+        if not (work := self._work.pop(run, Work())).steps:
             return None
         now = np.array(totals), np.array(self.of_workers or totals)
-        before, self._reported[seed] = self._reported.get(seed, (0, 0)), now
+        before, self._reported[run] = self._reported.get(run, (0, 0)), now
         of_processes, of_workers = (np.maximum(now[index] - before[index], 0) for index in (0, 1))
         if self.of_workers:  # the driver scores and saves for all of them, while they train
             seconds = of_workers + of_processes * [one in ("scoring", "saving") for one in ACTIVITIES]

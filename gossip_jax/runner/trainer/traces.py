@@ -23,7 +23,7 @@ from gossip_jax._base import axis
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.util import retracing
+from gossip_jax.runner.util import retracing, xla
 
 Keep = Callable[[Hashable, Callable[[], Any]], Any]
 """Returns the result that is cached under a key, or makes it by calling the second argument."""
@@ -218,11 +218,13 @@ def keeper(scope: Hashable, for_process: bool) -> Keep:
 
 
 def compiled_once(
-    keep: Keep, code: Hashable, mapped: Mapped, *arguments: PyTree
+    keep: Keep, code: Hashable, mapped: Mapped, *arguments: PyTree, options: xla.Options | None = None
 ) -> jax.stages.Compiled:
     """Compiles a function for these arguments, or returns the program that is cached for its `code`."""
     shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments))
-    return keep((code, signature(arguments), *shardings), lambda: mapped.lower(*arguments).compile())
+    return keep(
+        (code, signature(arguments), *shardings), lambda: mapped.lower(*arguments).compile(options)
+    )
 
 
 @functools.lru_cache(MOST_KEPT)

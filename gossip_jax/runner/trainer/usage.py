@@ -61,7 +61,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         if not config["plain_task"]:
             return Usage(code=Unique())
         if task.optimizer is None:
-            return usage if optimizer.has_float64() else usage._replace(rate=None)
+            return usage._replace(rate=None)
     inner, trace_for = params, functools.partial(_trace, config, updates_per_epoch, loss)
     if task.wrapper is not None:
         with user_code("the task's wrapper"):
@@ -130,7 +130,9 @@ def _trace(
         _require_same_shapes(updates, params, state, first)
         return updates, state
 
-    scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.float32))
+    scalars = (
+        jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.result_type(float))
+    )
     traced = Trace(step, *scalars, params, params)
     _, (reads_value, *_) = traced.part(True)
     return _Trace(traced.result, reads_value, (*calls,), traced.code)
@@ -167,7 +169,7 @@ def _with_traced_rate(
 ) -> _Trace | None:
     """Returns the trace with an argument for the number, if one program can serve all rates."""
     try:
-        found = None if optimizer.has_float64() else trace(usage._replace(rate=None))
+        found = trace(usage._replace(rate=None))
     except Exception:  # whatever the user's code does with a number, and cannot do with a tracer
         return None
     return found if found and found[:-1] == with_number[:-1] else None

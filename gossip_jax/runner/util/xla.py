@@ -106,10 +106,10 @@ class Jits:
     def __init__(self) -> None:
         self._jitted: dict[object, Any] = {}
 
-    def __call__(self, function: Callable[..., Any], **options: Any) -> Any:
-        """Returns `jax.jit(function, **options)`. The options of the first call hold."""
+    def __call__(self, function: Callable[..., Any], *first: object, **options: Any) -> Any:
+        """Returns `jax.jit(function, **options)`, with its `first` arguments. The first call's hold."""
         if function not in self._jitted:  # JAX keeps programs for as long as the function lives
-            self._jitted[function] = jax.jit(functools.partial(function), **options)
+            self._jitted[function] = jax.jit(functools.partial(function, *first), **options)
         return self._jitted[function]
 
 

@@ -8,6 +8,7 @@ before that step, so that it affects nobody.
 """
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 import jax
@@ -18,7 +19,7 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery import restore, snapshots
 from gossip_jax.runner.storage.states import donor_of
-from gossip_jax.runner.trainer import corrections, layout, loop, measurements
+from gossip_jax.runner.trainer import corrections, layout, loop, measurements, run_groups
 from gossip_jax.runner.trainer.loop import Watch
 from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.setup import Setup, infinite
@@ -33,10 +34,10 @@ class Diverged(Stopped):
 
     exit_code = 1
 
-    def __init__(self, message: str, seed: int | None = None):
-        """`seed` identifies the run among those that train together."""
+    def __init__(self, message: str, checkpoints: Path | None = None):
+        """The folder of its `checkpoints` identifies the run among those that train together."""
         super().__init__(message)
-        self.seed = seed
+        self.checkpoints = checkpoints
 
 
 class Fault(NamedTuple):
@@ -64,7 +65,11 @@ def recover(journals: Sequence[Journal], began: Position, after: list[Progress])
       Diverged: --on-nan is stop, or all workers of a run diverged.
       OSError: a checkpoint cannot be written.
     """
-    pairs = zip(journals, after, strict=True)
+    setup, pairs = journals[0].setup, zip(journals, after, strict=True)
+    if len(after) > 1 and not any(journal.faults for journal in journals):  # one check for the group
+        together = after[0]._replace(state=run_groups.stacked(setup, after))
+        if not _nonfinite_workers(setup, together):
+            return after
     return [_restart(journal, _recover(journal, one, began)) for journal, one in pairs]
 
 
@@ -103,7 +108,7 @@ def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[P
         raise Diverged(
             f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
             f"needs its checkpoint of {last_change}, which is damaged or missing",
-            setup.config.training.seed,
+            journal.checkpoints.path,
         )
     if saved.position == began:
         return saved, False
@@ -233,7 +238,7 @@ class _Replay:
             journal.start_save(self._before._replace(state=state, shares=shares and shares.up_to(step)))
             journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after {self._before.position}"
-        raise Diverged(message, self._setup.config.training.seed)
+        raise Diverged(message, self._journal.checkpoints.path)
 
 
 def _restart(journal: Journal, progress: Progress) -> Progress:

@@ -73,7 +73,7 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
 
 
 def latest(journals: Sequence[Journal]) -> list[Progress]:
-    """Like `one_run`, for seeds that train together: they continue at their last common checkpoint."""
+    """Like `one_run`, for runs that train together: they continue at their last common checkpoint."""
     surveys = [_Survey(journal) for journal in journals]
     chosen = [survey.choose(plain_hint) for survey in surveys]
     while len(positions := {state.position for state in chosen}) > 1:  # stopped between their saves

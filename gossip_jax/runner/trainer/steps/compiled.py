@@ -19,7 +19,8 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.trainer.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.capacity import Memory, on_device
-from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Step, Tally
+from gossip_jax.runner.trainer.resident import Indexed
+from gossip_jax.runner.trainer.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.trainer.traces import Keep
 from gossip_jax.runner.util import awake, xla
@@ -47,9 +48,9 @@ class Compiled(abc.ABC):
     ):
         """Compiles for such arguments, or shapes with shardings, unless `keep` has the programs."""
         self._keep = keep
-        self._step, self._placement, self._has_seeds = step, placement, bool(inputs.shared.key.ndim)
+        self._step, self._placement, self._is_group = step, placement, bool(inputs.shared.key.ndim)
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
-        sharding = inputs.shared.traced["learning_rate"].sharding
+        sharding = inputs.shared.settings["learning_rate"].sharding
         self._index = jax.ShapeDtypeStruct((), np.int32, sharding=sharding)
         self._has_empty_leaves = any(0 in leaf.shape for leaf in jax.tree.leaves(state))
         self.programs: dict[str, jax.stages.Compiled] = {}
@@ -113,8 +114,9 @@ class Compiled(abc.ABC):
         The first argument is donated.
         """
         placement, first, last = self._placement, [0] * len(stacked), [None] * num_indices
-        if self._has_seeds:
-            function = jax.vmap(function, (*first, OVER_SEEDS, *last))
+        if self._is_group:
+            axes = (Indexed._make((None, 0)) if isinstance(one, Indexed) else 0 for one in stacked)
+            function = jax.vmap(function, (*axes, OVER_RUNS, *last))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
         held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
         mapped = over_workers(lambda *arguments: held[0](*arguments), (*first, None, *last), 0)
@@ -249,7 +251,7 @@ class Split(Compiled):
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
         total = self._compile_gradient(state, inputs)
-        for name, counts in self._step.kinds_of_update(inputs.shared.rounds, self._has_seeds).items():
+        for name, counts in self._step.kinds_of_update(inputs.shared.rounds, self._is_group).items():
             self._compile(name, self._update(counts), (state, tally, total), inputs.shared, 1)
 
     @override

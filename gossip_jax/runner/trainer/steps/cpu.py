@@ -14,7 +14,7 @@ from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.accumulation import Gradient
-from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Tally, trained_params
+from gossip_jax.runner.trainer.step import OVER_RUNS, Shared, Tally, trained_params
 from gossip_jax.runner.trainer.steps.compiled import Split
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
 
@@ -116,8 +116,8 @@ class ByRow(InPlace):
         """Compiles the gradient of one row of each device, and the program that stacks such rows."""
         placement, backward, zero = self._placement, self._step.backward, self._number(0)
         self._positions = placement.scatter(np.arange(placement.num_workers, dtype=np.int32))
-        if self._has_seeds:
-            backward = jax.vmap(backward, (0, 0, 0, None, OVER_SEEDS, None, None))
+        if self._is_group:
+            backward = jax.vmap(backward, (0, 0, 0, None, OVER_RUNS, None, None))
 
         def of_row(own: PyTree, row: Array, *rest: PyTree) -> Gradient:
             found = backward(*jax.tree.map(lambda leaf: leaf[row], own), *rest)

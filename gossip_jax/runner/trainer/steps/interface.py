@@ -14,7 +14,7 @@ from gossip_jax.runner.trainer.step import Shared, Tally
 class Carry(NamedTuple):
     """What each launch hands to the next.
 
-    If S seeds train together, stacked values are [W, S, ...], and shared ones but `traced` [S, ...].
+    If S runs train together, stacked values are [W, S, ...], and shared ones but `common` [S, ...].
     """
 
     state: WorkerState

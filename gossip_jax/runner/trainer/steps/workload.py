@@ -21,6 +21,8 @@ class Workload(NamedTuple):
     has_convolution: bool
     is_large: bool = False
     """Whether even an accelerator takes far longer for it than the host takes to launch it."""
+    workers_at_once: int = 1
+    """How many such workers it takes to fill a device."""
 
 
 def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
@@ -33,7 +35,10 @@ def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
     operations = sum(times * _operations(equation) for equation, times in found)
     is_small = operations <= _LIGHT_OPERATIONS and state_bytes <= _LIGHT_STATE
     is_large = operations > _LARGE_OPERATIONS or state_bytes > _LARGE_STATE
-    return Workload(is_small and not (has_convolution or is_unbounded), has_convolution, is_large)
+    if has_convolution or is_unbounded:
+        return Workload(False, has_convolution, is_large)
+    at_once = min(_LIGHT_OPERATIONS // max(operations, 1), _LIGHT_STATE // max(state_bytes, 1))
+    return Workload(is_small, has_convolution, is_large, at_once)
 
 
 def _operations(equation: JaxprEqn) -> int:

@@ -1,0 +1,185 @@
+"""Groups of runs that train in one program: which runs may form one, and how it is evaluated.
+
+A group's runs share their compiled steps and their length. They may differ in their seeds, their
+traced settings, their rounds and their shards. While they train, their states are stacked [W, S, ...].
+"""
+
+import copy
+from collections.abc import Hashable, Sequence
+from operator import itemgetter
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import PyTree
+
+from gossip_jax._base import axis
+from gossip_jax._training import metrics
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer import capacity, evaluation, plan, resident, scoring
+from gossip_jax.runner.trainer.evaluation import Evaluated
+from gossip_jax.runner.trainer.resident import Rows
+from gossip_jax.runner.trainer.scoring import Model, Scored
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import MeanReplica, Progress, Scores
+from gossip_jax.runner.trainer.traces import signature
+from gossip_jax.runner.util import xla
+
+_MAY_DIFFER = {
+    *("seed", "shards", "dirichlet_alpha", "init_from", "origin", "on_nan", "derived_defaults"),
+    *("p", "alpha", "period", "peers", "graph", "routes"),  # as far as the rounds keep their form
+    *("momentum", "optimizer_args"),  # as far as the program stays the same
+}
+_MOST_BY_DEFAULT = 64  # larger groups would keep a first result waiting for little gain
+
+
+def kind_of(setup: Setup) -> Hashable | None:
+    """Returns a key that is equal for runs that can train together, or None if the run cannot."""
+    config = setup.config
+    # These give each run its own launches, or change the graph of one run.
+    if config.exchanges_apart or config.faults.on_nan in ("isolate", "restart"):
+        return None
+    free = _MAY_DIFFER | config.traced.keys()
+    settings = {name: value for name, value in config.settings().items() if name not in free}
+    shapes = plan.form_of_rounds(setup), signature(setup.batches.batch)
+    averaged = config["share_statistics"] and config["period"]  # the host times that for all runs
+    sizes = setup.updates_per_epoch, data.number_of(setup.validation)
+    program = config.compiled(), setup.program.step.usage._replace(code=())
+    return config.source, program, repr(settings), shapes, sizes, averaged, config.varies("alpha")
+
+
+def default_size(setup: Setup) -> int:
+    """Returns how many runs like this one it takes to fill a device.
+
+    Code on the host may keep a state from call to call, so runs with a stream, a source or a controller
+    of the user's train alone.
+    """
+    if not setup.batches.is_in_memory or setup.config["controller"] is not None:
+        return 1
+    count = setup.program.workload(setup.batches.batch).workers_at_once
+    return min(max(count // setup.program.placement.workers_per_device, 1), _MOST_BY_DEFAULT)
+
+
+def stacked(setup: Setup, runs: Sequence[Progress]) -> WorkerState:
+    """Returns a copy of a group's states, [W, S, ...]. A single run's state stays as it is."""
+    if len(runs) == 1:
+        return runs[0].state
+    return setup.program.jit(_stack, compiler_options=xla.quick_to_compile())([x.state for x in runs])
+
+
+def unstacked(setup: Setup, state: WorkerState, count: int) -> list[WorkerState]:
+    """Inverts `stacked` for so many runs."""
+    if count == 1:
+        return [state]
+    if axis.is_on_cpu():  # a program would take longer to compile than all these copies take
+        on_host = jax.device_get(state)
+        rows = [jax.tree.map(itemgetter(np.s_[:, run]), on_host) for run in range(count)]
+        return setup.program.placement.scatter(jax.tree.map(copy.copy, rows))
+    unstack = setup.program.jit(_unstack, static_argnums=1, compiler_options=xla.quick_to_compile())
+    return unstack(state, count)
+
+
+def _stack(states: list[WorkerState]) -> WorkerState:
+    return jax.tree.map(lambda *leaves: jnp.stack(leaves, axis=1), *states)
+
+
+def _unstack(state: WorkerState, count: int) -> list[WorkerState]:
+    leaves, structure = jax.tree.flatten(state)
+    parts = [jnp.unstack(leaf, axis=1) for leaf in leaves]
+    return [structure.unflatten(part[run] for part in parts) for run in range(count)]
+
+
+class _Found(NamedTuple):
+    """The evaluation of a group, with a leading axis for its runs."""
+
+    of_workers: Scored  # [S, W, batches]
+    of_mean: Scored  # [S, batches]
+    distance: Array
+    are_equal: Array  # bool: whether all workers have the same model
+    mean: Model
+
+
+def evaluate(
+    setups: Sequence[Setup], runs: Sequence[Progress], sets: Sequence[PyTree]
+) -> Sequence[Evaluated | None]:
+    """Forms the mean replica of each run, and scores it and the workers on that run's set of examples.
+
+    That takes one launch. The result is None for each run if they must be evaluated one by one.
+    """
+    setup, distinct = setups[0], [*{id(one): one for one in sets}.values()]
+    if len(runs) == 1 or any(one.isolated for one in runs) or (rows := _rows(setup, distinct)) is None:
+        return [None] * len(runs)
+    size, program = data.number_of(sets[0]), setup.program
+    starts = np.array([size * [*map(id, distinct)].index(id(one)) for one in sets], np.int32)
+    options = xla.compiler_options(program.placement.devices[0].platform)
+    launch = program.jit(_evaluate, program.scorer, static_argnums=(4, 5), compiler_options=options)
+    models = stacked(setup, runs)
+    arguments = (models.params, models.model_state), rows, starts, program.frozen
+    found: _Found = launch(*arguments, size, setup.config.averages_statistics)
+    is_last = runs[0].epoch == setup.config.training.epochs  # only then is the mean replica kept
+    found = jax.device_get(found if is_last else found._replace(mean=(None, None)))
+
+    def of_run(run: int, setup: Setup) -> Evaluated:
+        own: _Found = jax.tree.map(lambda leaf: leaf[run], found)
+        of_mean = program.scorer.sums_of_stacked(own.of_mean)
+        workers = (jax.tree.map(lambda x, row=row: x[row], own.of_workers) for row in setup.workers)
+        sums = [of_mean if own.are_equal else program.scorer.sums_of_stacked(one) for one in workers]
+        *scores, of_mean = (evaluation.finished(setup, one) for one in (*sums, of_mean))
+        scored = Scores(evaluation.by_name(scores), of_mean=of_mean)
+        return Evaluated(MeanReplica(*own.mean, float(own.distance)), scored)
+
+    return [of_run(*pair) for pair in enumerate(setups)]
+
+
+def _rows(setup: Setup, sets: Sequence[PyTree]) -> Rows | None:
+    """Returns sets of examples laid end to end on the devices, if they can stay there."""
+    if (rows := setup.resident.get(sets[0], *sets)) is not None:
+        return rows
+    if isinstance(sets[0], data.LazyExamples) or setup.config.training.devices_per_worker > 1:
+        return None
+    program = setup.program
+    used = sum(program.memory[0]) if program.memory else 0
+    if not resident.fits(capacity.num_bytes(sets), capacity.free(program.local, setup.host, used)):
+        return None
+    rows = program.local.share(Rows.of(jax.tree.map(lambda *parts: np.concatenate(parts), *sets), 1))
+    setup.resident.put(rows, sets[0], *sets)  # the key differs from that of a run's own copy
+    return rows
+
+
+def _evaluate(
+    scorer: scoring.Scorer,
+    models: Model,
+    rows: Rows,
+    starts: Array,
+    frozen: PyTree,
+    size: int,
+    averages_statistics: bool,
+) -> _Found:
+    """Takes one run at a time, so that it needs no more memory for more runs."""
+
+    def of_run(own: tuple[Model, Array]) -> _Found:
+        (params, state), start = own
+        everyone = np.ones(scorer.workers.num_workers, bool)
+        same_params, same_state = evaluation.are_equal((params, state), everyone, 0)
+        mean = _mean_unless(same_params, params)
+        mean_state = _mean_unless(same_params & same_state if averages_statistics else True, state)
+        distance = jnp.where(same_params, 0, metrics.consensus_distance(params))
+
+        def score(model: Model, mean: Model, rows: Rows, start: Array, frozen: PyTree) -> PyTree:
+            return [scorer.all_batches(one, rows, start, size, frozen) for one in (model, mean)]
+
+        of_all = scorer.workers.map(score, (0, None, None, None, None))
+        of_workers, of_mean = of_all((params, state), (mean, mean_state), rows, start, frozen)
+        of_mean = jax.tree.map(lambda leaf: leaf[0], of_mean)
+        return _Found(of_workers, of_mean, distance, same_params & same_state, (mean, mean_state))
+
+    return lax.map(of_run, (jax.tree.map(lambda leaf: leaf.swapaxes(0, 1), models), starts))
+
+
+def _mean_unless(takes_first: Array | bool, stacked: PyTree) -> PyTree:
+    """Returns the first worker's values or the mean. A mean of equal values might be rounded."""
+    pairs = jax.tree.map(lambda leaf: leaf[0], stacked), metrics.mean_replica(stacked)
+    return jax.tree.map(lambda first, mean: jnp.where(takes_first, first, mean), *pairs)
