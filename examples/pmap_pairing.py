@@ -14,6 +14,7 @@ import optax
 import gossip_jax as gj
 
 NUM_WORKERS, P = 4, 1 / 4
+devices = (jax.devices() if jax.device_count() >= 4 else jax.devices("cpu"))[:4]  # GPUs, if enough
 optimizer = gj.decentralise(optax.sgd(0.05, momentum=0.5), gj.elastic_gossip(alpha=0.5))
 
 
@@ -32,7 +33,7 @@ def loss(params, x):
 
 
 # All workers get the same key (in_axes None), so they agree on the pairs without any message.
-@functools.partial(jax.pmap, axis_name="workers", in_axes=(0, 0, 0, None))
+@functools.partial(jax.pmap, axis_name="workers", in_axes=(0, 0, 0, None), devices=devices)
 def step(params, opt_state, x, key):
     """One step of one worker."""
     grads = jax.grad(loss)(params, x)
@@ -41,7 +42,7 @@ def step(params, opt_state, x, key):
 
 
 params = jax.random.normal(jax.random.key(0), (NUM_WORKERS, 3))  # every replica starts elsewhere
-opt_state = jax.pmap(optimizer.init)(params)
+opt_state = jax.pmap(optimizer.init, devices=devices)(params)
 print(f"consensus distance before: {gj.metrics.consensus_distance(params):.4f}")
 for t in range(1, 51):
     data_key, round_key = jax.random.split(jax.random.key(t))

@@ -11,7 +11,8 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import gossip_jax as gj
 
-mesh = jax.make_mesh((4,), ("workers",), axis_types=(AxisType.Auto,))
+devices = (jax.devices() if jax.device_count() >= 4 else jax.devices("cpu"))[:4]  # GPUs, if enough
+mesh = jax.make_mesh((4,), ("workers",), axis_types=(AxisType.Auto,), devices=devices)
 by_worker = NamedSharding(mesh, PartitionSpec("workers"))
 local = optax.sgd(0.05, momentum=0.5)
 per_worker = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 8))

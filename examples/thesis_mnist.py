@@ -1,6 +1,6 @@
 """The thesis's MNIST experiment, in plain JAX: python examples/thesis_mnist.py --data-dir DIR
 
-Each device is a worker, with its own replica of the MLP and its own shard of the data. Random pairs of
+Each worker has its own replica of the MLP and its own shard of the data. Random pairs of
 workers exchange their parameters by Elastic Gossip. DIR holds MNIST's four IDX files, or the folder
 mnist that tensorflow-datasets has prepared in the format array_record. Nothing is downloaded.
 """
@@ -29,8 +29,13 @@ W, BATCH_SIZE = args.workers, 128  # the batch of all workers together
 if W < 1 or BATCH_SIZE % W or args.epochs < 1 or not (0 <= args.p <= 1 and 0 <= args.alpha <= 1):
     parser.error("--workers must divide 128, --epochs be positive, and --p and --alpha from 0 to 1")
 jax.config.update("jax_num_cpu_devices", W)  # stand-ins, if there are no accelerators
-if jax.local_device_count() < W:
-    parser.error(f"--workers {W} needs as many devices; found {jax.local_device_count()}")
+
+
+def over_workers(function, in_axes=0):
+    """Gives each worker a device. With fewer GPUs than workers, all share the first."""
+    if jax.local_device_count() >= W:
+        return jax.pmap(function, "workers", in_axes=in_axes)
+    return jax.jit(jax.vmap(function, in_axes, axis_name="workers"))
 
 
 def read_idx(name, header):
@@ -118,12 +123,12 @@ try:
     (images, labels), test = read_mnist("train", BATCH_SIZE), jax.device_put(read_mnist("test", 1))
 except Exception as error:  # gzip, NumPy and tensorflow-datasets raise many kinds
     parser.exit(1, f"cannot read MNIST from {args.data_dir}: {error}\n")
-all_workers = jax.pmap(train_epoch, "workers", in_axes=(0, 0, 0, 0, None), donate_argnums=0)
+all_workers = over_workers(train_epoch, in_axes=(0, 0, 0, 0, None))
 rng, T = np.random.default_rng(args.seed), min(51_200, len(labels)) // BATCH_SIZE  # steps an epoch
 used = rng.permutation(len(labels))[: T * BATCH_SIZE].reshape(W, -1)  # the thesis holds out 8,800
-shards = jax.pmap(lambda *shard: shard)(images[used], labels[used])  # they stay on the devices
-params = jax.pmap(lambda images: model.init(init_key, images[:1]))(shards[0])  # all start equal
-state = params, jax.pmap(optimizer.init)(params)
+shards = over_workers(lambda *shard: shard)(images[used], labels[used])  # they stay on the devices
+params = over_workers(lambda images: model.init(init_key, images[:1]))(shards[0])  # all start equal
+state = params, over_workers(optimizer.init)(params)
 for epoch in range(args.epochs):
     order, start = rng.permuted(np.indices(used.shape)[1], axis=1), time.perf_counter()
     state = all_workers(state, *shards, order.reshape(W, T, -1), epoch * T + np.arange(1, T + 1))

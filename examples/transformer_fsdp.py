@@ -12,7 +12,8 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 import gossip_jax as gj
 
 WORDS, WIDTH, LENGTH, HALF = 16, 32, 16, 8
-mesh = jax.make_mesh((4, 2), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
+devices = (jax.devices() if jax.device_count() >= 8 else jax.devices("cpu"))[:8]  # GPUs, if enough
+mesh = jax.make_mesh((4, 2), ("workers", "data"), axis_types=(AxisType.Auto,) * 2, devices=devices)
 workers = gj.place(mesh=mesh)
 local = optax.adam(0.01)
 optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 4))

@@ -147,7 +147,7 @@ def with_faults(file, out):
             os._exit(7)
 
     before(sweep.EpochProgress, "update", fail)
-    before(sweep.Run, "of_seeds", crash)
+    before(sweep.Run, "of_table", crash)
     table(file, out, "--jobs", "2")
 
 

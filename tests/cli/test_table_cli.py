@@ -44,7 +44,7 @@ def fail(called) -> Callable[..., str]:
 BAD_INPUT = {
     "unknown row": (["--rows", "EG-5"], ["mnist_protocols has no row 'EG-5'", "AR-4, SW-1, NC-4"]),
     "no seed": (["--seeds", "0"], ["--seeds", "1 or more", "got 0"]),
-    "no seed at once": (["--seeds-at-once", "0"], ["--seeds-at-once", "1 or more", "got 0"]),
+    "no run at once": (["--runs-at-once", "0"], ["--runs-at-once", "from 1 to", "got 0"]),
     "no job": (["--jobs", "0"], ["--jobs", "auto, or from 1", "got 0"]),
     "negative epochs": (["--epochs", "-1"], ["--epochs", "1 or more", "got -1"]),
     "no epoch": (["--epochs", "0"], ["--epochs", "1 or more", "got 0"]),

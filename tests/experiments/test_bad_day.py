@@ -44,7 +44,7 @@ def thesis(folder, out, *flags):
     os.setpgid(0, 0)
     os.environ.pop("CUDA_VISIBLE_DEVICES", None)
     publish(folder / "mirror")
-    before(sweep.Run, "of_seeds", fail)
+    before(sweep.Run, "of_table", fail)
     Devices.of_jax, options.make_cpu_devices = lambda: Devices("gpu", len(visible())), lambda _: None
     named_tables.DIRECTORY, models.MLP = folder, ShallowMLP
     published._TIMEOUT, static_charts.write_png = PATIENCE, lambda *_: None

@@ -39,6 +39,7 @@ def run_programs(page, names):
     assert blocks(page, "python")
     with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):  # the defaults
         for block in blocks(page, "python"):
+            block = re.sub(r'jax.config.update\("jax_num_cpu_devices".*', "", block)  # they exist
             exec(compile(block, page, "exec"), names)
 
 

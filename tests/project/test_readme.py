@@ -42,8 +42,9 @@ def printed_by(program: str) -> list[str]:
 
 @pytest.mark.slow
 def test_example_prints_what_it_shows_under_pmap_vmap_and_a_placement():
-    assert PMAP in EXAMPLE
     ways = PMAP, f"jax.jit({PMAP.replace('pmap', 'vmap')})", "gj.place(4).map(step)"
+    assert ways[0] in EXAMPLE
+    assert ways[1] in EXAMPLE
     example = EXAMPLE + "assert abs(params - y).max() < 0.002, 'too close to a rounding edge'"
     assert printed_by("\n".join(example.replace(PMAP, way) for way in ways)) == WITH_GOSSIP * len(ways)
 

@@ -361,7 +361,7 @@ def records_in(out):
 def test_rows_share_a_first_phase_and_follow_its_changes(tmp_path):
     out = tmp_path / "table"
     later = {"cool": {"learning_rate": 0.002, "expand": {"init_from": ["first@3", "first"]}}}
-    found = table(out, {}, later, seeds=2, seeds_at_once=2, rows="cool").runs
+    found = table(out, {}, later, seeds=2, runs_at_once=2, rows="cool").runs
     settings = {"protocol": "all_reduce", "eval_every": 4, "seed": 1}
     source = train(tmp_path / "a", steps=10, keep_every=3, **settings)
     alone = train(

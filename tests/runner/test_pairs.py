@@ -139,9 +139,9 @@ class Life:
         def received(interrupts):
             return signal.SIGTERM if self.signals and self.step >= self.signals[0] else None
 
-        def tested(setup, progress):
+        def tested(setup, progress, known):
             self.state = jax.tree.map(np.array, progress.state)
-            return result(setup, progress)
+            return result(setup, progress, known)
 
         monkeypatch.setattr(setup, "Programs", lambda *_: programs)  # a resumed run compiles nothing
         monkeypatch.setattr(RunDirectory, "draw_shards", lambda *_: None)  # test_shards.py looks at it

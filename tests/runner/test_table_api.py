@@ -159,7 +159,7 @@ def test_an_interrupted_table_resumes_to_the_same_results(tmp_path):
 @slow
 def test_named_seeds_are_logged_and_keep_their_models(tmp_path, called):
     run = functools.partial(run_table, ONE_ROW, TASK, out=tmp_path)
-    results = run(seeds=[1, 3], seeds_at_once=2, keep_models=True, log="tensorboard")
+    results = run(seeds=[1, 3], runs_at_once=2, keep_models=True, log="tensorboard")
     assert [*results.runs["seed"]] == [1, 3]
     assert len([*tmp_path.glob("logs/*/*/seed-[13]/tensorboard/events*")]) == 2
     models = [results.model("A", seed) for seed in (1, 3)]
@@ -257,7 +257,7 @@ def test_a_failed_run_raises_after_the_others_have_finished(tmp_path):
         ([ONE_ROW], {}, "source must be a path"),
         (ONE_ROW, {"seeds": 0}, "`seeds` must be"),
         (ONE_ROW, {"seeds": [0, -1]}, "`seeds` must be .* a list of whole numbers"),
-        (ONE_ROW, {"callback": print, "seeds_at_once": 2}, "needs seeds_at_once=1"),
+        (ONE_ROW, {"callback": print, "runs_at_once": 2}, "needs runs_at_once=1"),
         (ONE_ROW, {"log": "aim"}, "`log` must be one of"),
         (ONE_ROW | {"seeds": 3}, {}, "give `seeds` when"),
         (ONE_ROW, {"jobs": 2}, "jobs must be 1"),

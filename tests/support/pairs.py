@@ -102,7 +102,8 @@ EXEMPT = {
     "chooses the data or the model, which the loop does not look into": (
         "dataset task task_args task_dir task_info task_object data_dir image_size "
         "text_file text_encoding text_field reader text_bytes augment "
-        "validation_examples train_examples dirichlet_alpha model width dropout context layers features"
+        "validation_examples train_examples dirichlet_alpha model width dropout context layers "
+        "features dtype"
     ),
     "changes only the arithmetic of one exchange, which tests/protocols compares with NumPy": (
         "variant phase start global_period slow_momentum slow_learning_rate fragments delay merge "

@@ -1,10 +1,11 @@
 """A pytest plugin that runs the programs of GPUs and TPUs.
 
 The cases of a test that is marked `every_platform` are traced for CPU, GPU and TPU in turn, and run on
-CPU devices. With `--real-devices` they run on the host's own, as `make test-devices` does.
+CPU devices, like all tests. With `--real-devices` they run on the host's own.
 """
 
 import collections
+import os
 
 import pytest
 
@@ -15,6 +16,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--real-devices", action="store_true", help="Trace for the host's devices, and print a summary."
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Hides the host's accelerators from the tests, and from the processes that they start."""
+    if not config.option.real_devices:
+        import jax
+
+        os.environ["JAX_PLATFORMS"] = "cpu"
+        jax.config.update("jax_platforms", "cpu")
 
 
 @pytest.fixture(autouse=True)

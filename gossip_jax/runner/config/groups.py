@@ -172,6 +172,10 @@ class ModelConfig:
     features: int = field(default=64, metadata=COMPILED)
     """Embedding size of the transformer, a multiple of 32."""
 
+    dtype: Literal["float32", "bfloat16"] = field(default="float32", metadata=COMPILED)
+    """The type in which the model computes its gradients. Parameters, the optimizer, exchanges and
+    scores stay in float32."""
+
 
 @dataclasses.dataclass(frozen=True)
 class TrainingConfig:

@@ -236,7 +236,6 @@ class Sweep:
                 elif len(batch) > 1 and (isinstance(error, DoesNotFitError) or is_out_of_memory(error)):
                     self._most_that_fit[backlog.kinds[batch[0].key][0]] = len(batch) // 2
                     self._report(Note(f"{label}: the memory is too small; now training fewer at once"))
-                    batches += self._groups(batch)
                 elif len(batch) > 1:
                     self._report(Note(f"{failure.warning()}; now training them one by one"))
                     batches += [[run] for run in batch]

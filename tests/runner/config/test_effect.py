@@ -190,6 +190,7 @@ CHANGES = {
     "dirichlet_alpha": (0.1, {"shards": "dirichlet"}),
     "width": (3, IMAGES),
     "dropout": (0.1, IMAGES),
+    "dtype": ("bfloat16", IMAGES | {"width": 16}),
     "workers": (2, {}),
     "epochs": (3, {}),
     "steps": (3, {}),

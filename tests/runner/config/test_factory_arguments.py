@@ -242,7 +242,7 @@ def test_seeds_that_train_together_each_have_their_key():
         rows = { A = { protocol = "mine.py:drawing" }, B = { protocol = "no_communication" } }
     """)
     cli.main(
-        ["table", "t.toml", "--backend", "vmap", "--no-cache", "--seeds", "2", "--seeds-at-once", "2"]
+        ["table", "t.toml", "--backend", "vmap", "--no-cache", "--seeds", "2", "--runs-at-once", "2"]
     )
     own, plain = (
         json.loads(path.read_text())["result"]["worker_distance"]

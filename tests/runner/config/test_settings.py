@@ -20,7 +20,6 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import (
     DEFAULTS,
     Config,
-    Resolved,
     TrainingConfig,
     names_of,
     names_that_may_change,
@@ -81,7 +80,7 @@ def test_a_protocol_with_a_static_period_is_compiled_for_each_period(programs, m
         summary="nothing yet",
         rounds="peers",
         traffic=lambda rounds, params, period: traffic.point_to_point(rounds, params),
-        options=(moving_rate(0.5), communication_period()),
+        options=(moving_rate(0.5), dataclasses.replace(communication_period(), is_traced=False)),
     )
     monkeypatch.setitem(SPECS, "patient", spec)
     config = resolve(Config(protocol="patient", backend="vmap"))
@@ -93,10 +92,17 @@ def test_a_protocol_with_a_static_period_is_compiled_for_each_period(programs, m
 
 
 def test_the_compiled_config_holds_only_settings_that_affect_the_program(programs):
-    config = Resolved(p=0.5, seed=3, alpha=0.1, period=8, backend="vmap")
-    assert config.compiled() == Resolved(backend="vmap")
-    easgd = dataclasses.replace(config, protocol="elastic_averaging")
-    assert easgd.compiled() == Resolved(backend="vmap", protocol="elastic_averaging", period=8)
+    def compiled(**settings):
+        return resolve(Config(backend="vmap", **settings)).compiled()
+
+    assert compiled(p=0.5, seed=3, alpha=0.1, period=8, momentum=0.5) == compiled()
+    diloco = {"protocol": "diloco", "optimizer": "adamw", "outer_momentum": 0.9, "clip": 1, "warmup": 5}
+    diloco["optimizer_args"] = {"weight_decay": 0.1, "b2": 0.95}
+    numbers = {"period": 8, "outer_learning_rate": 0.3, "outer_momentum": 0.5, "clip": 2, "warmup": 9}
+    numbers["optimizer_args"] = {"weight_decay": 0, "b2": 0.95}
+    assert compiled(**diloco | numbers) == compiled(**diloco)
+    for other in ({"outer_momentum": 0}, {"clip": 0}, {"warmup": 0}, {"optimizer_args": {"b2": 0.9}}):
+        assert compiled(**diloco | other) != compiled(**diloco)
 
 
 def test_protocols_that_need_all_workers_refuse_dropout_and_nan_recovery():

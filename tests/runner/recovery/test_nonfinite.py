@@ -368,7 +368,7 @@ def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poi
     shown = EpochProgress(Console(quiet=True), "seeds", setups[0])
     shown.update = lambda after: seen.append([epoch.progress.epoch for epoch in after])
     with redirected(log, said.append):
-        Run.of_seeds(setups, checkpoints).train(shown)
+        Run.of_table(setups, checkpoints).train(shown)
     assert seen == [[1, 1], [2, 2], [3, 3]]
     assert any("worker 1 became NaN or infinite at step 12, in epoch 2" in text for text in said)
 

@@ -65,15 +65,15 @@ def error_of(outlook):
     ("error", "code", "together"), [(TypeError("a bug"), 1, 1), (MemoryError("full"), 2, 2)]
 )
 def test_a_run_that_fails_spares_the_others(error, code, together, train, mirror, monkeypatch):
-    of_seeds = sweep.Run.of_seeds
+    of_table = sweep.Run.of_table
 
     def fail_seed_0(setups, *rest):
         if setups[0].config["seed"] == 0:
             raise error
-        return of_seeds(setups, *rest)
+        return of_table(setups, *rest)
 
-    monkeypatch.setattr(sweep.Run, "of_seeds", fail_seed_0)
-    outlook, done = train('A = { dataset = "mnist" }', seeds=2, seeds_at_once=together)
+    monkeypatch.setattr(sweep.Run, "of_table", fail_seed_0)
+    outlook, done = train('A = { dataset = "mnist" }', seeds=2, runs_at_once=together)
     found, message = error_of(outlook)
     assert (done, found, message[:10], str(error) in message) == (["A1"], code, "A seed 0: ", True)
 
@@ -86,7 +86,7 @@ def test_a_run_that_another_host_has_just_finished_is_not_trained_again(train, m
 
     train(row := 'A = { dataset = "mnist" }')
     monkeypatch.setattr(os, "stat", cached)
-    monkeypatch.delattr(sweep.Run, "of_seeds")
+    monkeypatch.delattr(sweep.Run, "of_table")
     outlook, _ = train(row)
     assert (outlook.has_missing_runs, outlook.failures) == (False, [])
 

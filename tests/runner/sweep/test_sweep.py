@@ -50,9 +50,9 @@ ROWS = {
 }
 
 
-def run_missing(runs, results, console, seeds_at_once=1, tables=(), **options):
+def run_missing(runs, results, console, runs_at_once=1, tables=(), **options):
     """Returns the outlook of a sweep in this process."""
-    settings = SweepOptions(out=results, seeds_at_once=seeds_at_once)
+    settings = SweepOptions(out=results, runs_at_once=runs_at_once)
     return command.train_here(
         settings, sweep.Plan(lambda: [runs], lambda: runs, tables), console, **options
     )
@@ -585,7 +585,7 @@ HEALTHY = 'B = { protocol = "no_communication" }'
 
 def test_a_run_that_diverged_has_no_record_and_the_others_finish(tmp_path):
     wanted, shown = runs(DIVERGING, HEALTHY, seeds=(0, 1)), io.StringIO()
-    outlook = run_missing(wanted, tmp_path, Console(file=shown, width=200), seeds_at_once=2)
+    outlook = run_missing(wanted, tmp_path, Console(file=shown, width=200), runs_at_once=2)
     with pytest.raises(Failed, match="A seed 0, A seed 1: diverged, and has no record") as failed:
         outlook.require_success()
     assert failed.value.exit_code == 1

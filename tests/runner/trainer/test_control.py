@@ -152,7 +152,7 @@ def test_seeds_that_train_together_each_follow_their_own_decisions(tmp_path):
             table,
             TASK,
             seeds=2,
-            seeds_at_once=count,
+            runs_at_once=count,
             out=tmp_path / f"{count}",
             backend="vmap",
             cache=False,

@@ -35,13 +35,16 @@ ACCURACY = Metric(
 )
 
 
-def classification(model: Any, dataset: Images, augment: bool = False) -> Learner:
+def classification(
+    model: Any, dataset: Images, augment: bool = False, dtype: str = "float32"
+) -> Learner:
     """Returns the initialisation, cross-entropy loss and accuracy of a classifier.
 
     Args:
-      model: a Flax module from float32 images [B, height, width, channels] and `train` to logits.
+      model: a Flax module from images [B, height, width, channels] and `train` to logits.
       dataset: gives the shape and the normalisation of the images.
       augment: whether to crop and flip training images at random.
+      dtype: of the training images, which the model computes in. It is scored in float32.
 
     Raises:
       ValueError: a label is out of range, which would make the loss NaN.
@@ -72,12 +75,14 @@ def classification(model: Any, dataset: Images, augment: bool = False) -> Learne
             image = random_crop_and_flip(augment_key, image)
         logits, model_state = model.apply(
             {"params": params, **model_state},
-            normalise(image),
+            normalise(image).astype(dtype),
             train=True,
             rngs={"dropout": key},
             mutable=list(model_state),
         )
-        losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch.label)
+        losses = optax.softmax_cross_entropy_with_integer_labels(
+            logits.astype(jnp.float32), batch.label
+        )
         return losses.mean(), (model_state, {})
 
     def score(params: Any, model_state: Any, examples: Examples) -> dict[str, Array]:
@@ -103,13 +108,13 @@ def own_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
     return _task(name, load, datasets.may_be_prepared(dataset), (*reads, "reader"))
 
 
-def _make(dataset: Images, model: str, augment: bool, **of_mlp: Any) -> Learner:
+def _make(dataset: Images, model: str, augment: bool, dtype: str, **of_mlp: Any) -> Learner:
     from gossip_jax.runner.tasks.images.models import make_model  # Flax is slow to import
 
     if 1 in dataset.train.image.shape[1:3] and (augment or model != "mlp"):
         setting = flag("augment", True) if augment else flag("model", model)
         raise ValueError(f"{setting} needs images, but the inputs of this dataset are flat features")
-    return classification(make_model(model, dataset.num_classes, **of_mlp), dataset, augment)
+    return classification(make_model(model, dataset.num_classes, **of_mlp), dataset, augment, dtype)
 
 
 def _task(
@@ -121,7 +126,7 @@ def _task(
         models=("mlp", *FIXED_WIDTH_MODELS),
         load=load,
         make=_make,
-        options=("model", "width", "dropout", "augment"),
+        options=("model", "width", "dropout", "augment", "dtype"),
         reads=reads,
         uses_data_dir=uses_data_dir,
         labels=lambda examples: examples.label,

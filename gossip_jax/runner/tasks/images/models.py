@@ -2,6 +2,8 @@
 
 With non-IID data, batch statistics differ between workers, and averaging replicas does not correct
 that. Decentralised methods are therefore usually compared on models without them.
+
+A model computes in the dtype of its input. Its parameters and the statistics of its norms are float32.
 """
 
 import functools
@@ -15,6 +17,7 @@ from jax import Array, lax
 from jax.nn.initializers import Initializer
 
 from gossip_jax._base.axis import is_on_cpu
+from gossip_jax._base.wire import at_least_float32
 from gossip_jax.runner.tasks.images.convolution import convolve
 from gossip_jax.runner.tasks.images.dense import multiply
 
@@ -40,7 +43,7 @@ class MLP(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """Maps float32 images [B, ...] to logits [B, num_classes]."""
+        """Maps images [B, ...] to logits [B, num_classes]."""
         x = images.reshape(images.shape[0], -1)
         x = nn.Dropout(min(self.dropout, 0.2), deterministic=not train)(x)
         for _ in range(3):
@@ -68,7 +71,7 @@ class PreActResNet18(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
+        """Maps images [B, height, width, channels] to logits [B, num_classes]."""
         normed = functools.partial(_normed_relu, scale_init=self.scale_init)
         x = _conv(images, self.width, size=3, init=self.kernel_init)
         for factor, stride in ((1, 1), (2, 2), (4, 2), (8, 2)):
@@ -93,7 +96,7 @@ class ResNet20(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
+        """Maps images [B, height, width, channels] to logits [B, num_classes]."""
         x = _conv(images, 16, size=3)
         for features, stride in ((16, 1), (32, 2), (64, 2)):
             for block_stride in (stride, 1, 1):
@@ -114,7 +117,7 @@ class VGG11(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
+        """Maps images [B, height, width, channels] to logits [B, num_classes]."""
         x = images
         for stage in ((64,), (128,), (256, 256), (512, 512), (512, 512)):
             for features in stage:
@@ -135,22 +138,24 @@ class EvoNormS0(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        """Maps float32 [B, h, w, channels] to the same shape."""
-        channels = x.shape[-1]
+        """Maps [B, h, w, channels] to the same shape."""
+        channels, dtype, x = x.shape[-1], x.dtype, at_least_float32(x)
         v, scale = (self.param(name, nn.initializers.ones, (channels,)) for name in ("v", "scale"))
         bias = self.param("bias", nn.initializers.zeros, (channels,))
         groups = x.reshape(*x.shape[:-1], min(_GROUPS, channels), -1)
         deviation = jnp.sqrt(groups.var(axis=(1, 2, 4), keepdims=True) + 1e-5)
         v, scale, bias = (one.reshape(1, 1, 1, channels) for one in (v, scale, bias))
         normed = (groups / deviation).reshape(x.shape)
-        return normed * nn.sigmoid(v * x) * scale + bias
+        return (normed * nn.sigmoid(v * x) * scale + bias).astype(dtype)
 
 
 def _normed_relu(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
     """A new batch norm and ReLU. Unlike in PyTorch, the running variance has no factor n / (n - 1)."""
-    if train and is_on_cpu():
+    if train and is_on_cpu() and x.dtype != jnp.bfloat16:
         return nn.relu(BatchNorm(scale_init)(x))
-    norm = nn.BatchNorm(not train, momentum=_MOMENTUM, epsilon=_EPSILON, scale_init=scale_init)
+    norm = nn.BatchNorm(
+        not train, momentum=_MOMENTUM, epsilon=_EPSILON, dtype=x.dtype, scale_init=scale_init
+    )
     return nn.relu(norm(x))
 
 
@@ -172,7 +177,7 @@ class PreActBlock(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array, train: bool) -> Array:
-        """Maps float32 [B, h, w, channels] to [B, ⌈h / stride⌉, ⌈w / stride⌉, features]."""
+        """Maps [B, h, w, channels] to [B, ⌈h / stride⌉, ⌈w / stride⌉, features]."""
         conv = functools.partial(_conv, features=self.features, init=self.kernel_init)
         out = self.normed(x, train)
         if self.stride != 1 or x.shape[-1] != self.features:
@@ -197,6 +202,7 @@ def _conv(
         strides=(stride, stride),
         padding=size // 2,
         use_bias=use_bias,
+        dtype=x.dtype,
         kernel_init=init,
         conv_general_dilated=convolve,
     )(x)
@@ -208,7 +214,9 @@ def _dense(x: Array, features: int, init: Initializer = _he_normal) -> Array:
     def uniform(key: Array, shape: tuple[int, ...], dtype: jax.typing.DTypeLike = jnp.float32) -> Array:
         return jax.random.uniform(key, shape, dtype, -bound, bound)
 
-    return nn.Dense(features, kernel_init=init, bias_init=uniform, dot_general=multiply)(x)
+    return nn.Dense(features, dtype=x.dtype, kernel_init=init, bias_init=uniform, dot_general=multiply)(
+        x
+    )
 
 
 # The thesis kept the defaults of PyTorch 0.3.1, in which a batch norm's scale starts uniform(0, 1).

@@ -43,7 +43,9 @@ _MULTIPLE = 240  # of training windows, so that 1 to 6, 8, 10, 12, 15 or 16 work
 _MAX_SCORED = 256  # windows held out of the text for validation, and for the test
 
 
-def language(dataset: Dataset, context: int, layers: int, features: int) -> Learner:
+def language(
+    dataset: Dataset, context: int, layers: int, features: int, dtype: str = "float32"
+) -> Learner:
     """Returns the initialisation, loss, metrics and sampler of a transformer.
 
     Args:
@@ -51,6 +53,7 @@ def language(dataset: Dataset, context: int, layers: int, features: int) -> Lear
       context: the context length, in bytes.
       layers: the number of blocks.
       features: the embedding size.
+      dtype: of the matrix products in training.
     """
     from gossip_jax.runner.tasks.text.transformer import Transformer  # Flax is slow to import
 
@@ -59,17 +62,17 @@ def language(dataset: Dataset, context: int, layers: int, features: int) -> Lear
     def init(key: Array) -> tuple[Any, Any]:
         return model.init(key, jnp.zeros((1, context), jnp.uint8))["params"], {}
 
-    def losses(params: Any, batch: Windows) -> Array:
+    def losses(model: Transformer, params: Any, batch: Windows) -> Array:
         """The mean loss of each window, float32 [B]."""
         logits: Any = model.apply({"params": params}, batch.text[:, :-1])
         targets = batch.text[:, 1:].astype(jnp.int32)
         return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean(axis=1)
 
     def loss(params: Any, model_state: Any, batch: Windows, key: Array) -> tuple[Array, Any]:
-        return losses(params, batch).mean(), (model_state, {})
+        return losses(model.clone(dtype=dtype), params, batch).mean(), (model_state, {})
 
     def score(params: Any, model_state: Any, examples: Windows) -> dict[str, Array]:
-        total = losses(params, examples).sum()
+        total = losses(model, params, examples).sum()
         return {LOSS.name: total, BITS.name: total / math.log(2)}
 
     def sample(params: Any, model_state: Any, key: Array) -> Array:
@@ -111,7 +114,7 @@ _SHAKESPEARE = TaskSpec(
     models=("transformer",),
     load=_load_shakespeare,
     make=language,
-    options=("context", "layers", "features"),
+    options=("context", "layers", "features", "dtype"),
     reads=("text_bytes", "context"),
     labels=lambda examples: examples.part,
     defaults={

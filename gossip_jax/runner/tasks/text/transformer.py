@@ -3,6 +3,7 @@
 import flax.linen as nn
 import jax.numpy as jnp
 from jax import Array
+from jax.typing import DTypeLike
 
 NUM_BYTES = 256
 _HEAD_SIZE = 32
@@ -16,11 +17,13 @@ class Transformer(nn.Module):
       features: the embedding size. Each attention head has 32 features, each MLP four times as many
         as the embedding.
       context: the longest input, in bytes.
+      dtype: of the matrix products. The residual stream and the norms are float32.
     """
 
     layers: int
     features: int
     context: int
+    dtype: DTypeLike = jnp.float32
 
     @nn.compact
     def __call__(self, text: Array) -> Array:
@@ -32,21 +35,22 @@ class Transformer(nn.Module):
         x = embed(text.astype(jnp.int32)) + positions[None, :length]
         mask = nn.make_causal_mask(text, dtype=jnp.bool_)
         for _ in range(self.layers):
-            x = Block(self.features)(x, mask)
-        return nn.Dense(NUM_BYTES, use_bias=False)(nn.LayerNorm()(x))
+            x = Block(self.features, self.dtype)(x, mask)
+        return nn.Dense(NUM_BYTES, use_bias=False, dtype=self.dtype)(nn.LayerNorm()(x)).astype(x.dtype)
 
 
 class Block(nn.Module):
     """Self-attention and an MLP, each with a layer norm before it and a residual connection."""
 
     features: int
+    dtype: DTypeLike = jnp.float32
 
     @nn.compact
     def __call__(self, x: Array, mask: Array) -> Array:
         """Maps [B, T, features] to the same shape; `mask` says which positions attend to which."""
         attention = nn.MultiHeadDotProductAttention(
-            num_heads=self.features // _HEAD_SIZE, use_bias=False
+            num_heads=self.features // _HEAD_SIZE, use_bias=False, dtype=self.dtype
         )
-        x = x + attention(nn.LayerNorm()(x), mask=mask)
-        hidden = nn.gelu(nn.Dense(4 * self.features)(nn.LayerNorm()(x)))
-        return x + nn.Dense(self.features)(hidden)
+        x = x + attention(nn.LayerNorm()(x), mask=mask).astype(x.dtype)
+        hidden = nn.gelu(nn.Dense(4 * self.features, dtype=self.dtype)(nn.LayerNorm()(x)))
+        return x + nn.Dense(self.features, dtype=self.dtype)(hidden).astype(x.dtype)
