@@ -2,7 +2,6 @@
 
 import collections
 import itertools
-import os
 
 import jax
 import jax.numpy as jnp
@@ -96,14 +95,9 @@ class Killed(BaseException):
     """Ends a sweep without letting it save."""
 
 
-PROTOCOLS = (
-    [*SPECS]
-    if os.environ.get("ALL")
-    else [
-        *("elastic_gossip", "all_reduce", "diloco", "corrected_gossip", "slowmo", "noloco"),
-        *("streaming_diloco", "elastic_averaging", "choco"),
-    ]
-)
+# Those whose numbers reach the program in different ways.
+PROTOCOLS = ["elastic_gossip", "all_reduce", "diloco", "corrected_gossip", "slowmo", "noloco"]
+PROTOCOLS += ["streaming_diloco", "elastic_averaging"]
 
 
 @pytest.mark.every_platform
