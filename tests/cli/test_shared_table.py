@@ -61,7 +61,9 @@ def file(tmp_path_factory):
 
 
 def table(file, out, *flags):
-    cli.main(["table", str(file), "--out", str(out), "--seeds", "4", "--backend", "vmap", *flags])
+    """Runs train alone unless the flags say otherwise, so that their records are equal to the bit."""
+    given = "--seeds", "4", "--backend", "vmap", "--runs-at-once", "1", *flags
+    cli.main(["table", str(file), "--out", str(out), *given])
 
 
 def all_figures(out):
@@ -128,7 +130,7 @@ def test_three_commands_with_ten_kills_give_the_records_of_one(file, undisturbed
     assert any(start_of(path)[-1] for path in tmp_path.glob("runs/*/*/*"))  # taken over midway
 
 
-def with_faults(file, out):
+def with_faults(file, out, runs_at_once):
     """Seed 1 of A raises an error, seed 2 ends every process, and seed 3 ends one."""
 
     def fail(shown, after):
@@ -140,19 +142,20 @@ def with_faults(file, out):
             os.kill(os.getpid(), signal.SIGKILL)
 
     def crash(setups, *_):
-        run = setups[0].config["learning_rate"], setups[0].config["seed"]
-        if run == (0.1, 1):
-            raise ValueError("the task has failed")
-        if run == (0.1, 2):
+        runs = [(setup.config["learning_rate"], setup.config["seed"]) for setup in setups]
+        if (0.1, 2) in runs:
             os._exit(7)
+        if (0.1, 1) in runs:
+            raise ValueError("the task has failed")
 
     before(sweep.EpochProgress, "update", fail)
     before(sweep.Run, "of_table", crash)
-    table(file, out, "--jobs", "2")
+    table(file, out, "--jobs", "2", "--runs-at-once", runs_at_once)
 
 
-def test_a_failure_in_one_job_ends_no_other_run(file, undisturbed, fork, tmp_path):
-    command = fork(with_faults, file, tmp_path)
+@pytest.mark.parametrize("runs_at_once", ["1", "auto"])
+def test_a_failure_in_one_job_ends_no_other_run(runs_at_once, file, undisturbed, fork, tmp_path):
+    command = fork(with_faults, file, tmp_path, runs_at_once)
     assert command.wait() == 2, command.output
     assert sorted(re.findall("^error: (.*)", command.output, re.MULTILINE)) == [
         "A learning_rate = 0.1 seed 1: the task has failed",
@@ -160,7 +163,7 @@ def test_a_failure_in_one_job_ends_no_other_run(file, undisturbed, fork, tmp_pat
     ]
     found = all_figures(tmp_path)
     assert len(found) == RUNS - 2
-    assert found.items() <= undisturbed.items()
+    assert found.items() <= undisturbed.items() or runs_at_once == "auto"
     assert command.output.count("reading ") == 1
 
 

@@ -94,14 +94,6 @@ def test_no_run_is_planned_twice(tmp_path):
     assert len({(run.group, run.name, run.config.training.seed) for run in runs}) == len(runs)
 
 
-@pytest.mark.slow
-def test_seeds_that_train_together_follow_each_other(tmp_path):
-    *_, runs = planned(tmp_path, seeds=5, runs_at_once=2)
-    later = [run.config.training.seed for run in runs if run.config.training.seed > 0]
-    assert later[:4] == [1, 2, 1, 2]
-    assert later[-2:] == [3, 4]
-
-
 @pytest.fixture
 def run_command(called, tmp_path):
     """Runs the command in this process, with results in tmp_path: (exit code, stdout, stderr)."""

@@ -96,7 +96,7 @@ def test_rows_that_differ_in_p_or_seed_compile_nothing_more_and_programs_are_fre
     }
     gc.disable()
     try:
-        run_table({"settings": SETTINGS, "rows": rows}, TASK, seeds=2, out=tmp_path)
+        run_table({"settings": SETTINGS, "rows": rows}, TASK, seeds=2, runs_at_once=1, out=tmp_path)
     finally:
         gc.enable()
     compiles, steps, held = zip(*seen, strict=True)

@@ -1,6 +1,7 @@
 """Trains the plan of a command that runs tables: in this process, or in those of `--jobs`."""
 
 import contextlib
+import dataclasses
 import io
 import math
 import os
@@ -193,7 +194,8 @@ def _train_in_jobs(
         with Interrupts(quiet, RESUME_HINT) as interrupts:
             shown = quiet if draws_bars else own
             of_job = command, job.skipped, max(map(len, divisions))
-            Sweep(plan, options, shown, report, deadline, should_stop, *of_job).run()
+            wanted = dataclasses.replace(options, runs_at_once=1) if job.trains_one_by_one else options
+            Sweep(plan, wanted, shown, report, deadline, should_stop, *of_job).run()
 
     outlook = Outlook()
     pool = Pool(work, outlook, console, deadline)

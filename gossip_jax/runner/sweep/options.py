@@ -115,7 +115,7 @@ class SweepOptions:
         _ = self.named_seeds
         counts = ("runs_at_once", self.runs_at_once, MAX_SEEDS), ("jobs", self.num_jobs, MAX_JOBS)
         for name, count, most in counts:
-            if count != "auto" and not 1 <= count <= most:
+            if count != "auto" and count not in range(1, most + 1):
                 raise ValueError(f"table: {flag(name)} must be auto, or from 1 to {most}; got {count}")
         check_steps_per_launch("table", self.steps_per_launch)
         logs.require_installed(self.log)

@@ -58,6 +58,7 @@ class Job:
       streak: its failures since it last finished a run.
       is_done: whether it has seen all runs end, or the deadline pass.
       is_retired: whether it gets no more runs.
+      trains_one_by_one: whether a process has died in a group, so that no run could be blamed.
     """
 
     share: Share
@@ -65,6 +66,7 @@ class Job:
     streak: list[Failure] = dataclasses.field(default_factory=list)
     is_done: bool = False
     is_retired: bool = False
+    trains_one_by_one: bool = False
     _died_in: set[Path] = dataclasses.field(default_factory=set)
 
     def note_death(self, failure: Failure) -> None:
@@ -187,8 +189,12 @@ class Pool:
         if job not in self._has_failed and (code != 0 or training is not None):
             label, runs, _ = training or ("", (), None)
             failure = Failure(label, runs, f"its process {children.how_it_ended(code)}", 1)
-            job.note_death(failure)
-            self._report(job, failure)
+            if len(runs) > 1:
+                job.trains_one_by_one = True
+                self._say(f"{failure.warning(job.share.name)}; now training one run at a time there")
+            else:
+                job.note_death(failure)
+                self._report(job, failure)
             if not runs:
                 self._say(f"warning: {job.share.name}: {failure.cause}")
         elif job not in self._has_failed:

@@ -177,14 +177,15 @@ class Sweep:
     def _groups(self, runs: Sequence[PlannedRun]) -> Iterator[list[PlannedRun]]:
         """Yields the runs in groups that can train together, in the order of each group's first run."""
         wanted = 1 if self._plan.callback else self._options.runs_at_once  # a callback may end a run
-        alike: dict[Hashable, list[PlannedRun]] = {}
+        alike: dict[tuple[int, Hashable], list[PlannedRun]] = {}
         for run in runs:
             kind, size = self._backlog.kinds.get(run.key, (None, 1))
-            size = min(size if wanted == "auto" else wanted, self._most_that_fit.get(kind, math.inf))
-            key = run.key if kind is None or size == 1 else (size, kind, _position(run, self._results))
-            alike.setdefault(key, []).append(run)
-        for key, found in alike.items():
-            count = max(math.ceil(len(found) / key[0]), self._jobs) if len(found) > 1 else 1
+            size = size if wanted == "auto" else wanted
+            size = 1 if kind is None else min(size, self._most_that_fit.get(kind, size))
+            key = run.key if size == 1 else (kind, _position(run, self._results))
+            alike.setdefault((size, key), []).append(run)
+        for (size, _), found in alike.items():
+            count = max(math.ceil(len(found) / size), self._jobs)
             yield from map(list, itertools.batched(found, math.ceil(len(found) / count), strict=False))
 
     def _claim(self, run: PlannedRun) -> Claim | None:

@@ -55,6 +55,13 @@ class Usage(NamedTuple):
 
 GRADIENTS_ONLY = Usage()
 _COUNTS = ("period", "warmup")  # the traced settings that are whole numbers
+_LOCAL = (
+    "learning_rate",
+    "warmup",
+    "clip",
+    "momentum",
+    "weight_decay",
+)  # the others are the protocol's
 
 
 def make_optimizer(
@@ -96,7 +103,7 @@ def make_parts(
     numbers = {name: like_a_number(value) for name, value in traced.items()}
     peak = usage.rate or numbers["learning_rate"]
     rate = learning_rate(compiled, peak, updates_per_epoch, numbers.get("warmup"))
-    options = {name: numbers[name] for name in compiled.spec.traced if name in numbers}
+    options = {name: value for name, value in numbers.items() if name not in _LOCAL}
     return rate, compiled.spec.build(**offered(compiled, rate, key) | options)
 
 

@@ -84,7 +84,7 @@ def programs(digits) -> Programs:
             patched.setattr(program, "make_learner", make_learner)
             return make_program(made, *arguments)
 
-    make_healthy, call.digests = program.make_learner, made.digests
+    make_healthy, call.digests, call.batches = program.make_learner, made.digests, made.batches
     return call  # pyright: ignore[reportReturnType]
 
 

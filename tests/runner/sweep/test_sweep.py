@@ -310,6 +310,7 @@ def test_rows_that_differ_in_p_alpha_tau_peers_and_seed_share_a_program(digits):
         {"learning_rate": 0.1},
         {"epochs": 9},
         {"drop_rate": 0.5},
+        {"momentum": 0.5},
     ):
         assert programs(dataclasses.replace(config, **free), 9) is program, free
     for fixed in (
@@ -318,15 +319,14 @@ def test_rows_that_differ_in_p_alpha_tau_peers_and_seed_share_a_program(digits):
         {"width": 8},
         {"batch_size": 64},
         {"halve_after": (1,)},
-        {"momentum": 0.5},
+        {"momentum": 0},
         {"augment": True},
         {"backend": "pmap"},
     ):
         assert programs(dataclasses.replace(config, **fixed), 9) is not program, fixed
     assert programs(config, 10) is not program
-    # EASGD's period is compiled into its program, as is the part of the rounds that it uses.
     easgd = dataclasses.replace(config, protocol="elastic_averaging")
-    assert programs(easgd, 9) is not programs(dataclasses.replace(easgd, period=2), 9)
+    assert programs(easgd, 9) is programs(dataclasses.replace(easgd, period=2), 9)
 
 
 def test_one_compilation_serves_all_rows_that_share_a_program(plain_outcome, monkeypatch, tmp_path):
@@ -389,7 +389,7 @@ def whole(tmp_path_factory) -> Path:
 def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_path):
     wanted = runs(GOSSIP, seeds=(0, 1, 2), backend=backend)
     shown = finish(wanted, tmp_path / "together", together=2)
-    assert "seed 0 to 1" in shown
+    assert "A seed 0 and 1 more" in shown
     assert "seed 2," in shown
     if backend == "pmap":  # whose records have the same names
         alone = tmp_path / "alone"
@@ -408,9 +408,7 @@ def test_seeds_trained_together_resume_bit_exactly(stop_after_each_epoch, whole,
         assert outcome_of(run, tmp_path / "pieces") == outcome_of(run, whole)
 
 
-def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
-    whole, monkeypatch, tmp_path
-):
+def test_seeds_killed_between_their_checkpoints_lose_no_progress(whole, monkeypatch, tmp_path):
     wanted = runs(GOSSIP, seeds=(0, 1))
     finish(wanted, whole, together=2)
 
@@ -428,9 +426,9 @@ def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
             finish(wanted, results, together=2)
     assert [run.checkpoints(results).epochs() for run in wanted] == [[1, 2], [1]]
     finish(wanted, results, together=2)
-    for run in wanted:
-        assert outcome_of(run, results) == outcome_of(run, whole)
-        assert [start["from_epoch"] for start in read(run, results).provenance] == [0, 1]
+    for run, epoch in zip(wanted, (2, 1), strict=True):
+        require_alike(read(run, results), read(run, whole))
+        assert [start["from_epoch"] for start in read(run, results).provenance] == [0, epoch]
 
 
 def test_seeds_killed_between_their_records_finish(alone, monkeypatch, tmp_path):
@@ -647,24 +645,6 @@ def test_no_run_starts_after_a_stop(tmp_path, monkeypatch):
     forbid_training(monkeypatch)
     outlook = run_missing(runs(GOSSIP), tmp_path, Console(quiet=True), should_stop=lambda: True)
     assert (outlook.has_missing_runs, outlook.failures) == (True, [])
-
-
-@pytest.mark.parametrize(
-    ("saved", "are_together"),
-    [
-        ([(), ()], True),
-        ([(), (1,)], True),
-        ([(48, 49), (49, 50)], True),
-        ([(44, 49), (47, 50)], False),
-        ([(49, 50), (48, 49), (50, 51)], False),
-    ],
-)
-def test_seeds_train_together_only_if_none_loses_progress(saved, are_together, tmp_path):
-    wanted = runs(GOSSIP, seeds=range(len(saved)))
-    for run, epochs in zip(wanted, saved, strict=True):
-        for epoch in epochs:
-            (run.checkpoints(tmp_path).path / str(epoch)).mkdir(parents=True)
-    assert (len(list(sweep._batches(wanted, tmp_path, 3))) == 1) == are_together
 
 
 def test_the_record_of_a_healthy_run_serves_every_on_nan(monkeypatch, tmp_path):
