@@ -20,10 +20,10 @@ install = $(BIN)/uv pip install --quiet --python $(BIN)/python $(addprefix --fin
 # Not every shell expands the ~ in `make thesis OUT=~/runs`.
 path = "$(1:~/%=$(HOME)/%)"
 install_for_accelerator = @for extra in $$($(BIN)/python -m experiments.accelerator); do $(MAKE) -s $(STAMP)-$$extra; done
-# Debian's and Colab's Pythons lack ensurepip, but may have a pip that can install itself elsewhere.
+# Debian's Python lacks ensurepip, but may have a pip that can install itself elsewhere.
 create_venv = @if $(PYTHON) -c 'import ensurepip' 2>/dev/null; then $(PYTHON) -m venv $(1); else \
 	$(PYTHON) -m venv --without-pip $(1) && $(PYTHON) -m pip --python $(1)/bin/python install --quiet pip || { \
-	echo "error: $(PYTHON) lacks ensurepip, so it cannot create $(1). On Debian, Ubuntu and Colab, run: apt-get install" \
+	echo "error: $(PYTHON) lacks ensurepip, so it cannot create $(1). On Debian and Ubuntu, run: apt-get install" \
 	"$$($(PYTHON) -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])'). Or name another: make PYTHON=python3.15" >&2; \
 	exit 1; }; fi
 

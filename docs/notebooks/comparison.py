@@ -7,8 +7,7 @@
 # # A table of the thesis, and one of your own
 #
 # This notebook installs gossip_jax, trains rows of the thesis's main table, and then compares protocols
-# on a Flax model of its own. It needs no checkout. It is meant for hosted notebooks too, but has not
-# been tried on Colab or Kaggle.
+# on a Flax model of its own. It needs a kernel with Python 3.14 or newer, and no checkout.
 #
 # ## Install
 #
@@ -40,7 +39,7 @@ for wheel in glob.glob("gossip_jax-*.whl"):
 # CPU. With `shortened = {}` they last the thesis's 100 epochs, and show beside its published scores.
 
 # %% tags=["parameters"]
-out = "runs"  # on a hosted notebook, choose a folder that outlives the session
+out = "runs"  # choose a folder that outlives the session
 rows = ["AR-4", "EG-4-0.031", "NC-4"]
 shortened = {"epochs": 4, "train_examples": 5120}
 seeds = 3  # of your own table, below

@@ -45,7 +45,7 @@ def executed(name: str) -> Any:
 
 
 def as_ipynb(name: str) -> str:
-    """Returns a notebook without output, in the format that hosted notebooks open."""
+    """Returns a notebook without output, in the format that Jupyter opens."""
     return jupytext.writes(jupytext.read(FOLDER / f"{name}.py"), "ipynb")
 
 

@@ -27,6 +27,7 @@ def warnings(setup: Setup) -> list[str]:
         _second_momentum,
         _disconnected,
         _period_too_long,
+        _warmup_too_long,
         _outer_momentum_overshoots,
         _weight_drains,
         _mixes_too_rarely,
@@ -86,6 +87,16 @@ def _period_too_long(setup: Setup) -> str | None:
         return None  # some protocols also communicate within a period
     return (
         f"{flag('period', period)} exceeds the run's {steps} steps: the workers will never communicate"
+    )
+
+
+def _warmup_too_long(setup: Setup) -> str | None:
+    warmup, steps = setup.config["warmup"], setup.batches.num_steps
+    if warmup <= steps or "warmup" in setup.config.unused:
+        return None
+    return (
+        f"the warm-up of {warmup} steps exceeds the run's {steps}, so the learning rate reaches only "
+        f"{steps / warmup:.2g} of its peak: give a shorter {flag('warmup')}"
     )
 
 
