@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import optax
 
+from gossip_jax._base.signatures import parameters_of
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.schedules.traffic import unknown as unknown_traffic
@@ -149,7 +150,7 @@ class Spec:
 
     @property
     def _arguments(self) -> Mapping[str, inspect.Parameter]:
-        return inspect.signature(self.make or self.factory).parameters
+        return parameters_of(self.make or self.factory)
 
     @property
     def name(self) -> str:
@@ -235,11 +236,11 @@ class Spec:
             has no default for it, or another one than the command line.
         """
         known = {option.name: option.default_for(rounds.num_workers) for option in self.options}
-        arguments = inspect.signature(self.factory).parameters
+        arguments = parameters_of(self.factory)
         if unknown := options.keys() - known.keys() - arguments.keys():
             has = f"it has {', '.join(known)}" if known else "it has none"
             raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {has}")
-        needed = [name for name in known if name in inspect.signature(self.traffic).parameters]
+        needed = [name for name in known if name in parameters_of(self.traffic)]
         for name in needed:
             is_unambiguous = name not in arguments or arguments[name].default == known[name]
             if name not in options and not is_unambiguous:
@@ -250,4 +251,4 @@ class Spec:
 
 
 def _takes_any_keyword(function: Callable[..., Any]) -> bool:
-    return any(one.kind is one.VAR_KEYWORD for one in inspect.signature(function).parameters.values())
+    return any(one.kind is one.VAR_KEYWORD for one in parameters_of(function).values())

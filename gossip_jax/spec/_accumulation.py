@@ -1,13 +1,14 @@
 """Support for gradient accumulation with `optax.MultiSteps` inside a protocol."""
 
 import copy
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import optax
 from jax import Array
+
+from gossip_jax._base.signatures import parameters_of
 
 _INTERNALS = ("_opt", "_every_k_schedule", "_should_skip_update_fn")
 
@@ -30,7 +31,7 @@ def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
 
 def tolerating_optimizer_step(update: Callable[..., Any]) -> Callable[..., Any]:
     """Keeps `optimizer_step=` from a user's `update` that takes no such argument."""
-    parameters = inspect.signature(update).parameters
+    parameters = parameters_of(update)
     if any(name == "optimizer_step" or one.kind is one.VAR_KEYWORD for name, one in parameters.items()):
         return update
     return lambda *args, optimizer_step=None, **extra_args: update(*args, **extra_args)

@@ -1,7 +1,6 @@
 """A user's own protocol, graph, schedule and so on: FILE.py:NAME, MODULE:NAME, or an object."""
 
 import functools
-import inspect
 import re
 from collections.abc import Callable, Mapping, Set
 from pathlib import Path
@@ -9,6 +8,7 @@ from types import FunctionType
 from typing import Any, Self
 
 import gossip_jax as gj
+from gossip_jax._base.signatures import parameters_of
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.util import retracing
@@ -72,7 +72,7 @@ def function(setting: str, reference: str, directory: Path | None) -> Callable[.
 
 def defaults_of(function: Callable[..., object]) -> dict[str, object]:
     """Returns the defaults of a function's arguments."""
-    declared = inspect.signature(function).parameters.values()
+    declared = parameters_of(function).values()
     return {one.name: one.default for one in declared if one.default is not one.empty}
 
 
@@ -85,7 +85,7 @@ def compressor_call(
     """
     found = find("compressor", reference, directory, Compressor)
     function = found if callable(found) else lambda: found
-    names, own = inspect.signature(function).parameters, defaults_of(function)
+    names, own = parameters_of(function), defaults_of(function)
     offered = {name: one for name, one in ours.items() if name not in own} | dict(given)
     return function, {name: one for name, one in offered.items() if name in names}
 

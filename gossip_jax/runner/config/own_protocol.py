@@ -13,6 +13,7 @@ import optax
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
+from gossip_jax._base.signatures import parameters_of
 from gossip_jax.exchange._fold import exchanges_once
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import compression_options
@@ -216,7 +217,7 @@ class OwnSpec(Spec):
         spec, arguments = self.arguments(**options)
         factory = spec.make or spec.factory
         try:
-            inspect.signature(factory).bind(**arguments)
+            inspect.Signature([*parameters_of(factory).values()]).bind(**arguments)
         except TypeError as error:
             raise ValueError(f"{what}: {error}; give {flag('protocol_args')} NAME=VALUE") from error
         with user_code(what):
@@ -250,7 +251,7 @@ class OwnSpec(Spec):
         """Calls a function of the user's spec with those of the factory's arguments that it takes."""
         spec, arguments = self.arguments(**options)
         arguments = own.defaults_of(spec.make or spec.factory) | options | arguments
-        if inspect.getfullargspec(function).varkw:
+        if any(one.kind is one.VAR_KEYWORD for one in parameters_of(function).values()):
             return function(*first, **arguments)
         return keywords.call(function, *first, **arguments)
 
@@ -279,7 +280,7 @@ def _traffic_of(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic:
 
 def parameters(spec: Spec) -> Mapping[str, inspect.Parameter]:
     """Returns those of the function that creates the protocol."""
-    return inspect.signature(spec.make or spec.factory).parameters
+    return parameters_of(spec.make or spec.factory)
 
 
 def states_dropout(spec: Spec) -> bool:

@@ -2,7 +2,6 @@
 
 import dataclasses
 import functools
-import inspect
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,6 +14,7 @@ import optax
 from jax import Array
 from jaxtyping import PyTree
 
+from gossip_jax._base.signatures import parameters_of
 from gossip_jax.runner.tasks import checks, sources
 from gossip_jax.runner.tasks.data import (
     Dataset,
@@ -65,7 +65,9 @@ class TaskInfo:
 
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values."""
-        return {"metrics": [*map(dataclasses.asdict, self.metrics)], "defaults": dict(self.defaults)}
+        names = [field.name for field in dataclasses.fields(Metric) if field.compare]
+        metrics = [{name: getattr(one, name) for name in names} for one in self.metrics]
+        return {"metrics": metrics, "defaults": dict(self.defaults)}
 
     @classmethod
     def from_json(cls, content: Any) -> TaskInfo:
@@ -192,7 +194,7 @@ def optimizer(
     """Builds the task's own optimizer with `optimizer_args`. ValueError if it does not take them."""
     made, given = task.optimizer, {}
     if arguments:
-        others = [*inspect.signature(made).parameters.items()][1:] if callable(made) else []
+        others = [*parameters_of(made).items()][1:] if callable(made) else []
         given = parse_arguments(flag("optimizer_args"), dict(others), arguments, "the task's optimizer")
     made = made(rate, **given) if callable(made) else made
     return _transformation(

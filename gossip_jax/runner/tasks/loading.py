@@ -21,6 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from gossip_jax._base.signatures import parameters_of
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
@@ -194,9 +195,7 @@ def _forget(sources: Sources) -> None:
 def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
     found = find(flag("task"), reference, directory, Task)
     if callable(found):
-        settings = parse_arguments(
-            flag("task_args"), inspect.signature(found).parameters, arguments, reference
-        )
+        settings = parse_arguments(flag("task_args"), parameters_of(found), arguments, reference)
         location = reference.rpartition(":")[0]
         with _beside(location, directory), noting_imports(), user_code(flag("task", reference)):
             found = found(**settings)
@@ -234,7 +233,7 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
             f"{setting}: there is no file {path}; if it has moved, give {flag('task_dir')}"
         )
     sources = Sources.of(path, path.parent)
-    name = f"_gossip_jax_task_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
+    name = f"{__package__}._files.{bytes(path).hex()}"  # by which other processes can import it
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
@@ -298,7 +297,7 @@ def parse_arguments(
     setting: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
 ) -> dict[str, Any]:
     """Converts NAME=VALUE to the keyword arguments of a user's function, or raises ValueError."""
-    rest = [one.annotation for one in parameters.values() if one.kind is one.VAR_KEYWORD]
+    rest = [str(one.annotation) for one in parameters.values() if one.kind is one.VAR_KEYWORD]
     settings: dict[str, Any] = {}
     for argument in arguments:
         name, equals, text = argument.partition("=")
@@ -306,8 +305,8 @@ def parse_arguments(
             names = f"takes {', '.join(parameters)}" if parameters else "takes none"
             raise ValueError(f"{setting} must be NAME=VALUE, and {reference} {names}; got {argument}")
         one = parameters.get(name)
-        is_text = one and (one.annotation in (str, "str") or isinstance(one.default, str))
-        if keywords.Verbatim in rest:
+        is_text = one and (one.annotation == "str" or isinstance(one.default, str))
+        if "keywords.Verbatim" in rest:
             settings[name] = text
             continue
         settings[name] = text if is_text else keywords.parse_value(text)

@@ -26,6 +26,8 @@ class Metric:
       format: format specification for the terminal.
       report_format: format specification for reports, of the value or the percentage. The default gives
         a percentage two decimals, and any other value four significant digits.
+      is_in_batch: whether it is defined within a batch, as a contrastive accuracy is. Its mean over
+        batches of `eval_batch_size` examples is then recorded, though that depends on the batches.
     """
 
     name: str
@@ -36,6 +38,8 @@ class Metric:
     has_perplexity: bool = False
     format: str = ".4g"
     report_format: str = _AUTOMATIC
+    # It only waives a check, so it is not stored, and runs with and without it are the same.
+    is_in_batch: bool = dataclasses.field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "label", self.label or self.name)

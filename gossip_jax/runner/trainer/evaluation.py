@@ -321,6 +321,7 @@ def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
         )
     elif inspection.is_loss_default_score(task):
         text += ". If the loss's mean over batches is the right score, give score=loss"
+    text += ". A score that is defined within a batch needs Metric(is_in_batch=True)"
     if config["strict_task"]:
         raise UserCodeError(
             f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "

@@ -1,6 +1,7 @@
 """Finds scores that would come out wrong when the results of several batches are combined.
 
-Without `finish`, a score must be a mean over examples; with it, a sum.
+Without `finish`, a score must be a mean over examples; with it, a sum. A metric that `is_in_batch` is
+exempt.
 
 If two batches exchange half of their examples, the total of a mean stays the same. One of the two holds
 copies of a single example, since F1 or a root would differ too little between two random batches. Each
@@ -52,13 +53,16 @@ def dependent_scores(
         means = sums[:, :-1] / np.where(sums[:, -1:], sums[:, -1:], 1)
         is_dependent |= _is_sum(means[1 : 1 + count], means[-count:], last_size / len(rows))
     metrics = scoring.recorded(program.scorer.metrics, _shapes_of_score(program, sample))
-    return [one.name for one, found in zip(metrics, is_dependent, strict=True) if found]
+    names = (one.name for one, found in zip(metrics, is_dependent, strict=True) if found)
+    return [name for name in names if name not in _in_batch(program)]
 
 
 def means_among_sums(
     program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
 ) -> list[str]:
     """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
+    if _in_batch(program):  # it is unknown from which of the sums `finish` computes those
+        return []
     sample, last_size = _sample(program, examples, seed)
     size = data.number_of(sample)
     fewer = last_size if last_size <= 0.9 * size else size // 2  # the first needs no further program
@@ -68,6 +72,10 @@ def means_among_sums(
     is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
     by_path = jax.tree.leaves_with_path(scoring.totals_of(is_mean, _shapes_of_score(program, sample)))
     return [f"score{jax.tree_util.keystr(path)}" for path, found in by_path if found.any()]
+
+
+def _in_batch(program: Program) -> set[str]:
+    return {one.name for one in program.step.config.task.own().metrics if one.is_in_batch}
 
 
 def _within(rows: range, size: int) -> set[int]:

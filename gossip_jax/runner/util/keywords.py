@@ -2,13 +2,14 @@
 
 import ast
 import functools
-import inspect
 import math
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Self
 
+from gossip_jax._base.signatures import parameters_of
+
 Verbatim = Annotated[Any, "verbatim"]
-"""Annotates the `**arguments` of a function that parses their values itself."""
+"""Spelled `keywords.Verbatim`, it annotates the `**arguments` of a function that parses them itself."""
 
 
 _WORDS = {"true": True, "false": False, "inf": math.inf, "-inf": -math.inf}
@@ -81,12 +82,12 @@ def require_as_given(setting: str, argument: str, read: object) -> None:
 
 def takes(function: Callable[..., Any], name: str) -> bool:
     """Returns whether the signature of a function names this argument, and nobody has bound it."""
-    return name in inspect.signature(function).parameters and not _is_bound(function, name)
+    return name in parameters_of(function) and not _is_bound(function, name)
 
 
 def has_default(function: Callable[..., Any], name: str) -> bool:
     """Returns whether a function has this argument, with a default."""
-    parameter = inspect.signature(function).parameters.get(name)
+    parameter = parameters_of(function).get(name)
     return parameter is not None and parameter.default is not parameter.empty
 
 

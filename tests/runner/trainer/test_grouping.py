@@ -134,6 +134,35 @@ def test_a_mean_over_unmasked_entries_is_accepted_with_its_count(dtype):
     assert not any(dependent(lambda **batch: {"loss": masked(batch, dtype)}, count=count))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_finish", [False, True], ids=["means", "finish"])
+def test_a_score_may_be_declared_as_defined_within_a_batch(has_finish, tmp_path):
+    def hits(batch):
+        nearest = abs(batch["guess"][:, None] - batch["y"][None]).argmin(axis=1)
+        return nearest == np.arange(len(nearest))
+
+    task = dataclasses.replace(
+        TASK,
+        score=lambda _, batch: {"hits": hits(batch).sum() if has_finish else hits(batch).mean()},
+        finish=(lambda totals: {"hits": totals["hits"] / 150}) if has_finish else None,
+        metrics=[runner.Metric(name="hits", is_higher_better=True)],
+    )
+    with pytest.raises(UserCodeError, match=r"Metric\(is_in_batch=True\)"):
+        runner.train(task, configured(epochs=2, out=tmp_path), quiet=True)
+    task = dataclasses.replace(task, metrics=[dataclasses.replace(task.metrics[0], is_in_batch=True)])
+    run = runner.train(task, runner.Config(resume=tmp_path), quiet=True)
+    batches = ({name: one[i : i + 64] for name, one in EXAMPLES.items()} for i in range(0, 150, 64))
+    assert run.scores["aggregate_hits"] == pytest.approx(np.hstack([*map(hits, batches)]).mean())
+
+
+@pytest.mark.slow
+def test_the_scores_beside_one_within_a_batch_are_still_checked():
+    def score(y, guess, **_):
+        return {"loss": y.max(), "f1": f1(guess, y)}
+
+    assert dependent(score, metrics=[runner.Metric(name="loss", is_in_batch=True)]) == [{"f1"}] * 5
+
+
 def predicting_from(step):
     """Returns a task whose F1 is 0 before a step."""
 
