@@ -138,7 +138,8 @@ def run(
 
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
     has_pairs = config.spec.needs_schedule or own.is_own(config["protocol"])
-    finished = supervise(train, processes, settings, out, Rescue(save, hint), overlaps, has_pairs)
+    rescue, is_branch = Rescue(save, hint), bool(config["init_from"])
+    finished = supervise(train, processes, settings, out, rescue, overlaps, has_pairs, is_branch)
     if finished:  # the processes have parted, so a failure or a delay affects no other
         _export(config, Path(finished), is_alone=True)
 

@@ -135,7 +135,7 @@ class _Coordinator:
         self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
         self._reports: dict[tuple[str, int], tuple[Report, float]] = {}  # with their expiry
         self._failures_in_a_row = 0
-        self._has_trained = False
+        self._has_trained = self._is_branch = False
         self._may_reconnect = False  # the last process that was lost may only have been cut off
         self._end_reason: str | None = None
         self._exit_deadline = math.inf
@@ -239,6 +239,7 @@ class _Coordinator:
             generation = 0 if self._has_trained else hello.generation  # it may be another coordinator's
             self._members[process] = _Member(connection, hello, route, now, hello.ready, generation)
             self._gpu_pools[process] = hello.gpu_pool
+            self._is_branch |= hello.is_branch
             return
         connection.try_send(Refused(refusal))
         connection.close()
@@ -474,6 +475,7 @@ class _Coordinator:
                 with_coordinator=with_coordinator,
                 joining=[process for process in processes if process not in holders],
                 has_trained=self._has_trained,
+                is_branch=self._is_branch,
                 proposal=self._proposal,
                 port=port,
                 pool_rank=pool.index(process),

@@ -41,7 +41,7 @@ class DistributedGroup(ProcessGroup):
         self.hosts = dict(zip(start.processes, start.hosts, strict=True))
         self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
         self.processes, self.snapshots = start.processes, snapshots
-        self.has_snapshots = len(start.joining) < self.size
+        self.has_snapshots, self.is_branch = len(start.joining) < self.size, start.is_branch
         self.newcomers = start.joining if self.has_trained and self.has_snapshots else ()
         if self.has_restarted:  # less than the others wait
             self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)

@@ -147,6 +147,7 @@ class Hello(Message, frozen=True, kw_only=True):
     trusts_network: bool  # whether the run may use public addresses
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
     ready: Ready
+    is_branch: bool = False  # whether it gives --init-from, which one process may do for all
 
     def __post_init__(self) -> None:
         if self.process >= self.num_processes:
@@ -218,6 +219,7 @@ class Start(Message, frozen=True, kw_only=True):
     pool_size: _Count
     reason: str  # why there is a new generation
     with_coordinator: tuple[_Count, ...] = ()  # the members on the coordinator's machine
+    is_branch: bool = False  # whether any process gave --init-from, even one that has left
 
 
 class Released(Message, frozen=True):

@@ -38,6 +38,7 @@ def supervise(
     rescue: Rescue | None = None,
     exchanges_on_cpu: bool = False,
     has_pairs: bool = True,
+    is_branch: bool = False,
 ) -> str | None:
     """Calls `train(group, proposal)`, and again in a new child process after every change of members.
 
@@ -53,6 +54,7 @@ def supervise(
       rescue: called in the supervisor if the coordinator's machine is lost.
       exchanges_on_cpu: whether the CPU devices communicate even beside accelerators, as for --overlap.
       has_pairs: whether two devices may exchange by themselves, as in gossip.
+      is_branch: whether this process gives --init-from.
 
     Returns:
       The result of the last call of `train`. By then, this process depends on no other.
@@ -73,7 +75,9 @@ def supervise(
         jax.config.update("jax_platforms", f"{platforms},cpu")  # JAX creates only those listed
     run_trainer = functools.partial(_run_trainer, train, options, exchanges_on_cpu, has_pairs)
     with reported(ValueError, OSError):
-        supervisor = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue)
+        supervisor = Supervisor(
+            run_trainer, options, shared_secret(), settings, proposal, rescue, is_branch
+        )
         code = supervisor.run()
     if code:
         raise SystemExit(code)

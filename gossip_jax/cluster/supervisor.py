@@ -116,6 +116,7 @@ class Supervisor:
         settings: Mapping[str, Any],
         proposal: str,
         rescue: Rescue | None = None,
+        is_branch: bool = False,
     ):
         """Creates a supervisor, without connecting it.
 
@@ -126,6 +127,7 @@ class Supervisor:
           settings: what must be equal in all processes.
           proposal: all trainers get the first process's proposal, in `Start.proposal`.
           rescue: called in this process, which must not use JAX's devices.
+          is_branch: whether this process gives --init-from.
         """
         assert options.process_id is not None
         assert options.num_processes is not None
@@ -140,6 +142,7 @@ class Supervisor:
             generation=0,
             name=f"process {options.process_id} (host {socket.gethostname()}, PID {os.getpid()})",
             settings=json.loads(json.dumps(dict(settings), default=str)),
+            is_branch=is_branch,
             proposal=proposal,
             on_lost=options.on_lost,
             peer_timeout=options.peer_timeout,

@@ -185,6 +185,16 @@ def halt(*peers: Peer, snapshots: Any = ()) -> None:
         peer.send(Ready(max(map(Position, snapshots), default=None), 1))
 
 
+def test_all_learn_that_a_process_which_has_left_gave_a_source(server):
+    first = server.connect(0, 2, min_processes=1)
+    second = server.connect(1, 2, min_processes=1, is_branch=True)
+    expect_all([first, second], Start)
+    second.close()
+    halt(first)
+    start = first.expect(Start)
+    assert (start.processes, start.is_branch) == ([0], True)
+
+
 def test_all_learn_the_members_and_the_first_proposal(server):
     for peer in [server.connect(process) for process in (1, 0)]:
         start = peer.expect(Start)

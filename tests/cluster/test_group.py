@@ -36,7 +36,7 @@ def enter_epoch(schedule: Any, theirs: Any = None) -> Any:
         return lambda: [value, theirs or value]
 
     start = SimpleNamespace(processes=[0, 1], names=NAMES, joining=[], generation=1, has_trained=False)
-    start.hosts = ["127.0.0.1"] * 2
+    start.hosts, start.is_branch = ["127.0.0.1"] * 2, False
     group = DistributedGroup(start, ProcessOptions("a:1", 2, 0), SimpleNamespace(post=post), None)
     with group.synchronised_epoch("program", schedule, "epoch 3"):
         return contributed[0]

@@ -5,8 +5,10 @@ import json
 import pytest
 
 from gossip_jax import runner
-from tests.cluster.test_distributed_runs import Run
+from gossip_jax.runner.util.address import free_port
+from tests.cluster.test_distributed_runs import TWO, Run, script
 from tests.cluster.test_separate_machines import RUN, machines
+from tests.support.commands import PATIENCE
 from tests.support.regression import assert_close
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
@@ -49,3 +51,16 @@ def test_four_workers_of_two_hosts_branch_into_six_three_and_four(fork, train_cl
     Run(fork, f"{STILL} --workers 4", "four", *hosts).finish(0, 0)
     for worker, replica in enumerate(replicas):
         assert_close(runner.load_model(tmp_path / "0/four", worker=worker), replica, tolerance=1e-7)
+
+
+def test_a_process_that_joins_with_another_source_is_refused(fork, train_cli, tmp_path):
+    source, connected = tmp_path / "source", tmp_path / "connected"
+    assert train_cli(*STILL.split(), "--workers", 2, "--out", source)[0] == 0
+    arguments = [*TWO.split(), "--out", str(tmp_path / "two"), "--num-processes", "2"]
+    arguments += ["--coordinator", f"localhost:{free_port()}", "--peer-timeout", str(PATIENCE)]
+    first = fork(script, {"pause": (3, connected)}, [*arguments, "--process-id", "0", "--without", "1"])
+    first.expect("(?s)starting with 1 of 2 processes.*paused")
+    late = [*arguments, "--process-id", "1", "--init-from", str(source)]
+    second = fork(script, {"connected": connected}, late)
+    assert (first.wait(), second.wait()) == (0, 2), first.output
+    second.expect("has already started from a new model, and not from what --init-from names")

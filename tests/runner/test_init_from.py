@@ -1,10 +1,14 @@
 """A run that starts from a stored one continues its replicas, optimizer and order of the data."""
 
+import collections
 import dataclasses
+import errno
 import functools
 import hashlib
 import json
+import os
 import shutil
+import types
 from typing import NamedTuple
 
 import jax
@@ -16,9 +20,14 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset
 from gossip_jax.runner.config import resolve
+from gossip_jax.runner.run import frontend
+from gossip_jax.runner.storage import checkpoints, leaves, records
+from gossip_jax.runner.storage.checkpoint_files import MetricBlocks
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.recovery import history, optimizer_state
 from gossip_jax.runner.storage.recovery.source import with_origin
 from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util.position import Position
 from tests.support import regression
 from tests.support.regression import X, assert_close, error
@@ -240,6 +249,141 @@ def test_the_names_of_the_parameters_do_not_decide_what_is_kept(tmp_path):
     assert_close(model(branch, task), model(whole, task), tolerance=0)
 
 
+class Own(NamedTuple):
+    number: jax.Array
+    moment: jax.Array
+
+
+def own_momentum(rate_at, start=0, advance=lambda number: number + 1):
+    """Returns an optimizer that reads its rate from a number in its state."""
+
+    def update(grads, state, params=None):
+        moment, number = optax.tree.add_scale(grads, 0.5, state.moment), advance(state.number)
+        return optax.tree.scale(-rate_at(number), moment), Own(number, moment)
+
+    return optax.GradientTransformation(
+        lambda params: Own(jnp.asarray(start), optax.tree.zeros_like(params)), update
+    )
+
+
+TO_ZERO = optax.linear_schedule(0.05, 0, 20)
+PLATEAU = optax.contrib.reduce_on_plateau(0.5, patience=1, rtol=0.9)
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(
+    ("optimizer", "restarted", "kept"),
+    [
+        (optax.chain(optax.adam(TO_ZERO), PLATEAU), ["ReduceLROnPlateauState"], {"count", "mu", "nu"}),
+        (optax.contrib.prodigy(TO_ZERO), ["ProdigyState"], set()),
+        (optax.contrib.momo_adam(TO_ZERO), ["MomoAdamState"], set()),
+        (optax.inject_hyperparams(optax.sgd)(0.1, 0.5), ["InjectStatefulHyperparamsState"], {"trace"}),
+        (optax.rprop(0.1), ["ScaleByRpropState"], set()),
+        (own_momentum(TO_ZERO), ["Own"], set()),
+        (own_momentum(lambda count: 0.99**count), ["Own"], set()),
+        (own_momentum(lambda rate: rate, 0.1, lambda rate: 0.99 * rate), ["Own"], set()),
+        (own_momentum(lambda count: 0.1 / (1 - 0.5**count)), [], {"number", "moment"}),
+        (optax.contrib.prodigy(), [], {"count", "exp_avg", "estim_lr"}),
+        (optax.contrib.muon(0.1), [], {"count", "mu", "nu"}),
+        (optax.contrib.schedule_free_sgd(0.1, 5), [], {"z", "weight_sum"}),
+    ],
+)
+def test_no_state_is_kept_that_may_carry_on_a_schedule_or_a_factor(optimizer, restarted, kept):
+    params = {"w": jnp.ones((6, 1)), "b": jnp.zeros(())}
+    task = dataclasses.replace(TASK, init=lambda key: params, optimizer=optimizer, defaults={})
+    task = dataclasses.replace(task, loss=lambda params, _: params["w"].sum(), score=None)
+    divided = optimizer_state.divided(regression.set_up(task, protocol="all_reduce"))
+    fields = {field for name in divided.optimizer for field in leaves.path_of(name)}
+    assert (divided.restarted, bool(fields)) == (restarted, bool(kept))
+    assert kept <= fields
+    assert not fields & {"scale", "step_count", "hyperparams"}
+
+
+@slow
+def test_a_branch_has_the_rate_that_its_settings_name_and_says_what_it_kept(tmp_path, capsys):
+    optimizer, stream = optax.chain(optax.trace(0.5), own_momentum(TO_ZERO), PLATEAU), InTurn(X / 4)
+    task = dataclasses.replace(on(stream), optimizer=optimizer, defaults={})
+    source = train(tmp_path / "a", task, protocol="all_reduce", steps=20)
+    config = configured(out=tmp_path / "b", protocol="all_reduce", steps=3, init_from=source)
+    branch = runner.train(task, config)
+    assert "state is kept, except for Own, ReduceLROnPlateauState," in capsys.readouterr().out
+    params = task.init(None)
+    state = optimizer.init(params)
+    for step, batch in enumerate(stream.batches(0, 1, 1, 23, 12, 0)):
+        state = (state[0], *optimizer.init(params)[1:]) if step == 20 else state
+        value, grads = jax.value_and_grad(error)(params, batch)
+        updates, state = optimizer.update(grads, state, value=value)
+        params = optax.apply_updates(params, updates)
+    assert_close(model(branch, task), params)
+
+
+def with_master_weights(inner):
+    def update(grads, state, params):
+        updates, after = inner.update(optax.tree.cast(grads, "float32"), *state[::-1])
+        weights = optax.apply_updates(state[0], updates)
+        return optax.tree.sub(weights, params), Own(weights, after)
+
+    def init(params):
+        return Own(weights := optax.tree.cast(params, "float32"), inner.init(weights))
+
+    return optax.GradientTransformation(init, update)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("wrapper", "dtype", "first", "second"),
+    [
+        (
+            with_master_weights,
+            "bfloat16",
+            {"protocol": "all_reduce"},
+            {"protocol": "local_sgd", "period": 2},
+        ),
+        (
+            lambda inner, learning_rate: optax.contrib.schedule_free(inner, learning_rate),
+            "float32",
+            {"protocol": "diloco", "period": 2, "outer_momentum": 0.0, "outer_learning_rate": 1.0},
+            {"protocol": "all_reduce"},
+        ),
+    ],
+    ids=["master weights", "schedule-free"],
+)
+def test_a_wrapper_and_its_optimizer_keep_their_state_under_another_protocol(
+    wrapper, dtype, first, second, tmp_path
+):
+    task = dataclasses.replace(  # all workers have the same gradient, so the protocol changes nothing
+        TASK,
+        init=lambda key: jnp.ones(2, dtype),
+        loss=lambda weights, batch: weights.astype("float32").sum(),
+        score=None,
+        wrapper=wrapper,
+    )
+    source = train(tmp_path / "a", task, steps=6, **first)
+    branch = train(tmp_path / "b", task, steps=2, init_from=source, **second)
+    assert started_from(branch)["kept"] == ["optimizer"]
+    found, expected = (
+        model(one, task) for one in (branch, train(tmp_path / "c", task, steps=8, **first))
+    )
+    assert_close(found.astype("float32"), expected.astype("float32"))
+
+
+@slow
+def test_outer_parameters_are_not_taken_for_those_beside_an_evaluated_model(tmp_path):
+    task = dataclasses.replace(TASK, eval_params=lambda params, state: params)
+    settings = {"protocol": "diloco", "outer_momentum": 0.5, "period": 4, "eval_every": 8}
+    source = train(tmp_path / "a", task, steps=8, keep_every=6, **settings)  # within a period
+    branch = train(
+        tmp_path / "b", task, steps=4, keep_every=1, init_from=f"{source.path}@6", **settings
+    )
+    outer = (
+        Checkpoints(run.path / "checkpoints")
+        .open(Position(0, step))
+        .arrays(".opt_state.state[1].params")
+        for run, step in ((source, 6), (branch, 1))
+    )
+    assert_close(*(one[".opt_state.state[1].params['w']"] for one in outer), tolerance=0)
+
+
 @pytest.fixture(scope="module")
 def gossiped(tmp_path_factory):
     """A run whose replicas differ."""
@@ -396,3 +540,92 @@ def test_a_row_starts_from_a_stored_run_and_anew_if_that_is_replaced(tmp_path):
     train(source, steps=2, learning_rate=0.02)
     table(out, {"init_from": source}, {})
     assert len(records_in(out)) == 2
+
+
+def test_a_run_whose_source_has_left_with_its_process_does_not_start_anew():
+    config, group = resolve(configured(task="task", task_object=TASK)), ProcessGroup()
+    group.is_branch = True
+    with pytest.raises(ValueError, match="has left before the run began"):
+        with_origin(config, config.load(), group)
+
+
+def go_on(source, steps):
+    runner.train(TASK, Config(resume=source, steps=steps), quiet=True)
+
+
+@slow
+@pytest.mark.parametrize("moment", ["scan", "link", "set_up"])
+def test_a_source_may_delete_its_checkpoint_while_a_branch_starts(moment, tmp_path, monkeypatch):
+    settings = {"protocol": "all_reduce", "eval_every": 2, "checkpoint_every": 1}
+    source = train(tmp_path / "a", steps=4, **settings)
+    longer = shutil.copytree(source, tmp_path / "longer")
+    go_on(longer, 10)
+    owner, name = {"scan": (Checkpoints, "own_notes"), "link": (Checkpoints, "link")}.get(
+        moment, (frontend, "set_up")
+    )
+    original, calls = getattr(owner, name), []
+
+    def after_more_training(*arguments, **options):
+        calls.append(None)
+        if len(calls) == 1 + (moment == "scan"):  # the source's last checkpoint is its second
+            shutil.rmtree(source.path / "checkpoints" / "2")
+            shutil.copytree(longer / "checkpoints" / "5", source.path / "checkpoints" / "5")
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, after_more_training)
+    branch = train(tmp_path / "b", init_from=source, **settings, **STILL)
+    step = {"scan": 2, "link": 10, "set_up": 4}[moment]
+    assert (branch.record.settings["origin"]["step"], started_from(branch)["folder"]) == (
+        step,
+        str(source.path),
+    )
+    assert_close(model(branch), model(train(tmp_path / "c", steps=step, **settings)), tolerance=1e-7)
+    assert not [*branch.path.glob(".*source*")]
+
+
+@slow
+def test_all_runs_of_a_table_start_from_one_step_of_a_run_that_goes_on(tmp_path, monkeypatch):
+    def no_links(*paths):
+        raise OSError(errno.EXDEV, "another disk")
+
+    source, out = train(tmp_path / "a", steps=4, eval_every=2), tmp_path / "table"
+    first, later = {"init_from": source, "steps": 4}, {"clipped": {"init_from": source, "clip": 1e6}}
+    longer = shutil.copytree(source, tmp_path / "longer")
+    go_on(longer, 12)
+
+    def advance(metrics):
+        if longer.exists():
+            shutil.rmtree(source)
+            longer.rename(source)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoints, "os", types.SimpleNamespace(**vars(os) | {"link": no_links}))
+        losses = table(out, first, later, callback=advance).runs["aggregate_loss"]
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+    before = records_in(out)
+    with pytest.warns(UserWarning, match=r"start from step 4 of .*a@12"):
+        table(out, first, later, seeds=2)
+    assert before.items() < records_in(out).items()
+    assert [records.read(path).settings["origin"]["step"] for path in records_in(out)] == [4] * 4
+
+
+@slow
+def test_branching_and_resuming_read_each_kept_checkpoint_once(tmp_path, monkeypatch):
+    settings = {"protocol": "all_reduce", "eval_every": 1, "validate_every": 1}
+    source, counts = train(tmp_path / "a", steps=40, keep_every=1, **settings), collections.Counter()
+
+    def count(owner, name, weight=lambda *_: 1):
+        original = getattr(owner, name)
+
+        def counted(*arguments):
+            counts[name] += weight(*arguments)
+            return original(*arguments)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count(Checkpoints, "_folders")
+    count(MetricBlocks, "with_earlier")
+    count(history, "_beyond", lambda _, others: len(others) / 40)
+    train(tmp_path / "b", init_from=source, **settings, **STILL)
+    go_on(source, 41)
+    assert max(counts.values()) < 30, counts  # passes over all checkpoints, or over all metrics

@@ -5,6 +5,7 @@ import functools
 import json
 import os
 import re
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,7 @@ from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util import cache, children, strict_json
 from gossip_jax.runner.util.cli import DoesNotFitError, make_cpu_devices, new_path
-from gossip_jax.runner.util.files import lock_directory, make_directory
+from gossip_jax.runner.util.files import LOCK, lock_directory, make_directory
 from gossip_jax.runner.util.grids import UNKNOWN, percent
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 from gossip_jax.runner.util.messages import log
@@ -192,7 +193,10 @@ def prepare(
         log.info(line)
     dataset = config.load()
     on_phase("compiling")
-    setup = set_up(with_origin(config, dataset, group, _begun(out, group)), dataset, group=group)
+    of_source = out.absolute() / f"{LOCK}.source-{group.processes[group.rank]}"  # it is not in the way
+    held.callback(shutil.rmtree, of_source, ignore_errors=True)
+    branched = with_origin(config, dataset, group, _begun(out, group), of_source)
+    setup = set_up(branched, dataset, group=group)
     require_same_data(setup)
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:

@@ -26,7 +26,14 @@ from gossip_jax.runner.storage import checkpoint_files, leaves
 from gossip_jax.runner.storage.checkpoint_files import CONFIRMED, FORMAT, MetricBlocks
 from gossip_jax.runner.storage.migrations.checkpoints import upgrade_leaves, upgrade_notes
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.files import brief, copy_contents, past_stale_handles, reason, sync
+from gossip_jax.runner.util.files import (
+    brief,
+    copy_contents,
+    files_below,
+    past_stale_handles,
+    reason,
+    sync,
+)
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
@@ -165,6 +172,11 @@ class Checkpoints:
         self.finish()
         return sorted({part for at, part in self._folders().values() if at == _position(position)})
 
+    def contents(self) -> list[tuple[Position, str]]:
+        """Returns the position and the name of every part, in order. Raises like `positions`."""
+        self.finish()
+        return sorted({*self._folders().values()})
+
     def save(
         self, position: At, state: Any, notes: dict[str, Any], spared: Collection[Position] = ()
     ) -> None:
@@ -227,6 +239,10 @@ class Checkpoints:
         """
         self.finish()
         checkpoint = self._open(_position(position), part, with_arrays)
+        with _reading(checkpoint.path):
+            checkpoint = dataclasses.replace(
+                checkpoint, notes=self._blocks.with_earlier(checkpoint.notes)
+            )
         if checkpoint.notes.get("gaps"):
             # Without its score, a checkpoint would not rank, and the next save would delete it.
             metrics = [*self._own_metrics(checkpoint.position), *checkpoint.notes["metrics"]]
@@ -237,10 +253,10 @@ class Checkpoints:
     def _own_metrics(self, before: Position) -> list[dict[str, Any]]:
         """Returns the last validation of each earlier checkpoint, which is in its own notes."""
         found = list[dict[str, Any]]()
-        for position, part in sorted({*self._folders().values()}):
+        for position, part in self.contents():
             if position < before:
                 with contextlib.suppress(DamagedCheckpointError):
-                    found += self._open(position, part, with_arrays=False).notes["metrics"][-1:]
+                    found += self.own_notes(position, part)["metrics"][-1:]
         return found
 
     def _open(self, position: Position, part: str, with_arrays: bool) -> Checkpoint:
@@ -264,11 +280,27 @@ class Checkpoints:
 
         with _reading(path):
             notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), number, previous)
-            return Checkpoint(path, position, number, self._blocks.with_earlier(notes))
+            return Checkpoint(path, position, number, notes)
 
     def notes(self, position: Position, part: str) -> dict[str, Any]:
         """Returns the notes alone, which is quick for a model of any size. Raises like `open`."""
         return self.open(position, part, with_arrays=False).notes
+
+    def own_notes(self, position: Position, part: str) -> dict[str, Any]:
+        """Like `notes`, without the earlier metrics, which take longer to read as the run grows."""
+        return self._open(position, part, with_arrays=False).notes
+
+    def link(self, position: Position, part: str, other: Checkpoints) -> None:
+        """Gives another directory a part, by hard links or else as a copy. Raises OSError."""
+        name = folder_name(position, part)
+        source = self._locate(name)
+        for file in files_below(source):
+            copy = other.path / name / file.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                os.link(file, copy)
+            except OSError:
+                shutil.copyfile(file, copy)
 
     def confirm(self, position: Position) -> None:
         """Marks a checkpoint's parts: all processes have saved theirs."""

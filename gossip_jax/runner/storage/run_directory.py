@@ -368,9 +368,9 @@ class RunDirectory:
 
     def _saved_settings(self) -> Iterator[dict[str, Any]]:
         checkpoints = self.checkpoints
-        for position in checkpoints.positions():
+        for position, part in checkpoints.contents():
             with contextlib.suppress(ValueError):
-                yield checkpoints.notes(position, checkpoints.parts(position)[0])["settings"]
+                yield checkpoints.own_notes(position, part)["settings"]
 
 
 def _parse_metrics(line: bytes) -> EpochMetrics | None:

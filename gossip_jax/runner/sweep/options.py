@@ -17,6 +17,7 @@ from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.config.validation import check_steps_per_launch
 from gossip_jax.runner.storage import logs
+from gossip_jax.runner.storage.recovery.source import held_for_table
 from gossip_jax.runner.sweep.planned_run import PlannedRun, model_path
 from gossip_jax.runner.sweep.table import TUNING_SEED, Row, Table, best_choice
 from gossip_jax.runner.util import cache, escaping
@@ -211,9 +212,21 @@ class SweepOptions:
         branches = [one for one in table.rows if (of := table.source_of(one)) and of.label == row.label]
         steps = {step for one in branches if (step := self._step_of(one, config))}
         config = Resolved.unchecked(
-            config, keep_steps=sorted(steps), init_folders=table.folders_of(row)
+            config, keep_steps=sorted(steps), init_folders=self.folders_of(table, row)
         )
         return PlannedRun(label, table.group, name, config, choice, (*old_names,), None, bool(branches))
+
+    def folders_of(self, table: Table, row: Row) -> tuple[str, ...]:
+        """Returns the folders with the one checkpoint that a row's `init_from` stands for."""
+        if not (given := table.folders_of(row)) or table.source_of(row):
+            return given
+        if (key := (given, self.out / "sources" / table.group)) not in self._held:
+            self._held[key] = held_for_table(row.config, *key)
+        return self._held[key]
+
+    @functools.cached_property
+    def _held(self) -> dict[tuple[tuple[str, ...], Path], tuple[str, ...]]:
+        return {}
 
     def config_of(self, row: Row) -> Resolved:
         """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""

@@ -103,8 +103,9 @@ class Matcher:
             now = source.record_path(self._options.out).parent.name
             is_comparable = Length.of(run.settings) == Length.of(self._options.config_of(row))
             return run._replace(has_other_source=is_comparable and then != now)
+        folders = self._options.folders_of(table, row)
         try:
-            found = Source(Resolved.unchecked(row.config, init_folders=table.folders_of(row)))
+            found = Source(Resolved.unchecked(row.config, init_folders=folders))
         except ValueError, OSError:  # it may have been deleted since
             return run
         origin = run.config["origin"]

@@ -45,6 +45,7 @@ class ProcessGroup:
       has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
       snapshots: where to put the state at each pause; None without a supervisor.
       has_snapshots: whether any process holds one from an earlier generation.
+      is_branch: whether any of several processes gave `--init-from`, even one that has left.
       newcomers: the processes that are joining a run under way, which continues if they fail.
       lock_timeout: seconds that a lost process has to release the run's directory; None if none is
         lost.
@@ -60,6 +61,7 @@ class ProcessGroup:
     has_trained: bool = False
     snapshots: SnapshotStore | None = None
     has_snapshots: bool = False
+    is_branch: bool = False
     newcomers: Sequence[int] = ()
     lock_timeout: float | None = None
     division: Sequence[int] = ()

@@ -37,7 +37,7 @@ class Machine:
 
     def held(self):
         on_disk = history.on_disk(self.checkpoints, self.number, len(ALL), [self.number], pytest.fail)
-        return on_disk + history.in_memory(self.memory, self.number, len(ALL))
+        return [*on_disk, *history.in_memory(self.memory, self.number, len(ALL))]
 
     def exportable(self, pattern="**/checkpoints"):
         """Yields the work in each checkpoint, as `export` reads it."""

@@ -1,8 +1,9 @@
 """The first state of a run with `--init-from`: the source's replicas, and the other state that fits.
 
 The code of the source is not run, so its leaves are known only by their names. The position of an
-optimizer's state in a chain depends on the protocol and on clipping. So a state is divided into
-**components**, the entries of its chains, and those are matched by their fields, shapes and order.
+optimizer's state in a chain, and that of a wrapper, depend on the protocol and on clipping. So a state
+is divided into **components**, those of its transformations, which are matched by their fields, shapes
+and order.
 """
 
 import re
@@ -12,27 +13,26 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.tree_util import keystr
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, portable
 from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.leaves import Arrays
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS
-from gossip_jax.runner.storage.recovery import agreement
+from gossip_jax.runner.storage.recovery import agreement, optimizer_state
 from gossip_jax.runner.storage.recovery.source import Source
 from gossip_jax.runner.trainer import layout, randomness
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
 from gossip_jax.runner.trainer.state import Progress
-from gossip_jax.runner.trainer.step import Apart, Trained
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 """The stored leaves of a part of the new run's state, by name."""
 
-_COMPONENT = re.compile(r"\.opt_state(?:\[\d+\]|\.state\b)*")  # `state` is of `Trained` or `Apart`
-# These fields follow a schedule or hold a message in flight, and start anew with the count of steps.
+_POSITION = re.compile(r"\[\d+\]|\.state\b")  # `state` is of `Trained` or `Apart`
+_LAST_FIELD = re.compile(r"(\.\w+|\['[^']*'\])$")
+# These fields of a protocol follow a schedule or hold a message in flight, and start anew.
 _RESTARTED = re.compile(r"\.(hyperparams|hyperparams_states|gradient_step|periods|flight)\b")
 _OF_THE_PROTOCOL = ("protocol", "peers", "graph")  # the settings that give its state a meaning
 _NOT_SHOWN = {"origin", "epochs", "steps", "eval_every", "validate_every", "derived_defaults", "reader"}
@@ -51,7 +51,9 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     """
     layout.release(initial.state)
     source, config = Source(setup.config, setup.group), setup.config
-    of_optimizer, of_protocol = _parts_of_state(setup)
+    divided, params = optimizer_state.divided(setup), leaves.by_name(setup.worker_state.params)
+    lasting = [name for name in divided.protocol if not _RESTARTED.search(_fields_of(name, params))]
+    of_optimizer, of_protocol = _shapes_of(setup, divided.optimizer), _shapes_of(setup, lasting)
     # All-reduce never brings replicas together.
     needs_equal = config.spec.averages_gradients and source.config["protocol"] != "all_reduce"
     keeps_replicas = source.config["workers"] == config["workers"] and not needs_equal
@@ -62,7 +64,8 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     _require_same_model(setup, source, sample)
 
     found = _initialised(setup, stored)
-    kept = {"optimizer": _match(of_optimizer, sample)} if of_optimizer else {}
+    has_state = of_optimizer or divided.restarted
+    kept = {"optimizer": _match(of_optimizer, sample, params)} if has_state else {}
     if of_protocol:
         # Outer parameters must be equal on all workers, even if their replicas are not.
         for worker, arrays in _initialised(setup, dict.fromkeys(stored, mean)).items():
@@ -81,39 +84,18 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
         "replicas": "own" if keeps_replicas else "mean",
         "kept": [part for part in kept if kept[part]],
         "new": [part for part in kept if not kept[part]],
+        "restarted": divided.restarted,
     }
     for line in _describe(config, source, note):
         log.info(line)
     return initial._replace(state=states.to_devices(setup, started)), note
 
 
-def _parts_of_state(setup: Setup) -> tuple[Shapes, Shapes]:
-    """Returns the leaves of the local optimizer, and those of the protocol.
-
-    A wrapper around both counts as a part of the protocol. What starts anew is in neither.
-    """
-    like, joined, prefix = setup.worker_state, setup.worker_state.opt_state, ".opt_state"
-    if isinstance(joined, Trained):
-        joined, prefix = joined.state, f"{prefix}.state"
-    pending: tuple[str, ...] = ()
-    if type(joined) is tuple and len(joined) == 2 and not setup.program.step.usage.is_around:
-        protocol = setup.program.step.parts(setup.config.traced)[1]
-        prefix += "[1]" if protocol.place == "after" else "[0]"
-        pending = (f"{prefix}.correction",) * isinstance(joined[1], Apart)
-    schedules = jax.tree.leaves_with_path(like, is_leaf=_is_schedule)
-    restarted = (*pending, *(keystr(path) for path, node in schedules if _is_schedule(node)))
+def _shapes_of(setup: Setup, names: Collection[str]) -> Shapes:
+    """Returns the stored leaves of the optimizer's state that have these names, in the tree's order."""
+    like, names = setup.worker_state, {*names}
     stored = jax.eval_shape(leaves.raw, WorkerState((), like.opt_state, ()))
-    params = leaves.by_name(like.params)
-    names = [
-        name
-        for name in leaves.by_name(like)
-        if name in stored
-        and not (name.startswith(restarted) or _RESTARTED.search(_fields_of(name, params)))
-    ]
-    return (
-        {name: stored[name] for name in names if not name.startswith(prefix)},
-        {name: stored[name] for name in names if name.startswith(prefix)},
-    )
+    return {name: stored[name] for name in leaves.by_name(like) if name in names and name in stored}
 
 
 def _fields_of(name: str, params: Collection[str]) -> str:
@@ -121,21 +103,17 @@ def _fields_of(name: str, params: Collection[str]) -> str:
     return name.removesuffix(max(filter(name.endswith, params), key=len, default=""))
 
 
-def _is_schedule(node: object) -> bool:
-    """Returns whether a node only counts for a schedule, as `optax.ScaleByScheduleState` does."""
-    return "Schedule" in type(node).__name__ and getattr(node, "_fields", ()) == ("count",)
-
-
-def _components(names: Iterable[str]) -> list[dict[str, str]]:
-    """Groups the names of optimizer states by component. Each maps a leaf's field to its whole name."""
+def _components(names: Iterable[str], params: Collection[str]) -> list[dict[str, str]]:
+    """Groups the names of optimizer states by component. Each maps a leaf's fields to its name."""
     found = dict[str, dict[str, str]]()
-    for name in names:
-        if prefix := _COMPONENT.match(name):
-            found.setdefault(prefix[0], {})[name[prefix.end() :]] = name
+    for name in (name for name in names if name.startswith(".opt_state")):
+        fields = _fields_of(name, params)
+        component = found.setdefault(_LAST_FIELD.sub("", fields), {})
+        component[_POSITION.sub("", fields) + name.removeprefix(fields)] = name
     return [*found.values()]
 
 
-def _match(wanted: Shapes, stored: Arrays) -> dict[str, str]:
+def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str, str]:
     """Returns the stored name of each wanted leaf; empty unless all of them fit."""
 
     def fits(new: Mapping[str, str], old: Mapping[str, str]) -> bool:
@@ -144,8 +122,8 @@ def _match(wanted: Shapes, stored: Arrays) -> dict[str, str]:
             field in old and _fits(stored[old[field]], wanted[name]) for field, name in new.items()
         )
 
-    left, found = _components(stored), dict[str, str]()
-    for new in _components(wanted):
+    left, found = _components(stored, params), dict[str, str]()
+    for new in _components(wanted, params):
         if (old := next((one for one in left if fits(new, one)), None)) is None:
             return {}
         left.remove(old)
@@ -159,11 +137,13 @@ def _match_protocol(setup: Setup, source: Source, wanted: Shapes, stored: Arrays
     is_same = portable(config.select(_OF_THE_PROTOCOL)) == portable(then.select(_OF_THE_PROTOCOL))
     if not is_same or config.spec.conserved:  # an invariant need not hold for other workers or weights
         return {}
-    found = _match(wanted, stored)
+    params = leaves.by_name(setup.worker_state.params)
+    # The point of the gradients, in `Trained`, has the name that outer parameters have in a chain.
+    others = {name: one for name, one in stored.items() if not name.startswith(".opt_state.params")}
+    found = _match(wanted, others, params)
     if source.notes["exchange"] is None:
         return found
     # In the middle of an exchange of --overlap, the outer parameters do not belong to the replicas.
-    params = leaves.by_name(setup.worker_state.params)
     return {name: old for name, old in found.items() if PARAMS not in _fields_of(name, params)}
 
 
@@ -257,8 +237,13 @@ def _describe(config: Resolved, source: Source, note: Mapping[str, Any]) -> list
     taken = ["all workers start from the mean replica"]
     if note["replicas"] == "own":
         taken = ["each worker keeps its replica"]
-    taken += [f"the {part}'s state is kept" for part in note["kept"]]
-    taken += [f"the {part}'s state does not fit, and starts anew" for part in note["new"]]
+        if gone := sorted({*range(config["workers"])} - {*source.active}):
+            taken[0] += f", but the lost or isolated ones ({', '.join(map(str, gone))}) get the mean"
+    for part in note["kept"]:
+        restarted = ", ".join(note["restarted"]) if part == "optimizer" else ""
+        but = f", except for {restarted}, which may change the learning rate" if restarted else ""
+        taken.append(f"the {part}'s state is kept{but}")
+    taken += [f"the {part}'s state starts anew" for part in note["new"]]
     data = "the training data is not that of the source, and is read from its start"
     if config.cursor is not None:
         data = "the data continues in the source's order, with its validation split"

@@ -1,13 +1,12 @@
 """What a run needs in order to be made longer, beyond the settings that `run/resume.py` checks."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
 import numpy as np
 
-from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.recovery.history import Part, end_of
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
@@ -18,18 +17,18 @@ from gossip_jax.runner.util.spelling import flag
 _SAMPLED_STEPS = 2**16
 
 
-def cut_short(setup: Setup, checkpoints: Checkpoints, parts: Iterable[Part]) -> list[Part]:
+def cut_short(setup: Setup, parts: Mapping[Part, Mapping[str, Any]]) -> list[Part]:
     """Returns the parts that end a shorter run in the middle of one of this run's intervals.
 
     They are named after the end of that interval, which they have not reached. So the longer run
-    continues from the checkpoint before them.
+    continues from the checkpoint before them. `parts` has the notes of each.
     """
 
     def is_cut_short(part: Part) -> bool:
         position = end_of(part.history)
-        if part.name is None or position.offset or setup.config["steps"] is None:
+        if position.offset or setup.config["steps"] is None:
             return False
-        steps = checkpoints.notes(position, part.name)["settings"].get("steps")
+        steps = parts[part]["settings"].get("steps")
         return steps is not None and steps < setup.steps_after(position.epoch)
 
     return [*filter(is_cut_short, parts)]

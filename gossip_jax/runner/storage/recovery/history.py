@@ -142,7 +142,9 @@ def choose(
 
     if not (states := states_of(filter(is_kept, parts))):
         return State()
-    confirmed = [state.confirmed for state in states]
+    # Of the histories that differ only in how far their last start came, the longest contains the rest.
+    in_order = sorted(filter(None, (state.confirmed for state in states)), key=end_of)
+    confirmed = [*{(one[:-1], one[-1].start): one for one in in_order}.values()]
     if not (viable := [one for one in states if not _beyond(one.history, confirmed)]):
         heads: list[State] = []
         for state in sorted(states, key=lambda one: end_of(one.confirmed), reverse=True):
@@ -152,7 +154,7 @@ def choose(
     newest = viable[0]
     # A first save was interrupted, unless a disk or a machine with its other parts may be absent.
     is_everyone_here = len(runs) > 1 and all(runs.values()) and newest.missing <= {*workers}
-    if not newest.history or (is_everyone_here and not any(confirmed)):
+    if not newest.history or (is_everyone_here and not confirmed):
         viable.append(State())
     wanted = {*workers} & {*newest.parts[0].members}
     if usable := [*filter(is_usable, viable)]:
@@ -207,29 +209,33 @@ def on_disk(
     num_workers: int,
     own: Collection[int],
     on_damage: Callable[[DamagedCheckpointError], object],
-) -> list[Part]:
+) -> dict[Part, dict[str, Any]]:
     """Returns the parts of a process's `own` workers or, for the owner of a disk, all parts.
 
-    Their arrays are not verified. It raises like `Checkpoints.open`, except for damage.
+    Each comes with its `own_notes`. Their arrays are not verified. It raises like `Checkpoints.open`,
+    except for damage, and for a part that its run deletes meanwhile.
     """
     held = {parts.of_worker(worker): [worker] for worker in range(num_workers)}
     held[WHOLE] = [*range(num_workers)]
-    found = list[Part]()
-    for position in checkpoints.positions():
-        for name in checkpoints.parts(position):
-            workers = held.get(name, [])
-            if not (checkpoints.is_owner or {*workers} & {*own}):
-                continue
-            try:
-                notes = checkpoints.notes(position, name)
-                if checkpoints.is_confirmed(position, name):
-                    notes["confirmed"] = position
-                found.append(_part(process, name, position, notes, workers, num_workers))
-            except DamagedCheckpointError as error:
+    found = dict[Part, dict[str, Any]]()
+    for position, name in checkpoints.contents():
+        workers = held.get(name, [])
+        if not (checkpoints.is_owner or {*workers} & {*own}):
+            continue
+        try:
+            notes = checkpoints.own_notes(position, name)
+            if checkpoints.is_confirmed(position, name):
+                notes["confirmed"] = position
+            found[_part(process, name, position, notes, workers, num_workers)] = notes
+        except DamagedCheckpointError as error:
+            if name in checkpoints.parts(position):
                 on_damage(error)
-            except (LookupError, TypeError, AttributeError) as error:
-                path = checkpoints.path / folder_name(position, name)
-                raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
+        except OSError:
+            if name in checkpoints.parts(position):
+                raise
+        except (LookupError, TypeError, AttributeError) as error:
+            path = checkpoints.path / folder_name(position, name)
+            raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
     return found
 
 

@@ -112,11 +112,11 @@ class _Survey:
         setup, group = journal.setup, journal.setup.group
         self._journal, self._setup, self._group = journal, setup, group
         self._process, total = group.processes[group.rank], setup.config.training.workers
-        own = history.on_disk(
+        saved = history.on_disk(
             journal.checkpoints, self._process, total, setup.local_workers, self._warn
         )
-        self.cut_short = extension.cut_short(setup, journal.checkpoints, own)
-        own = [part for part in own if part not in self.cut_short]
+        self.cut_short = extension.cut_short(setup, saved)
+        own = [part for part in saved if part not in self.cut_short]
         if group.snapshots:
             own += history.in_memory(group.snapshots, self._process, total)
         offer = _Offer(own, name, [*map(Mark.parse, setup.config.output.abandon)])

@@ -1,18 +1,27 @@
 """Finds the checkpoint that `--init-from` names, and the place in the data at which it was saved.
 
 The parts of that checkpoint may be in several folders, and on the disks of several processes. All
-processes must call these functions. They only read.
+processes must call these functions. They never change the source.
+
+A source that still trains deletes its older checkpoints. So the chosen one is **held**: linked or
+copied into a folder of the new run or of its table, which then stands for the source.
 """
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+import json
+import secrets
+import shutil
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import xxhash
 
 from gossip_jax.runner.config import Config, Resolved, outer, typed
 from gossip_jax.runner.config.origin import Cursor, Origin, split_step
 from gossip_jax.runner.storage import changes, leaves, states
-from gossip_jax.runner.storage.checkpoints import BEFORE_END, WHOLE, Checkpoints
+from gossip_jax.runner.storage.checkpoints import BEFORE_END, WHOLE, Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.recovery import agreement, history
 from gossip_jax.runner.storage.recovery.history import Part
@@ -23,15 +32,19 @@ from gossip_jax.runner.trainer.data_identity import OF_THE_ORDER
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.order import has_epochs
-from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util.files import brief, exists, sync, write_atomically
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
+
+_HELD = "source.json"  # in a folder that holds a checkpoint: the source's folder and workers
+_ATTEMPTS = 10  # to hold a checkpoint before its run deletes it
 
 
 class _Offer(NamedTuple):
     """What one process was given, and what it has found there."""
 
-    given: Sequence[str]
+    given: Sequence[str]  # with the source's name in place of a folder that holds its checkpoint
     parts: list[tuple[Part, int]]  # each with its step
 
 
@@ -57,9 +70,10 @@ class Source:
 
     def __init__(self, config: Resolved, group: ProcessGroup = SINGLE_PROCESS):
         self._group, self._process = group, group.processes[group.rank]
-        self._held = dict[Part, Checkpoints]()
+        self._held = dict[Part, tuple[Checkpoints, dict[str, Any]]]()  # with their notes
         given = config["init_folders"] or config["init_from"]
         own = [found for folder in split_step(given)[0] for found in self._parts_in(Path(folder))]
+        given = [_about_held(Path(one)).get("folder", one) for one in given]
         offers = group.gather(_Offer(given, own), _Offer, "the checkpoints to start from")
         folders, step = split_step([text for offer in offers for text in offer.given])
         steps = dict(found for offer in offers for found in offer.parts)
@@ -71,7 +85,7 @@ class Source:
         self.folder, self.run, self.step = folders[0], first.run, steps[first]
         self.start = self._state.history[-1].start
         if first.process == self._process:
-            notes = self._held[first].notes(self._state.position, first.name or WHOLE)
+            notes = self._held[first][1]
         holder = group.processes.index(first.process)
         self.notes = group.gather(notes, dict[str, Any], "the history of the source")[holder]
         self.config = from_stored(self.notes["settings"])
@@ -93,35 +107,112 @@ class Source:
             home = processes[homes.get(worker, 0)]
             part = next((one for one in holding if one.process == home), holding[0])
             if part.process == self._process and worker not in read:
-                stored = self._held[part].open(self._state.position, part.name or WHOLE).arrays("")
+                try:
+                    opened = self._held[part][0].open(self._state.position, part.name or WHOLE)
+                except DamagedCheckpointError as error:  # which names the folder that holds it
+                    raise ValueError(f"step {self.step} of {self.folder}: {error}") from error
+                stored = opened.arrays("")
                 arrays = {name: one for name, one in stored.items() if not name.startswith(BEFORE_END)}
                 read = states.split(arrays, part.workers) if part.name == WHOLE else {worker: arrays}
             is_here = part.process == self._process
             yield worker, processes.index(part.process), read[worker] if is_here else None
 
+    def hold(self, folder: Path, workers: Collection[int]) -> bool:
+        """Fills a folder with the parts that this process may read, if it trains these `workers`.
+
+        Returns False if the source has deleted one of them meanwhile. Raises OSError.
+        """
+        shutil.rmtree(folder, ignore_errors=True)
+        about = {"folder": self.folder, "workers": self.config["workers"]}
+        write_atomically(folder / _HELD, json.dumps(about).encode())
+        first = {part.workers: part for part in reversed(self._state.parts)}
+        for part in self._held.keys() & {*self._state.parts}:
+            checkpoints, place = self._held[part][0], (self._state.position, part.name or WHOLE)
+            if part != first[part.workers] and not {*part.workers} & {*workers}:
+                continue
+            try:
+                checkpoints.link(*place, RunDirectory(folder).checkpoints)
+            except OSError as error:
+                if place in checkpoints.contents():
+                    raise OSError(f"the source cannot be copied to {folder}: {brief(error)}") from error
+            if place not in checkpoints.contents():
+                return False
+        return True
+
     def _parts_in(self, folder: Path) -> Iterator[tuple[Part, int]]:
         """Yields the workers' parts of all checkpoints in a folder, each with its step."""
-        directory = RunDirectory(folder)
-        if self._group.size > 1 and not directory.has_config:  # this host was not part of that run
+        directory, total = RunDirectory(folder), _about_held(folder).get("workers")
+        if self._group.size > 1 and not (total or directory.has_config):  # it had no part in that run
             return
         try:
-            total, checkpoints = directory.read_config().training.workers, directory.checkpoints
+            total = total or directory.read_config().training.workers
         except ValueError as error:
             raise ValueError(f"{flag('init_from')}: {error}") from error
         found = history.on_disk(
-            checkpoints,
+            checkpoints := directory.checkpoints,
             self._process,
             total,
             range(total),
             lambda error: log.warning(f"{brief(error)}; it is skipped"),
         )
         for part in (part for part in found if part.workers and part.history):
-            epoch, offset = position = history.end_of(part.history)
-            notes = checkpoints.notes(position, part.name or WHOLE)
+            (epoch, offset), notes = history.end_of(part.history), found[part]
             step = epoch * _steps_per_epoch(notes) + offset
             if step:  # else it is of an earlier release, and from before its first validation
-                self._held[part] = checkpoints
+                self._held[part] = checkpoints, notes
                 yield part, min(step, notes["settings"].get("steps") or step)
+
+
+def _about_held(folder: Path) -> dict[str, Any]:
+    return strict_json.read(folder / _HELD) if exists(folder / _HELD) else {}
+
+
+def _hold(config: Resolved, folder: Path, group: ProcessGroup = SINGLE_PROCESS) -> Source:
+    """Chooses the checkpoint to start from, and holds it in a folder. Raises like `Source`."""
+    for _ in range(_ATTEMPTS):
+        source = Source(config, group)
+        is_held = source.hold(folder, group.local_workers(config.training.workers))
+        if all(group.barrier("the copy of the source", is_held)):
+            return source
+    raise OSError(
+        f"{flag('init_from')}: the run deletes its checkpoints before they can be copied; name a step "
+        f"that it keeps, as RUN@STEP"
+    )
+
+
+def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tuple[str, ...]:
+    """Returns the `init_folders` with which all runs of a table start from the same checkpoint.
+
+    The first process that asks holds that checkpoint below `shelf`, also for other processes and for
+    later commands. An unusable source is returned as it is given, for each run to report.
+
+    Raises:
+      OSError: the checkpoint cannot be copied.
+    """
+    config, partial = Resolved.unchecked(config, init_folders=given), shelf / f".{secrets.token_hex(8)}"
+    try:
+        names, step = _named(given)
+    except ValueError, OSError:
+        return given
+    folder = shelf.absolute() / xxhash.xxh64_hexdigest(json.dumps([sorted(names), step]).encode())
+    try:
+        if not exists(folder):
+            _hold(config, partial)
+            sync(partial)
+            partial.rename(folder)
+        elif step is None:
+            then = Source(Resolved.unchecked(config, init_folders=(str(folder),))).step
+            if (now := Source(config).step) != then:
+                log.warning(
+                    f"the table's runs start from step {then} of {given[0]}, as they first did. To "
+                    f'start them from its last checkpoint, write init_from = "{given[0]}@{now}"'
+                )
+    except (ValueError, OSError) as error:
+        if isinstance(error, OSError) and not exists(folder):  # else another process was faster
+            raise
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+    return (str(folder),) if exists(folder) else given
 
 
 def _steps_per_epoch(notes: Mapping[str, Any]) -> int:
@@ -164,6 +255,7 @@ def with_origin(
     dataset: Dataset,
     group: ProcessGroup = SINGLE_PROCESS,
     begun: Mapping[str, Any] | None = None,
+    folder: Path | None = None,
 ) -> Resolved:
     """Returns the settings with the `origin` of a run that starts from another. Raises like `Source`.
 
@@ -172,19 +264,49 @@ def with_origin(
       dataset: the data that they name.
       group: the processes.
       begun: the stored settings, if this process knows that the run has begun. Its origin then stays.
+      folder: where this process holds the checkpoint. The caller deletes it.
     """
     own = begun is not None, begun and begun["origin"], bool(config["init_from"])
     every = group.barrier("the run to start from", own)
+    is_given = any(one for *_, one in every)
     if stored := [origin for has_begun, origin, _ in every if has_begun]:
-        return Resolved.unchecked(config, origin=typed("origin", stored[0]))
-    if not any(is_given for *_, is_given in every):
+        config = Resolved.unchecked(config, origin=typed("origin", stored[0]))
+        if is_given:
+            _refuse_other_sources(config, group)
+        is_held = folder is not None and exists(folder)  # by a trainer that was killed
+        return Resolved.unchecked(config, init_folders=(str(folder),)) if is_held else config
+    if not is_given:
+        if group.is_branch:
+            left = f"the process that gave {flag('init_from')} has left before the run began"
+            agreement.refuse(group, f"{left}: start all processes again", ())
         return config
-    source = Source(config, group)
+    if folder is None:
+        source = Source(config, group)
+    else:
+        source = _hold(config, folder, group)
+        config = Resolved.unchecked(config, init_folders=(str(folder),))
     is_same = _has_same_data(source, config, dataset, group)
     cursor = _cursor(source, config, dataset) if is_same else None
     has_momentum = source.config["protocol"] == config["protocol"] and outer.has_momentum(source.config)
     origin = Origin(source.run, source.start, source.step, cursor, has_momentum)
     return Resolved.unchecked(config, origin=origin)
+
+
+def _refuse_other_sources(config: Resolved, group: ProcessGroup) -> None:
+    """Refuses the processes that join a run with an `init_from` that it has not started from."""
+    is_survivor = group.snapshots is not None and group.snapshots.position is not None
+    origin, is_other = config["origin"], False
+    if config["init_from"] and config.output.resume is None and not is_survivor:
+        names, step = _named(config["init_from"])  # a host may have had no part in the source
+        is_other = origin is None or bool(names - {origin.run}) or step not in (None, origin.step)
+    every = group.barrier("the sources of the processes", is_other)
+    if culprits := [*itertools.compress(group.processes, every)]:
+        began = f"from step {origin.step} of its source" if origin else "from a new model"
+        message = (
+            f"the run has already started {began}, and not from what {flag('init_from')} names in "
+            f"process {culprits[0]}: leave that out to join, or start a new run with it"
+        )
+        agreement.refuse(group, message, culprits)
 
 
 def _has_same_data(source: Source, config: Resolved, dataset: Dataset, group: ProcessGroup) -> bool:
@@ -217,10 +339,15 @@ def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
     return dataclasses.replace(cursor, examples=0, epoch=None, resized=(then["workers"], cursor))
 
 
+def _named(given: Sequence[str]) -> tuple[set[str], int | None]:
+    """Returns the names of the runs in the folders of `--init-from`, and its step if it has one."""
+    folders, step = split_step(given)
+    return {*filter(None, (RunDirectory(Path(folder)).read_name() for folder in folders))}, step
+
+
 def is_origin_of(stored: Config, given: Sequence[str]) -> bool:
     """Returns whether `--init-from` names a stored run's source, which may be moved or deleted."""
-    folders, step = split_step(given)
-    names = {RunDirectory(Path(folder)).read_name() for folder in folders} - {None, ""}
+    names, step = _named(given)
     if (origin := stored["origin"]) is None or not names:
         return (*given,) == stored["init_from"]
     return names == {origin.run} and step in (None, origin.step)
