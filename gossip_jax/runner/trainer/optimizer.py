@@ -61,7 +61,7 @@ _LOCAL = (
     "clip",
     "momentum",
     "weight_decay",
-)  # the others are the protocol's
+)  # not the protocol's
 
 
 def make_optimizer(
