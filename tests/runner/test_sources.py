@@ -1,9 +1,14 @@
 """An indexed source trains as its examples would as arrays, and is read only as far as needed."""
 
+import collections
 import dataclasses
+import datetime
+import itertools
 import signal
 import sqlite3
+import sys
 import threading
+import tracemalloc
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +19,7 @@ from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer.partition import MOST_VALIDATED
 from tests.support.regression import assert_close, set_up, trained
 from tests.support.skips import import_if_built
 
@@ -248,6 +254,11 @@ class Given:
         return self.example(index)
 
 
+class Batched(Given):
+    def __getitems__(self, indices):
+        return [*map(self.example, indices)]
+
+
 @pytest.mark.parametrize(
     ("source", "message"),
     [
@@ -257,18 +268,236 @@ class Given:
             r"\['x'\], is int64\[\d+\] at index \d+, but int64\[1\]",
         ),
         (Given(lambda i: i and i / 2), r"is float64\[\] at index \d+, but int64\[\]"),
-        (Given(lambda i: {"x": 1} if i < 9 else {"y": 1}), "must have the structure of the first"),
+        (Given(lambda i: {"x": 1} if i < 9 else {"y": 1}), "structure of the first, but at index 10"),
+        (Given(np.ones, sys.maxsize), r"endless, remove its repeat\(\)"),
+        (Given(np.ones, 10**13), "train set of task has 10,000,000,000,000 examples, but the memory"),
+        (itertools.count(), "lacks __len__ or __getitem__.*Stream"),
+        (Batched(lambda i: 1 / (i - 39)), "ZeroDivisionError.*at index 39 of"),
         (Given(lambda i: {"text": "a"}), "hold no numbers"),
-        (Given(lambda i: object()), "must be numbers or text; got object"),
+        (Given(lambda i: object()), "hold no numbers"),
         (
             Given(lambda i: 1 / (i - 39)),
-            r"reading the train set of task raised ZeroDivisionError.*line",
+            r"reading the train set of task raised ZeroDivisionError.*line.*at index 39 ",
         ),
     ],
 )
 def test_a_source_that_cannot_be_stacked_is_refused_with_the_cause(source, message):
     with pytest.raises(ValueError, match=message):
         batches_of(task_of(source))
+
+
+def row(index):
+    return {"x": X[index], "y": Y[index]}
+
+
+def reusing_an_array():
+    def read(index):
+        buffer[:], example["x"], example["y"] = X[index], buffer, Y[index]
+        return example
+
+    buffer, example = np.zeros(3, np.float32), {}
+    return Given(read, len(X))
+
+
+def reusing_a_list():
+    def read(index):
+        buffer[:] = X[index].tolist()
+        return {"x": buffer, "y": Y[index]}
+
+    buffer = []
+    return Given(read, len(X))
+
+
+def mapped():
+    np.save("x.npy", X)
+    return {"x": np.asarray(np.load("x.npy", mmap_mode="r")), "y": Y}
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: [*map(row, range(len(X)))], reusing_an_array, reusing_a_list, mapped]
+)
+def test_lists_reused_buffers_and_memory_maps_give_the_batches_of_arrays(make, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    lazy, whole = (batches_of(task_of(train), shards="by_label") for train in (make(), ARRAYS))
+    assert not lazy.is_in_memory
+    steps = np.arange(1, 9)
+    jax.tree.map(np.testing.assert_array_equal, lazy.read(1, steps), whole.read(1, steps))
+
+
+def test_a_long_list_of_arrays_holds_examples_and_a_short_one_columns():
+    def batch_of(split):
+        task = Task(data=Dataset(split, split), init=lambda key: jnp.zeros(3), loss=loss)
+        return jax.tree.map(np.shape, batches_of(task).batch)
+
+    assert batch_of([*X]) == (2, 3)
+    assert batch_of([X, Y]) == [(2, 3), (2,)]
+
+
+def with_other_columns(index):
+    return row(index) | {
+        "nothing": None,
+        "day": datetime.date(2020, 1, 1 + index % 2),
+        "object": object(),
+        "ragged": [1] * (index + 1),
+        "boxes": [{"area": 1.0}] * (index % 3 + 1),
+        "rarely missing": None if index == 77 else 1.0,
+        "hash": 2**40 + index,
+    }
+
+
+@pytest.mark.slow
+def test_unused_columns_may_hold_anything(of_arrays, tmp_path):
+    task = task_of(Given(with_other_columns, len(X)), Given(with_other_columns, 9))
+    assert_equal_runs(train(task, tmp_path / "run"), of_arrays)
+
+
+def test_groups_read_the_true_values_of_columns_that_a_batch_cannot_hold():
+    task = task_of(Given(with_other_columns, len(X)), validation=ARRAYS)
+    task = dataclasses.replace(task, groups=lambda rows: [len(one) % 2 for one in rows["ragged"]])
+    shards = batches_of(task, shards="by_group", protocol="local_sgd").shards
+    assert [{*(shard % 2)} for shard in shards] == [{1}, {0}]
+
+
+@pytest.mark.parametrize(
+    ("column", "message"),
+    [
+        ("ragged", r"is int64\[\d+\] at index \d+, but int64\[1\]"),
+        ("rarely missing", r"is object\[\] at index 77, but float64"),
+        ("hash", r"holds 1099511627776 at index 0, which does not fit in JAX's int32"),
+    ],
+)
+def test_a_column_that_the_loss_reads_must_be_stackable(column, message):
+    def reading(params, batch):
+        return loss(params, batch) + batch[column].astype(jnp.float32).sum()
+
+    source = Given(with_other_columns, len(X))
+    with pytest.raises(ValueError, match=message):
+        set_up(task_of(source, source, reading), **SETTINGS).batches.train.fetch(np.arange(99), True)
+
+
+LARGE = {"x": X, "y": np.where(np.arange(len(X)) == 77, 2**31, 1)}
+
+
+class LargeLater:
+    def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+        rows = first_step + np.arange(num_steps)[:, None] + np.zeros(batch_size, int)
+        return {name: one[rows] for name, one in LARGE.items()}
+
+
+def mapped_large():
+    np.save("y.npy", LARGE["y"])
+    return {"x": X, "y": np.load("y.npy", mmap_mode="r")}
+
+
+@pytest.mark.parametrize("make", [lambda: LARGE, lambda: Rows(LARGE), mapped_large, LargeLater])
+def test_integers_that_jax_would_cut_off_are_refused(make, tmp_path, monkeypatch):
+    def read():
+        task = dataclasses.replace(task_of(make(), validation=ARRAYS), labels=None)
+        setup = set_up(task, **SETTINGS, steps=80, eval_every=80)
+        return max(setup.batches.read(worker, np.arange(1, 81))["y"].max() for worker in (0, 1))
+
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match=r"holds 2147483648 at (index|step) 77.*JAX_ENABLE_X64"):
+        read()
+    with jax.enable_x64(), jax.numpy_dtype_promotion("standard"):
+        assert read() == 2**31
+
+
+def test_a_memory_map_is_not_copied(tmp_path):
+    rows = np.memmap(tmp_path / "tokens.bin", np.uint16, "w+", shape=(2**12, 2**13))
+    task = Task(data=Dataset(rows, rows[:4]), init=lambda key: jnp.zeros(()), loss=loss)
+    tracemalloc.start()
+    try:
+        batches_of(task).read(0, np.arange(1, 9))
+        assert tracemalloc.get_traced_memory()[1] < rows.nbytes / 10
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_default_validation_set_has_a_largest_size_and_leaves_the_training_set_as_it_is():
+    default, given = (batches_of(task_of(Rows(size=10**5), num_validation=n)) for n in (None, 10**4))
+    assert (len(default.validation), len(given.validation)) == (MOST_VALIDATED, 10**4) == (4096, 10**4)
+    np.testing.assert_array_equal(default.shards, given.shards)
+
+
+def noisy(grain, size=20):
+    source = grain.MapDataset.range(size).seed(0)
+    return source.random_map(lambda index, rng: {"x": rng.normal(size=3), "y": index})
+
+
+def draws_of(batches, num_epochs):
+    """Returns the values of each example, in the order in which the workers read them."""
+    found = collections.defaultdict(list)
+    for epoch, worker in itertools.product(range(1, num_epochs + 1), (0, 1)):
+        read = batches.read(worker, np.array(batches.order.steps_of(epoch)))
+        for index, value in zip(read["y"].ravel(), read["x"][..., 0].ravel(), strict=True):
+            found[index].append(value)
+    return found
+
+
+@pytest.mark.parametrize("settings", [{"epochs": 3}, {"steps": 15, "eval_every": 15}], ids=str)
+def test_the_random_maps_of_grain_draw_as_in_its_own_epochs(settings):
+    source = noisy(import_if_built("grain")).shuffle()
+    expected = collections.defaultdict(list)
+    for index in range(3 * len(source)):
+        expected[source[index]["y"]].append(source[index]["x"][0])
+    batches = batches_of(task_of(source, validation=ARRAYS), **settings)
+    assert draws_of(batches, settings.get("epochs", 1)) == expected
+
+
+def test_a_repeated_grain_dataset_repeats_no_draw():
+    source = noisy(import_if_built("grain")).repeat(2)
+    found = draws_of(batches_of(task_of(source, validation=ARRAYS), epochs=3), 3)
+    assert {len({*values}) for values in found.values()} == {6}
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_no_epoch_of_a_shuffled_grain_dataset_reads_a_held_out_example(is_own):
+    grain = import_if_built("grain")
+    if is_own:
+        whole = noisy(grain, 24).shuffle()
+        batches = batches_of(task_of(whole[4:], validation=whole[:4]), epochs=3)
+    else:
+        batches = batches_of(task_of(of_grain(24).shuffle(1), num_validation=4), epochs=3)
+    held_out = batches.validation.fetch(np.asarray(batches.validation.indices), True)
+    name = "y" if is_own else "x"
+    read = [batches.read(worker, np.array([step]))[name] for worker in (0, 1) for step in range(1, 16)]
+    assert not np.isin(held_out[name], read).any()
+
+
+@pytest.mark.slow
+def test_a_random_grain_dataset_resumes_equally(tmp_path):
+    task = task_of(noisy(import_if_built("grain")), validation=ARRAYS)
+    train(task, tmp_path / "parts", epochs=2)
+    assert_equal_runs(*(train(task, tmp_path / name, epochs=3) for name in ("parts", "whole")))
+
+
+def augmented():
+    rng = np.random.default_rng(0)
+    return Given(lambda index: {"x": X[index] + rng.normal(size=3), "y": Y[index]})
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (augmented, "is random"),
+        (lambda: noisy(import_if_built("grain")), "is random"),
+        (lambda: of_grain(20).repeat(2), "repeats its examples"),
+    ],
+)
+def test_no_examples_of_a_random_or_repeated_source_are_scored(make, reason):
+    setup = set_up(task_of(make()), **SETTINGS)
+    assert setup.validation is setup.test
+    assert not setup.has_validation
+    assert any(reason in warning and "validation=" in warning for warning in setup.warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the training set is random")
+def test_a_callback_needs_a_validation_set_beside_a_random_source():
+    task = task_of(augmented(), about={"version": 1})
+    with pytest.raises(ValueError, match=r"callback reads the validation.*Dataset\(validation="):
+        runner.train(task, Config(**SETTINGS), quiet=True, callback=print)
 
 
 @dataclasses.dataclass

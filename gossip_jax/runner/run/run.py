@@ -18,6 +18,7 @@ from gossip_jax.runner.storage.recovery import nonfinite, restore, snapshots
 from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
+from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
 from gossip_jax.runner.trainer import evaluation, loop, run_groups
 from gossip_jax.runner.trainer.loop import Hooks
 from gossip_jax.runner.trainer.results import EpochMetrics
@@ -158,7 +159,10 @@ class Run:
         Raises:
           Diverged: a worker became NaN or infinite, and --on-nan is stop.
           OSError: a file cannot be written.
+          ValueError: there is a callback, and the data needs a validation set for it.
         """
+        if callback is not None and (reason := self.setup.batches.missing_validation):
+            raise ValueError(f"a callback reads the validation scores, and {reason}")
 
         def enter(phase: str) -> None:
             on_phase(phase)
@@ -167,6 +171,7 @@ class Run:
         self.saver.interrupts, self.saver.should_stop = interrupts, should_stop
         hooks, config = Hooks(enter, shown.step, self.saver.wish), self.setup.config
         folders = log_folders or ([self.directory.path] if self.directory else [])
+        records = list[Record]()
         with contextlib.ExitStack() as held:
             writers = [
                 held.enter_context(logs.Log(config.output.log, *of_run))
@@ -196,16 +201,26 @@ class Run:
                     if self.epoch < config.training.epochs:  # steps need the mean's memory
                         self.progress = [one._replace(mean=None) for one in self.progress]
                         after.clear()
-            records = [] if self.saver.is_stopped else self._finish(enter)
+            is_alone, size = self.setup.group.size == 1, loop.scored_at_once(self.setup)
+            with stoppable(lambda: is_alone and hooks.must_stop(), size):
+                records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
                 writer.end(record.result)
         return records
 
     @contextlib.contextmanager
     def _saved_after_errors(self) -> Iterator[None]:
-        """Waits for a save in progress however training ends, and saves after an error."""
+        """Waits for a save in progress however training ends, and saves after an error.
+
+        It also ends a single process's run whose reading was stopped with nothing new to record.
+        """
         try:
             yield
+        except ReadingStopped:
+            saver = self.saver
+            saver.is_stopped, saver.signal = True, (saver.interrupts and saver.interrupts.received) or 0
+            if self.progress[0].position > self.journals[0].confirmed:
+                saver.save_now(self.progress)
         except BaseException as error:
             with contextlib.suppress(OSError):  # the first error counts
                 self.saver.finish()

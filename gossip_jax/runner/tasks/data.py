@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, NoReturn
 import jax
 import numpy as np
 from jax import Array
+from jax.tree_util import KeyPath
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
@@ -24,12 +25,14 @@ class Dataset:
 
     Each split is a pytree of arrays whose first axis indexes the examples, or an indexed source: any
     other object with `__len__` and a `__getitem__` that returns one example, such as a dataset of
-    PyTorch, Grain or Hugging Face. A source is read as it is needed, by `__getitems__` if it has that.
+    PyTorch, Grain or Hugging Face, or a list of examples. A source is read as it is needed, by
+    `__getitems__` if it has that, and so are memory-mapped arrays.
 
     Attributes:
       train: the training set, or a `Stream`.
       test: the test set.
-      num_validation: how many training examples are held out for validation. Default: a tenth.
+      num_validation: how many training examples are held out for validation. Default: a tenth, of
+        which at most 4,096 are scored.
       validation: a validation set, used instead of holding examples out. `train` must then be in
         random order, because `--train-examples` takes its first examples.
       about: JSON values that describe the data. They are stored with a run, which refuses to resume
@@ -66,17 +69,24 @@ class LazyExamples:
     It is a single leaf that can be counted and indexed, so `take` and `number_of` accept it.
 
     Attributes:
-      fetch: maps indices of the source to a pytree of arrays, with any strings.
+      fetch: maps indices to a batch or, with False, to arrays that hold the other columns too. An index
+        plus k times the length of the source is that example in pass k of the training.
+      require: takes the columns that the task reads, which must be stackable from then on.
       indices: those of these examples.
       sample: a few examples from all parts of the source, as arrays without strings.
       is_repeatable: whether two readings of the sample were equal.
+      redraws: whether its examples depend on the pass.
+      unfit: why examples that are held out of it cannot validate, as in "is random"; None if they can.
       classes: the results of `classes_of` for the whole source, which all seeds share.
     """
 
-    fetch: Callable[[np.ndarray], PyTree]
+    fetch: Callable[[np.ndarray, bool], PyTree]
+    require: Callable[[set[KeyPath]], None]
     indices: np.ndarray | range
     sample: PyTree
     is_repeatable: bool
+    redraws: bool
+    unfit: str | None
     classes: dict[object, np.ndarray | None] = dataclasses.field(default_factory=dict)
 
     def __len__(self) -> int:
@@ -98,7 +108,13 @@ def read(examples: PyTree) -> PyTree:
     """Returns examples as arrays. Raises ValueError if they are a source's, and that fails."""
     if not isinstance(examples, LazyExamples):
         return examples
-    return without_strings(examples.fetch(np.asarray(examples.indices)))
+    return examples.fetch(np.asarray(examples.indices), True)
+
+
+def read_if_small(examples: PyTree) -> PyTree:
+    """Returns a source's examples as arrays if they are a single part, and others as they are."""
+    is_small = isinstance(examples, LazyExamples) and len(next(examples.parts())) == len(examples)
+    return read(examples) if is_small else examples
 
 
 def is_repeatable(examples: PyTree) -> bool:
@@ -116,7 +132,7 @@ def classes_of(
     if not isinstance(examples, LazyExamples):
         return classify(take(examples, indices))
     if (key := getattr(classify, "func", classify)) not in examples.classes:
-        parts = (classify(one.fetch(np.asarray(one.indices))) for one in examples.parts())
+        parts = (classify(one.fetch(np.asarray(one.indices), False)) for one in examples.parts())
         first = next(parts)
         examples.classes[key] = None if first is None else np.concatenate([first, *parts])  # type: ignore
     return None if (found := examples.classes[key]) is None else found[indices]
@@ -243,17 +259,21 @@ def _split_order(num_examples: int, key: Array) -> np.ndarray:
     return permutations(key, Purpose.SPLIT, np.empty((1, 0)), num_examples)[0]
 
 
-class OmittedStrings:
-    """Takes the place of an array of strings in a batch. It is a pytree without leaves."""
+class NonNumericColumn:
+    """Takes the place of strings and other objects in a batch. It is a pytree without leaves."""
 
     def __eq__(self, other: object) -> NoReturn:
         """Unlike None, it is not just unequal to every name."""
-        raise TypeError("a batch holds no strings: only the task's groups and labels can read them")
+        raise TypeError(
+            "a batch holds no strings or other objects: only the task's groups and labels can read them"
+        )
 
     __hash__ = object.__hash__
 
 
-jax.tree_util.register_pytree_node(OmittedStrings, lambda _: ((), None), lambda *_: OmittedStrings())
+jax.tree_util.register_pytree_node(
+    NonNumericColumn, lambda _: ((), None), lambda *_: NonNumericColumn()
+)
 
 
 def as_array(values: ArrayLike) -> np.ndarray:
@@ -264,10 +284,15 @@ def as_array(values: ArrayLike) -> np.ndarray:
     return array
 
 
+def is_numeric(array: np.ndarray) -> bool:
+    """Returns False for an array of strings, times or objects."""
+    return array.dtype.kind not in "OSUTMm"
+
+
 def without_strings(examples: PyTree) -> PyTree:
-    """Returns the examples without their strings, which only `groups` and `labels` can read."""
+    """Returns the examples without strings and other objects. Only `groups` and `labels` read those."""
     if isinstance(examples, LazyExamples):  # `read` leaves them out
         return examples
-    if not any(leaf.dtype.kind in "SU" for leaf in jax.tree.leaves(examples)):
+    if all(map(is_numeric, jax.tree.leaves(examples))):
         return examples
-    return jax.tree.map(lambda leaf: OmittedStrings() if leaf.dtype.kind in "SU" else leaf, examples)
+    return jax.tree.map(lambda leaf: leaf if is_numeric(leaf) else NonNumericColumn(), examples)

@@ -1,28 +1,68 @@
-"""Reads indexed sources: objects with `__len__` and `__getitem__`, such as a PyTorch dataset."""
+"""Reads indexed sources: objects with `__len__` and `__getitem__`, lists of examples, memory maps."""
 
+import functools
 import itertools
+import mmap
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Buffer, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.tree_util import KeyPath, keystr
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import data, hashing
+from gossip_jax.runner.tasks import data, grain_passes, hashing
 from gossip_jax.runner.tasks.data import LazyExamples
 from gossip_jax.runner.tasks.loading import UserCodeError, user_code
+from gossip_jax.runner.util import memory
 
 _SAMPLED = 16  # examples that are read twice, to find out whether a source is random
+_MOST_COLUMNS = 7  # in a list; a longer list of arrays holds examples
+_BYTES_PER_INDEX = 56  # at the peak, while the examples are shuffled and divided
+_CONSTANT = int, float, str, bytes, np.generic
+
+_stop = ContextVar[tuple[Callable[[], bool], int]]("stop")
 
 
-def is_source(split: object) -> bool:
-    """Returns whether a split is an indexed source. Arrays, tuples, lists and dicts are not."""
-    is_indexed = hasattr(split, "__len__") and hasattr(split, "__getitem__")
+class ReadingStopped(Exception):
+    """The run is to stop, so some examples were not read."""
+
+
+def stoppable(must_stop: Callable[[], bool], batch_size: int) -> AbstractContextManager[Any]:
+    """Lets this thread read sources batch by batch, and raise `ReadingStopped` once `must_stop()`."""
+    return _stop.set((must_stop, batch_size))
+
+
+def is_source(split: Any) -> bool:
+    """Returns whether a split is read as it is needed. The others are pytrees of arrays in memory."""
+    if _is_list_of_examples(split) or _is_mapped(split):
+        return True
     is_array = hasattr(split, "__array__") or isinstance(split, str | bytes | Mapping)
-    return is_indexed and not is_array and jax.tree_util.all_leaves([split])
+    has_items = hasattr(split, "__getitem__") or isinstance(split, Iterable)
+    return has_items and not is_array and jax.tree_util.all_leaves([split])
+
+
+def _is_list_of_examples(split: object) -> bool:
+    return isinstance(split, list) and (
+        len(split) > _MOST_COLUMNS or not all(getattr(one, "ndim", 0) for one in split)
+    )
+
+
+def _is_mapped(split: Any) -> bool:
+    """Returns whether a split is a pytree of equally long arrays, and one is a view of a file."""
+
+    def is_in_file(array: Any) -> bool:
+        base = array.obj if isinstance(array, memoryview) else getattr(array, "base", None)
+        return isinstance(array, mmap.mmap) or (base is not None and is_in_file(base))
+
+    leaves = jax.tree.leaves(split)
+    lengths = {tuple(getattr(leaf, "shape", ()))[:1] for leaf in leaves}
+    return len(lengths) == 1 and () not in lengths and any(map(is_in_file, leaves))
 
 
 class Readers:
@@ -32,58 +72,141 @@ class Readers:
         self._num_threads, self._lock = num_threads, threading.Lock()
         self._pool = ThreadPoolExecutor(num_threads, "gossip-jax-read") if num_threads > 1 else None
 
-    def read(self, fetch: Callable[[list[int]], list[PyTree]], indices: np.ndarray) -> list[PyTree]:
-        """Returns `fetch(indices)`. A single thread is the caller's, to which a source may be bound."""
-        if self._pool is None:
-            with self._lock:  # each asynchronous worker reads in its own thread
-                return fetch(indices.tolist())
-        parts = np.array_split(indices, min(self._num_threads, len(indices)))
-        return [*itertools.chain(*self._pool.map(fetch, [part.tolist() for part in parts]))]
+    def read[T](self, fetch: Callable[[list[int]], T], indices: np.ndarray) -> list[T]:
+        """Returns what `fetch` gives for consecutive parts of the indices. See `stoppable`.
+
+        A single thread is the caller's, to which a source may be bound.
+        """
+        must_stop, most = _stop.get((lambda: False, len(indices)))
+        size = min(most, -(-len(indices) // self._num_threads))
+
+        def of_part(start: int) -> T:
+            if must_stop():
+                raise ReadingStopped
+            return fetch(indices[start : start + size].tolist())
+
+        if self._pool is not None:
+            return [*self._pool.map(of_part, range(0, len(indices), size))]
+        with self._lock:  # each asynchronous worker reads in its own thread
+            return [*map(of_part, range(0, len(indices), size))]
 
 
 def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     """Returns the examples of a source, after reading a few of them.
 
     Args:
-      source: returns one example, a pytree, for each index.
+      source: a split that `is_source`.
       what: names the source in messages.
       readers: those of its dataset.
 
     Raises:
-      ValueError: the source is empty or fails, or its examples cannot be stacked.
+      ValueError: the source is empty or too long, fails, or its examples cannot be stacked.
     """
+    is_mapped = not _is_list_of_examples(source) and _is_mapped(source)
+    source = _Mapped(source) if is_mapped else source
+    size, stages = _length(source, what), grain_passes.stages(source)
+    redraws, repeats = any(map(grain_passes.is_random, stages)), any(map(grain_passes.repeats, stages))
 
-    def fetch(indices: list[int]) -> list[PyTree]:
-        with user_code(f"reading {what}"):
-            if hasattr(source, "__getitems__"):  # as in PyTorch's DataLoader
-                examples = [*source.__getitems__(indices)]
-            else:
-                examples = [source[index] for index in indices]
-        if len(examples) != len(indices):
-            raise UserCodeError(f"the __getitems__ of {what} must return a list of the examples")
-        return [_as_pytree(one) for one in examples]
+    @functools.lru_cache
+    def in_pass(number: int) -> Any:
+        return grain_passes.in_pass(source, number, repeats) if redraws and number else source
 
+    def fetch(visits: list[int]) -> list[PyTree]:
+        by_pass = itertools.groupby(visits, lambda visit: visit // size)
+        parts = ((in_pass(number), [one % size for one in own]) for number, own in by_pass)
+        return [example for part in parts for example in _fetch(*part, what)]
+
+    def examples(visits: np.ndarray) -> list[PyTree]:
+        return [*itertools.chain(*readers.read(fetch, visits))]
+
+    stack = _Stacker(examples(np.zeros(1, int))[0], what)
+
+    def read(visits: np.ndarray, is_batch: bool = True) -> PyTree:
+        if not is_mapped:
+            return stack(examples(visits), visits % size, is_batch)
+        parts = readers.read(functools.partial(data.take, source.arrays), visits % size)
+        found = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
+        require_32_bits(found, stack.used, what, visits % size)
+        return data.without_strings(found) if is_batch else found
+
+    spread = np.linspace(0, size - 1, min(size, _SAMPLED)).astype(np.int64)
+    sampled = examples(spread)
+    if not jax.tree.leaves(sample := stack(sampled, spread)):
+        raise ValueError(
+            f"the examples of {what} hold no numbers: tokenise their text, or convert them"
+        )
+
+    def require(columns: set[KeyPath]) -> None:
+        stack.used |= columns
+        stack(sampled, spread)
+
+    is_repeatable = hashing.of_arrays(sample) == hashing.of_arrays(read(spread))
+    is_random = redraws or not is_repeatable
+    unfit = "is random" if is_random else "repeats its examples" if repeats else None
+    return LazyExamples(read, require, range(size), sample, is_repeatable, redraws, unfit)
+
+
+class _Mapped:
+    """Arrays as a source. `opened` indexes them directly, except for its sample."""
+
+    def __init__(self, arrays: PyTree):
+        self.arrays = jax.tree.map(data.as_array, arrays)
+
+    def __len__(self) -> int:
+        return data.number_of(self.arrays)
+
+    def __getitem__(self, index: int) -> PyTree:
+        return data.take(self.arrays, index)
+
+
+def _length(source: Any, what: str) -> int:
+    if not (hasattr(source, "__len__") and hasattr(source, "__getitem__")):
+        raise ValueError(
+            f"{what} is a {type(source).__name__}, which lacks __len__ or __getitem__: give a dataset "
+            f"that has both, such as Grain's MapDataset. For training, a Stream will do too"
+        )
     with user_code(f"the length of {what}"):
         size = len(source)
     if not size:
         raise ValueError(f"{what} has no examples")
-    (first,) = readers.read(fetch, np.zeros(1, int))
-    stack = _Stacker(first, what)
-
-    def read(indices: np.ndarray) -> PyTree:
-        return stack(readers.read(fetch, indices), indices)
-
-    spread = np.linspace(0, size - 1, min(size, _SAMPLED)).astype(np.int64)
-    sample, again = (data.without_strings(read(spread)) for _ in range(2))
-    if not jax.tree.leaves(sample):
-        raise ValueError(f"the examples of {what} hold no numbers: tokenise their text")
-    is_repeatable = hashing.of_arrays(sample) == hashing.of_arrays(again)
-    return LazyExamples(read, range(size), sample, is_repeatable)
+    if size > (most := memory.host_limit() // _BYTES_PER_INDEX):
+        raise ValueError(
+            f"{what} has {size:,} examples, but the memory holds the indices of only {most:,}. If it "
+            f"is endless, remove its repeat(): the trainer repeats it. Otherwise make fewer and longer "
+            f"examples, or give a Stream"
+        )
+    return size
 
 
-def _as_pytree(example: object) -> PyTree:
-    """JAX takes other mappings than dicts, such as the result of a tokeniser, for leaves."""
-    return dict(example) if isinstance(example, Mapping) else example
+def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
+    """Returns copies of some examples, since the source may overwrite a buffer for the next one."""
+    found, batched = list[PyTree](), getattr(source, "__getitems__", None)  # as in PyTorch's DataLoader
+    try:
+        with user_code(f"reading {what}"):
+            for example in batched(indices) if batched else (source[index] for index in indices):
+                # JAX takes other mappings than dicts, such as the result of a tokeniser, for leaves.
+                found.append(_copied(dict(example) if isinstance(example, Mapping) else example))
+    except UserCodeError as error:
+        for index in indices if batched and len(indices) > 1 else ():  # to find the one that fails
+            _fetch(source, [index], what)
+        at = " or ".join(map(str, indices)) if batched else indices[len(found)]
+        raise UserCodeError(f"{error}, at index {at} of {what}") from error
+    if len(found) != len(indices):
+        raise UserCodeError(f"the __getitems__ of {what} must return a list of the examples")
+    return found
+
+
+def _copied(value: Any) -> Any:
+    if isinstance(value, _CONSTANT):
+        return value
+    if type(value) is dict:
+        return {name: _copied(one) for name, one in value.items()}
+    if hasattr(value, "__array__") or isinstance(value, Buffer):
+        return np.asarray(value).copy()
+    if type(value) in (list, tuple):
+        is_flat = isinstance(value, list) and value and isinstance(value[0], _CONSTANT)
+        return [*value] if is_flat else type(value)(map(_copied, value))
+    return value if jax.tree_util.all_leaves([value]) else jax.tree.map(_copied, value)
 
 
 def _is_array(value: object) -> bool:
@@ -93,36 +216,66 @@ def _is_array(value: object) -> bool:
     )
 
 
+def _as_array(value: Any) -> np.ndarray:
+    try:
+        return np.asarray(value)
+    except ValueError:  # lists of unequal lengths
+        return np.array(None)
+
+
 class _Stacker:
-    """Stacks examples into arrays, and requires the structure, shapes and dtypes of the first one."""
+    """Stacks examples into arrays with the structure, the shapes and the dtypes of the first example.
+
+    Attributes:
+      used: the columns that the task is known to read. Another column may hold anything: if it cannot
+        be stacked, a batch has the first example's values in its place.
+    """
 
     def __init__(self, first: PyTree, what: str):
-        named, self._structure = jax.tree.flatten_with_path(first, _is_array)
-        self._names = [f"{what}, example{jax.tree_util.keystr(path)}," for path, _ in named]
-        self._what, self._first = what, list[np.ndarray]()
-        for name, (_, leaf) in zip(self._names, named, strict=True):
-            with user_code(f"converting {name} to an array"):
-                self._first.append(array := np.asarray(leaf))
-            if array.dtype.kind in "OMm":
-                raise ValueError(f"{name} must be numbers or text; got {type(leaf).__name__}")
+        self._first = data.without_strings(jax.tree.map(_as_array, first, is_leaf=_is_array))
+        self._what = what
+        columns = {path for path, _ in jax.tree.leaves_with_path(self._first)}
+        self.used = columns if len(columns) == 1 else set[KeyPath]()
 
-    def __call__(self, examples: Sequence[PyTree], indices: np.ndarray) -> PyTree:
-        try:
-            columns = [*zip(*map(self._structure.flatten_up_to, examples), strict=True)]
-        except ValueError as error:
-            raise UserCodeError(
-                f"all examples of {self._what} must have the structure of the first: {error!s:.200}"
-            ) from error
-        stacked = zip(self._names, self._first, columns, strict=True)
-        return self._structure.unflatten(_column(*one, indices) for one in stacked)
+    def __call__(
+        self, examples: Sequence[PyTree], indices: np.ndarray, is_batch: bool = True
+    ) -> PyTree:
+        """Unless it `is_batch`, the result has arrays of objects for all that cannot be stacked."""
+
+        def stacked(path: KeyPath, first: PyTree, values: Sequence[Any]) -> PyTree:
+            name = f"{self._what}, example{keystr(path)},"
+            try:
+                if isinstance(first, np.ndarray):
+                    return _column(name, first, values, indices, path in self.used)
+                if not isinstance(first, data.NonNumericColumn):
+                    children, node = jax.tree.flatten_with_path(first, lambda one: one is not first)
+                    rows = (_children(name, node, *pair) for pair in zip(values, indices, strict=True))
+                    columns = [*zip(children, zip(*rows, strict=True), strict=True)]
+                    return node.unflatten(stacked(path + key, one, own) for (key, one), own in columns)
+            except UserCodeError:
+                if not path or any(one[: len(path)] == path for one in self.used):
+                    raise
+            if is_batch:
+                return jax.tree.map(lambda leaf: np.stack([leaf] * len(values)), first)
+            return data.as_array(np.fromiter(values, object))
+
+        return stacked((), self._first, examples)
 
 
-def _column(name: str, first: np.ndarray, values: Sequence[Any], indices: np.ndarray) -> np.ndarray:
+def _children(name: str, node: Any, value: PyTree, index: int) -> list[PyTree]:
+    try:
+        return node.flatten_up_to(value)
+    except ValueError as error:
+        raise UserCodeError(
+            f"{name} must have the structure of the first, but at index {index}: {error!s:.200}"
+        ) from error
+
+
+def _column(
+    name: str, first: np.ndarray, values: Sequence[Any], indices: np.ndarray, is_used: bool
+) -> np.ndarray:
     """Stacks one leaf of some examples."""
-    if first.dtype.kind in "SU":  # only `groups` and `labels` read text, and none reads a list of it
-        return np.array([""] * len(values) if first.ndim else values, first.dtype.kind)
-    with user_code(f"converting {name} to an array"):
-        arrays = [np.asarray(one) for one in values]
+    arrays = [*map(_as_array, values)]
     for shape, dtype in {(one.shape, one.dtype) for one in arrays} - {(first.shape, first.dtype)}:
         if shape != first.shape or not holds(first.dtype, dtype):
             at = next(i for i, one in enumerate(arrays) if (one.shape, one.dtype) == (shape, dtype))
@@ -130,12 +283,39 @@ def _column(name: str, first: np.ndarray, values: Sequence[Any], indices: np.nda
                 f"{name} is {dtype}{[*shape]} at index {indices[at]}, but {first.dtype}"
                 f"{[*first.shape]} at index 0: pad all examples to one shape, and give them one dtype"
             )
-    return np.array(arrays, first.dtype)
+    stacked = np.array(arrays)
+    if is_used:
+        _require_range(stacked, first.dtype, name, indices)
+    return stacked.astype(first.dtype, copy=False)
+
+
+def require_32_bits(
+    examples: PyTree, used: set[KeyPath], what: str, indices: np.ndarray | range, unit: str = "index"
+) -> None:
+    """Raises ValueError if JAX would cut off an integer in the `used` columns of some arrays."""
+    for path, leaf in jax.tree.leaves_with_path(examples):
+        if path in used:
+            _require_range(leaf, leaf.dtype, f"{what}, example{keystr(path)},", indices, unit)
+
+
+def _require_range(
+    values: np.ndarray, dtype: np.dtype, name: str, indices: np.ndarray | range, unit: str = "index"
+) -> None:
+    dtype = jax.dtypes.canonicalize_dtype(dtype)
+    if dtype.kind not in "iu" or dtype == values.dtype or not values.size:
+        return
+    least, most = np.iinfo(dtype).min, np.iinfo(dtype).max
+    if values.min() < least or values.max() > most:
+        place = (*np.argwhere((values < least) | (values > most))[0],)
+        raise UserCodeError(
+            f"{name} holds {values[place]} at {unit} {indices[place[0]]}, which does not fit in JAX's "
+            f"{dtype}: map such integers to smaller ones or to floats, or set JAX_ENABLE_X64=1"
+        )
 
 
 def holds(dtype: np.dtype, other: np.dtype) -> bool:
     """Returns whether values of another dtype can be converted to `dtype` on the devices."""
-    if other.kind in "OSUMm":
+    if other.kind in "OSUTMm":
         return False
     dtype, other = map(jax.dtypes.canonicalize_dtype, (dtype, other))
     with jax.numpy_dtype_promotion("standard"):

@@ -7,19 +7,20 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.tree_util import KeyPath
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.origin import Cursor
-from gossip_jax.runner.tasks import data, hashing, sketches
+from gossip_jax.runner.tasks import data, hashing, sketches, sources
 from gossip_jax.runner.tasks.data import Dataset, LazyExamples
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.order import Order
-from gossip_jax.runner.trainer.partition import partition
+from gossip_jax.runner.trainer.partition import missing_validation, partition
 
 # Runs store digests of their pieces, so a change to these makes their data count as changed.
 _PIECE_BYTES = 2**20  # unless a single step has more
@@ -37,6 +38,7 @@ class Batches:
       shards: `shards[worker]` indexes the training set; None for a stream.
       order: the order within the shards.
       batch: the shapes of one worker's first batch.
+      missing_validation: see the function of that name.
     """
 
     def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
@@ -52,6 +54,8 @@ class Batches:
         if cursor and cursor.resized:
             self.shards, self.label_counts = _dealt(config, dataset, *cursor.resized), None
         self.updates_per_epoch, self.warnings = parts.updates_per_epoch, parts.warnings
+        self._dataset, self._used = dataset, set[KeyPath]()
+        self.missing_validation = missing_validation(dataset)
         self.is_streamed = isinstance(dataset.train, Stream)
         self.is_in_memory = not (self.is_streamed or isinstance(dataset.train, LazyExamples))
         self.train: Any = dataset.train if self.is_streamed else data.without_strings(dataset.train)
@@ -74,6 +78,18 @@ class Batches:
             return data.is_repeatable(self.train)
         return _are_equal(self._first, self._call(self._worker, range(1, 2)))
 
+    def require(self, used: set[KeyPath]) -> None:
+        """Raises ValueError, now or when they are read, unless JAX can hold the task's columns."""
+        self._used = used
+        for name in ("train", "validation", "test"):
+            if isinstance(examples := getattr(self._dataset, name), LazyExamples):
+                examples.require(used)
+            elif isinstance(examples, Stream):
+                sources.require_32_bits(self._first, used, "the task's stream", range(1, 2), "step")
+            elif examples is not None:
+                indices = range(data.number_of(examples))
+                sources.require_32_bits(examples, used, f"the {name} set", indices)
+
     def read(self, worker: int, steps: np.ndarray) -> PyTree:
         """Returns arrays [steps, B, ...], for ascending steps of one epoch.
 
@@ -82,11 +98,12 @@ class Batches:
         """
         if self.is_streamed and not self.settings.shuffle_intervals:
             return self._call(worker, range(int(steps[0]), int(steps[-1]) + 1))
-        places = self.order.places(worker, steps)
+        passes, places = self.order.visits(worker, steps)
         if self.shards is None:
             epoch = self._call(worker, self.order.steps_of(self.order.epoch_of(steps[0])))
             return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[places], epoch)
-        examples = data.read(data.take(self.train, self.shards[worker][places].ravel()))
+        indices = self.shards[worker][places] + (0 if self.is_in_memory else passes * len(self.train))
+        examples = data.read(data.take(self.train, indices.ravel()))
         return jax.tree.map(lambda leaf: leaf.reshape(*places.shape, *leaf.shape[1:]), examples)
 
     def read_piece(self, worker: int, piece: int) -> PyTree:
@@ -148,6 +165,7 @@ class Batches:
                     f"the task's stream must return arrays [num_steps, batch_size, ...], here "
                     f"{shape}; got {leaf.shape}"
                 )
+        sources.require_32_bits(batches, self._used, "the task's stream", steps, "step")
         return batches
 
 

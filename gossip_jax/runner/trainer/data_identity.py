@@ -78,6 +78,8 @@ class DataIdentity:
             found["stream"] = "described" if self.has_version else self._as_read("read")
         elif isinstance(train, LazyExamples) and not self._has_checksum:
             found["training data"] = self._as_read(_shapes_of(train))
+            if train.redraws and self.has_version:  # no reading would show that
+                found["training data"] += " in passes"
         elif shards != "iid" and not isinstance(train, Stream | LazyExamples):
             found["shards"] = self._once("shards", self._classes, shards == "by_group")
         return found

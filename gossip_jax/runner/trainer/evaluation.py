@@ -28,6 +28,7 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks import data, registry
 from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.sources import ReadingStopped
 from gossip_jax.runner.trainer import (
     capacity,
     grouping,
@@ -345,16 +346,22 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
     are_all_equal = len(equals) == len(setup.workers)
     workers = share = []
     examples = setup.resident.get(examples) or examples
-    if state is not None and not are_all_equal:
-        models = program.to_local((state.params, state.model_state))
-        workers = program.scorer.of_workers(models, examples).tolist()
-    if mean is not None and (are_all_equal or has_own_data or not equals):
-        batches = slice(None) if has_own_data else slice(group.rank, None, group.size)
-        share = program.scorer.of_one(mean[:2], examples, batches).tolist()
+    try:
+        if state is not None and not are_all_equal:
+            models = program.to_local((state.params, state.model_state))
+            examples = data.read_if_small(examples)  # once, for the mean too
+            workers = program.scorer.of_workers(models, examples).tolist()
+        if mean is not None and (are_all_equal or has_own_data or not equals):
+            batches = slice(None) if has_own_data else slice(group.rank, None, group.size)
+            share = program.scorer.of_one(mean[:2], examples, batches).tolist()
+    except ReadingStopped:
+        share = None  # all processes learn of it at the barrier
     if are_all_equal:
         workers = [share] * len(setup.local_workers)
     every = group.barrier("the scores", [workers, share, setup.timesheet.totals()])
     of_processes, shares, timesheets = zip(*every, strict=True)
+    if None in shares:
+        raise ReadingStopped
     sums = [np.array(row, float) for rows in of_processes for row in rows]
     total = sum(np.array(share, float) for share in shares)
     if are_all_equal and not has_own_data:

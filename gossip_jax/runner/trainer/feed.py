@@ -51,6 +51,8 @@ class Feed:
     Attributes:
       plans: each run's rounds in the present epoch.
       batch: the shapes of that epoch's batches.
+      is_stoppable: whether the steps can end without their next block. They cannot if other processes
+        wait for them, or if an option asks for batches in the middle of a launch.
     """
 
     def __init__(self, setups: Sequence[Setup]):
@@ -63,6 +65,8 @@ class Feed:
         self._ahead = ReadAhead(self._batches, setup.identity.data.needs_readings) if is_read else None
         self._local = np.array(setup.rows(setup.local_workers))
         self._is_sampled = setup.config.communication.participation < 1
+        is_balanced = setup.config.communication.balance
+        self.is_stoppable = setup.group.size == 1 and not (self._is_sampled or is_balanced)
         self._length, self._rows = 0, None
         self._first_step: int | None = None
         self._block: Block | None = None
@@ -211,7 +215,8 @@ class Feed:
         setup = self._setup
         end = min(step + self._length, self.plans[0].last_step)
         if self._ahead is not None:  # blocks grow, so that the first steps need not wait for a long one
-            end = min(end, step + max(step - (self._first_step or 0), _FIRST_STEPS))
+            grows = self.is_stoppable or setup.batches.is_streamed  # or a signal would wait for one
+            end = min(end, step + max(grows * (step - (self._first_step or 0)), _FIRST_STEPS))
         if self._is_sampled:  # the next period has other cohorts
             end = min(end, (step // setup.config.sync_period + 1) * setup.config.sync_period)
         # A block ends before a slow worker's next epoch, which shuffles its shard anew.

@@ -19,6 +19,7 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.tasks.data import number_of
+from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
 from gossip_jax.runner.trainer import (
     balance,
     corrections,
@@ -59,6 +60,10 @@ class Hooks(NamedTuple):
     wish: Callable[[], Wish] = lambda: Wish.NONE
     """Returns whether this process requests a checkpoint or a stop. The loop polls it."""
 
+    def must_stop(self) -> bool:
+        """Returns whether this process requests a stop."""
+        return self.wish() is Wish.STOP
+
 
 NO_HOOKS = Hooks()
 
@@ -89,23 +94,50 @@ def epochs(
       runs: their states, all after the same step. Their buffers are donated.
       recover: handles workers that became non-finite since the pause at `began`.
       hooks: follow the training, and pause it.
+
+    Raises:
+      ReadingStopped: a stop came before any step since the last pause, whose states are intact.
     """
     timesheet = setups[0].timesheet
     setups = [setup._replace(timesheet=timesheet) for setup in setups]
     loop, last = Loop(setups, hooks, evaluates=True), setups[0].config.training.epochs
     while runs[0].epoch < last:
         kept = (one.config.next_kept(one.steps_done(runs[0])) for one in setups)
-        runs = recover(runs[0].position, loop.train(runs, until=min(filter(None, kept), default=None)))
+        until = min(filter(None, kept), default=None)
+        if (closed := [*map(_closed, setups, runs)])[0] is not runs[0]:
+            runs = closed  # only the epoch's validation is left to do
+        else:
+            runs = recover(runs[0].position, loop.train(runs, until))
         if runs[0].offset:
             after = [Epoch(progress, None) for progress in runs]
         else:
             hooks.on_phase("scoring")
-            with timesheet.during("scoring"):
-                is_open = runs[0].epoch == last and runs[0].exchange is not None
-                after = [end(setups[0], runs[0])] if is_open else _validate(setups, runs)
+            is_open = runs[0].epoch == last and runs[0].exchange is not None
+            try:
+                with timesheet.during("scoring"), stoppable(hooks.must_stop, scored_at_once(setups[0])):
+                    after = [end(setups[0], runs[0])] if is_open else _validate(setups, runs)
+            except ReadingStopped:
+                after = [Epoch(progress, None) for progress in map(_reopened, setups, runs)]
         runs = [epoch.progress._replace(mean=None) for epoch in after]
         with timesheet.during("saving"):
             yield after
+
+
+def scored_at_once(setup: Setup) -> int:
+    """Returns the size of a batch that is read from a source for scoring."""
+    return setup.program.learner(setup.program.frozen).eval_batch_size or 1
+
+
+def _reopened(setup: Setup, progress: Progress) -> Progress:
+    """Returns a run whose validation was stopped: it is within its epoch, with all steps taken."""
+    epoch = progress.epoch - 1
+    return progress._replace(epoch=epoch, offset=setup.steps_done(progress) - setup.steps_after(epoch))
+
+
+def _closed(setup: Setup, progress: Progress) -> Progress:
+    """Inverts `_reopened`, and returns any other run as it is."""
+    is_open = progress.offset and setup.steps_done(progress) == setup.steps_after(progress.epoch + 1)
+    return progress._replace(epoch=progress.epoch + 1, offset=0) if is_open else progress
 
 
 def end(setup: Setup, progress: Progress) -> Epoch:
@@ -133,7 +165,7 @@ def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
 
 def train_to(setup: Setup, progress: Progress, step: int) -> Progress:
     """Replays a run up to a step, without validating. --balance uses the shares in `progress`."""
-    loop = Loop([setup], is_replay=True)
+    loop, progress = Loop([setup], is_replay=True), _closed(setup, progress)
     while setup.steps_done(progress) < step:
         (progress,) = loop.train([progress], step)
     return progress
@@ -177,16 +209,24 @@ class Loop:
 
         Raises:
           ValueError: the task's source or stream failed, or the programs do not fit in memory.
+          ReadingStopped: see `epochs`.
         """
         setup, runs = self._setup, [progress.resumable for progress in runs]
         last = setup.steps_after(runs[0].epoch + 1)
         last, wish = min(last, until or last), Wish.NONE
+        first, size = setup.steps_done(runs[0]), setup.config.training.local_batch
         while wish is Wish.NONE and (step := setup.steps_done(runs[0])) < last:
-            runs = [*map(evaluation.controlled, self._setups, runs)]
-            runs = [*map(corrections.after_departure, self._setups, runs)]
-            departures = map(corrections.next_departure, self._setups, runs)
+            ready = [*map(evaluation.controlled, self._setups, runs)]
+            ready = [*map(corrections.after_departure, self._setups, ready)]
+            departures = map(corrections.next_departure, self._setups, ready)
             end = min(last, setup.control.next_decision(step), *departures)
-            runs, wish = self._train_to(runs, int(end), watch)
+            try:
+                with stoppable(lambda: self.feed.is_stoppable and self._hooks.must_stop(), size):
+                    runs, wish = self._train_to(ready, int(end), watch)
+            except ReadingStopped:  # while the steps were prepared
+                if step == first:
+                    raise
+                break
         return runs
 
     def _train_to(
@@ -207,9 +247,7 @@ class Loop:
             setup.timesheet.enter(COMPUTING)
             began = awake.seconds()
             take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
-            carry, stepped, wish = self.feed.serve(
-                take_steps, end, stopped, lambda: hooks.wish() is Wish.STOP
-            )
+            carry, stepped, wish = self.feed.serve(take_steps, end, stopped, hooks.must_stop)
             ended = awake.seconds()
             setup.timesheet.enter(COMPUTING)
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
@@ -240,13 +278,14 @@ class Loop:
         self._hooks.on_phase("training" if setup.program.steps else "compiling")
         setup.trim()
         plans = plan.of_next_epoch(self._setups, runs, watch and watch.muted)
-        began = awake.seconds()
+        before = setup.timesheet.spent[DATA]
         with setup.timesheet.during(DATA):
             self.feed.seek(plans, runs)
-        if self._has_prepared:  # the first examples belong to the start, like compiling
-            self._read_before = awake.seconds() - began
+        prepared = self._with_options(_carry_of(self._setups, runs, is_watched=watch is not None))
+        if self._has_prepared or not setup.batches.is_in_memory:  # the first shuffle mostly compiles
+            self._read_before = setup.timesheet.spent[DATA] - before
         self._has_prepared = True
-        return self._with_options(_carry_of(self._setups, runs, is_watched=watch is not None))
+        return prepared
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
         """Compiles the steps, and adds a wrapper for each option, such as --overlap. See `prepare`."""
@@ -306,7 +345,11 @@ class Loop:
         report = _LossReport(self._setup, feed.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
         while carry.step < end and not stopped.is_set():
-            block = feed.next(carry)
+            try:
+                block = feed.next(carry)
+            except ReadingStopped:
+                wish = Wish.STOP
+                break
             carry = steps.take(carry, block, int(min(end, polls.next)))
             steps.wait(carry)
             report.send(carry, after=_SECONDS_BETWEEN_REPORTS)

@@ -60,10 +60,20 @@ class Order:
 
         For a stream, the places are among the examples that the stream gives in that epoch.
         """
-        if not self._shuffles_epochs:
-            return self._in_turn(worker, range(steps[0], steps[-1] + 1))[steps - steps[0]]
-        self.shuffle([worker], self.epoch_of(steps[0]))
-        return self._epochs[worker][1][(steps - 1) % self.interval]
+        return self.visits(worker, steps)[1]
+
+    def visits(self, worker: int, steps: np.ndarray) -> tuple[np.ndarray | int, np.ndarray]:
+        """Returns the number of the pass to which each of the `places` belongs, and the places."""
+        if self._shuffles_epochs:
+            self.shuffle([worker], self.epoch_of(steps[0]))
+            found = self._epochs[worker][1][(steps - 1) % self.interval]
+        else:
+            found = self._in_turn(worker, range(steps[0], steps[-1] + 1))[steps - steps[0]]
+        if self._sizes is None or not self._cycles:
+            return self.epoch_of(steps[0]) - 1, found
+        passes, places = np.divmod(found, self._sizes[worker])
+        # Shards that were dealt count their passes anew. No earlier run took more passes than steps.
+        return passes + (self._cursor.resized[1].steps if self._cursor.resized else 0), places
 
     def shuffle(self, workers: Iterable[int], epoch: int) -> None:
         """Draws the order of an epoch. That is faster for several workers than for each in turn."""
@@ -96,7 +106,7 @@ class Order:
         return in_turn[: len(in_turn) // count * count].reshape(-1, count).T
 
     def _in_turn(self, worker: int, steps: range) -> np.ndarray:
-        """Returns the places of a worker that cycles through its shard."""
+        """Returns the places of a worker that cycles through its shard, as if that were repeated."""
         size = self._settings.local_batch
         start, count = (steps.start - 1) * size, len(steps) * size
         if self._sizes is None:
@@ -106,7 +116,8 @@ class Order:
         numbers = range(start // length, (start + count - 1) // length + 1)
         passes = [self._pass(worker, number, whole)[:length] for number in numbers]
         passes[0] = passes[0][start % length :][:count]
-        return np.concatenate(passes)[:count].reshape(-1, size)
+        before = (start + np.arange(count)) // length * whole
+        return (before + np.concatenate(passes)[:count]).reshape(-1, size)
 
     def _pass_length(self, size: int) -> int:
         """Returns how much of a shard a pass reads. An epoch leaves out an incomplete batch."""

@@ -13,6 +13,9 @@ from gossip_jax.runner.tasks.data import Dataset, LazyExamples, without_strings
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.util.spelling import flag
 
+MOST_VALIDATED = 4096
+"""The largest size of the default validation set."""
+
 
 class Partition(NamedTuple):
     """A dataset, divided for the workers of a run."""
@@ -39,6 +42,12 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         return Partition(None, validation, None, settings.eval_every)
     train, validation = _split(config, dataset, key)
     total, workers, warnings = len(train), settings.workers, list[str]()
+    if reason := missing_validation(dataset):
+        warnings.append(
+            f"{reason}. Without one, its held-out examples are not used, and the "
+            f"test set is scored in their place"
+        )
+        validation = dataset.test
     is_equal = how.shards in sharding.EQUAL
     if is_equal and how.train_examples is None and total > workers and total % workers:
         warnings.append(
@@ -78,6 +87,16 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     return Partition(shards, without_strings(validation), counts, steps, (*warnings,))
 
 
+def missing_validation(dataset: Dataset) -> str | None:
+    """Says why a source's held-out examples cannot validate, if there is no other validation set."""
+    if dataset.validation is None and isinstance(dataset.train, LazyExamples) and dataset.train.unfit:
+        return (
+            f"the training set {dataset.train.unfit}, so it needs a validation set of its own, as in "
+            f"Dataset(validation=...)"
+        )
+    return None
+
+
 def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, PyTree]:
     """Returns the indices of the training examples in random order, and the validation examples."""
     settings, everything = config.data, np.arange(data.number_of(dataset.train))
@@ -88,14 +107,15 @@ def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, 
                 f"must be left out; got {settings.validation_examples}"
             )
         return data.shuffled(data.first(everything, settings.train_examples), key), dataset.validation
-    count = settings.validation_examples or dataset.num_validation or max(len(everything) // 10, 1)
+    given = settings.validation_examples or dataset.num_validation
+    count = given or max(len(everything) // 10, 1)
     train, held_out = data.hold_out(everything, count, key)
     train = data.first(train, settings.train_examples)
     if settings.shards == "by_group":
         ids = data.classes_of(dataset.train, config.task.groups, train)
         if ids is not None and len(np.unique(ids)) < config.training.workers:
             train, held_out = _hold_out_sparing_groups(config, dataset.train, count, key)
-    return train, data.take(dataset.train, held_out)
+    return train, data.take(dataset.train, held_out[: given or MOST_VALIDATED])
 
 
 def _hold_out_sparing_groups(

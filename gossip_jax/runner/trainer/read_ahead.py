@@ -9,12 +9,13 @@ thread reads, and the steps run in a new thread.
 
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.tasks.sources import ReadingStopped
 from gossip_jax.runner.trainer import readings
 from gossip_jax.runner.trainer.batches import Batches
 from gossip_jax.runner.trainer.readings import Reading, Readings
@@ -79,13 +80,14 @@ class ReadAhead:
 
         Raises:
           ValueError: the task's source or stream failed.
+          ReadingStopped: the piece will not be read.
         """
         if threading.current_thread() is self._reader:
             self._read(key)
         with self._changed:
             while key not in self._pieces:
                 if not self._is_serving:
-                    raise CancelledError
+                    raise ReadingStopped
                 self._needed.append(key)
                 self._changed.notify_all()
                 self._changed.wait_for(lambda: key not in self._needed or not self._is_serving)
@@ -112,6 +114,8 @@ class ReadAhead:
             try:
                 while key := self._next(lambda: stopped.is_set() or must_stop()):
                     self._read(key)
+            except ReadingStopped:  # the steps end when they need a further piece, if not before
+                self._stop_serving()
             except BaseException:
                 stopped.set()
                 self._stop_serving()

@@ -20,6 +20,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.trainer import (
     capacity,
+    columns,
     inspection,
     measurements,
     optimizer,
@@ -311,6 +312,7 @@ def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     """Traces a user's functions, and returns the setup with a program that suits them."""
     config, scored = setup.config, (setup.validation, setup.test)
     found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
+    setup.batches.require(columns.used(setup.program, setup.batches.batch, setup.test))
     used = usage.find(config, setup.updates_per_epoch, found.params, found.loss)
     program = program_for(used, found.values, found.shared)
     return setup._replace(

@@ -132,6 +132,20 @@ def test_time_in_a_stream_that_the_steps_wait_for_is_waiting_for_data(clock):
     assert first.speed["process_seconds_waiting_for_data"][0] >= 2 * 7  # each worker's first piece
 
 
+@pytest.mark.slow
+def test_all_reading_of_a_source_is_training_time(clock):
+    class Slow:
+        def __len__(self):
+            return 600
+
+        def __getitem__(self, index):
+            clock.now += 1
+            return np.float32(1)
+
+    *_, last = train(Slow(), steps=64, eval_every=32)
+    assert last.seconds >= last.examples == 64 * 6
+
+
 def test_a_wait_at_a_barrier_is_for_peers_and_an_absent_process_has_no_seconds(clock):
     group = SimpleNamespace(seconds_waited=0.0, num_processes=3, processes=(0, 2))
     timesheet = Timesheet(group)

@@ -1,0 +1,55 @@
+"""Lets the random maps of a Grain dataset draw anew in each pass over it.
+
+Grain seeds a random map with the index, and its later epochs are the indices beyond its length. But
+there, `shuffle` and `mix` also give an index another example, which may be held out or be another
+worker's. So each pass reads the same indices from a copy, in which only the random maps have moved on.
+"""
+
+import copy
+from typing import Any, NamedTuple
+
+import numpy as np
+
+
+def stages(source: Any) -> list[Any]:
+    """Returns a Grain dataset and all from which it is made; nothing for another source."""
+    if not (hasattr(source, "random_map") and hasattr(source, "parents")):
+        return []
+    return [source, *(stage for parent in source.parents for stage in stages(parent))]
+
+
+def is_random(stage: Any) -> bool:
+    """Returns whether a stage is a `random_map`."""
+    return hasattr(stage, "_rng_pool")
+
+
+def repeats(stage: Any) -> bool:
+    """Returns whether a stage has several indices for one example of its parent, as `repeat` has."""
+    return len(stage.parents) == 1 and len(stage) > len(stage.parents[0])
+
+
+def in_pass(stage: Any, number: int, is_repeated: bool) -> Any:
+    """Returns a copy of a dataset whose random maps draw as in Grain's epoch of that number.
+
+    A dataset that `is_repeated` has used those draws already, so it gets others.
+    """
+    later = copy.copy(stage)
+    later._parents = tuple(in_pass(parent, number, is_repeated) for parent in stage.parents)
+    if is_random(stage):
+        moved = (0, number) if is_repeated else (number * len(stage), 0)
+        later._rng_pool = _LaterPool(stage._rng_pool, *moved)
+    return later
+
+
+class _LaterPool(NamedTuple):
+    """Stands for Grain's `RngPool`."""
+
+    pool: Any
+    shift: int
+    op_seed: int
+
+    def acquire_rng(self, index: int) -> np.random.Generator:
+        return self.pool.acquire_rng(index + self.shift, op_seed=self.op_seed)
+
+    def release_rng(self, generator: np.random.Generator) -> None:
+        self.pool.release_rng(generator)
