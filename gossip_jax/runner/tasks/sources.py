@@ -124,7 +124,7 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     def read(visits: np.ndarray, is_batch: bool = True) -> PyTree:
         if not is_mapped:
             return stack(examples(visits), visits % size, is_batch)
-        parts = readers.read(functools.partial(data.take, source.arrays), visits % size)
+        parts = readers.read(lambda part: data.take(source.arrays, np.array(part)), visits % size)
         found = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
         require_32_bits(found, stack.used, what, visits % size)
         return data.without_strings(found) if is_batch else found
