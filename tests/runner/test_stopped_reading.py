@@ -35,8 +35,10 @@ class Signalling(Rows):
 
 
 def train(out, split=None, after=0, reading=1, **settings):
-    """Trains, and arms one split after a validation. Returns None if that stops the run in time."""
+    """Trains, and arms a split after a validation or at once. Returns None if it stops the run."""
     splits = {name: Signalling() for name in ("train", "test", "validation")}
+    if split and not after:
+        splits[split].left = reading
 
     def arm(metrics):
         if split and metrics.epoch == after:
@@ -58,8 +60,8 @@ def unstopped(tmp_path_factory):
 @pytest.mark.parametrize(
     ("split", "after", "reading", "settings"),
     [
-        ("train", 1, 1, {"checkpoint_every": 0}),
-        ("train", 1, 1, {"steps_per_launch": 8}),
+        ("train", 0, 250, {"checkpoint_every": 0}),
+        ("train", 0, 250, {"steps_per_launch": 8}),
         ("validation", 1, 5, {}),
         ("validation", 2, 5, {"overlap": 1, "period": 4, "protocol": "local_sgd"}),
         ("test", 3, 40, {"checkpoint_every": 0}),

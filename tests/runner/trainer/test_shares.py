@@ -3,7 +3,6 @@
 import dataclasses
 import json
 import threading
-from types import SimpleNamespace
 
 import jax.numpy as jnp
 import numpy as np
@@ -18,13 +17,12 @@ from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.trainer import group as groups
-from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.balance import Balancer
 from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.step import Apart
+from gossip_jax.runner.util import awake
 from tests.support.regression import TASK, configured, set_up, trained
 
 TWO = {"workers": 2, "period": 4, "steps": 24, "eval_every": 8}
@@ -85,8 +83,7 @@ def test_reading_that_outlasts_the_steps_counts_in_the_rate_and_in_the_speed(mon
         self.read()
         votes.append(self.timings[0].busy_seconds)
 
-    for module in (loop, groups):
-        monkeypatch.setattr(module, "awake", SimpleNamespace(seconds=lambda: now[0]))
+    monkeypatch.setattr(awake, "seconds", lambda: now[0])
     monkeypatch.setattr(Loop, "_take_steps", take_steps_and_tell)
     monkeypatch.setattr(Polls, "vote", vote_and_tell)
     setup = set_up(streaming(example), **TWO)
