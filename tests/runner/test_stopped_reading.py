@@ -80,14 +80,21 @@ def test_a_signal_waits_for_one_batch_at_most(split, after, reading, settings, u
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("settings", "most"), [({}, 1), ({"shares": (1, 1)}, 16)], ids=str)
-def test_a_stop_does_not_wait_for_a_long_block(settings, most):
+def test_a_stop_does_not_wait_for_a_long_block():
     source = Rows(size=10**4)
-    setup = set_up(task_of(source, validation=Rows()), **SETTINGS, **settings)
+    setup = set_up(task_of(source, validation=Rows()), **SETTINGS)
     hooks = loop.Hooks(wish=lambda: Wish.STOP if len(source.read) >= 600 else Wish.NONE)
     (paused,) = next(loop.epochs([setup], [initial_progress(setup)], hooks=hooks))
     assert paused.progress.offset
-    assert len(source.read) <= 600 + most * BATCH
+    assert len(source.read) <= 600 + BATCH
+
+
+@pytest.mark.slow
+def test_steps_that_cannot_end_without_their_next_block_have_short_blocks():
+    setup = set_up(task_of(Rows(size=10**4), validation=Rows()), **SETTINGS, shares=(1, 1))
+    trainer = loop.Loop([setup])
+    _, carry, _ = trainer.prepare([initial_progress(setup)])
+    assert len(trainer.feed.next(carry._replace(step=128)).steps) == 8
 
 
 @pytest.mark.slow

@@ -61,8 +61,8 @@ def _is_mapped(split: Any) -> bool:
         return isinstance(array, mmap.mmap) or (base is not None and is_in_file(base))
 
     leaves = jax.tree.leaves(split)
-    lengths = {tuple(getattr(leaf, "shape", ()))[:1] for leaf in leaves}
-    return len(lengths) == 1 and () not in lengths and any(map(is_in_file, leaves))
+    is_mapped = any(isinstance(leaf, np.ndarray) and leaf.ndim and is_in_file(leaf) for leaf in leaves)
+    return is_mapped and len({np.shape(leaf)[:1] for leaf in leaves}) == 1
 
 
 class Readers:
