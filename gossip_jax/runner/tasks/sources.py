@@ -24,7 +24,6 @@ from gossip_jax.runner.util import memory
 _SAMPLED = 16  # examples that are read twice, to find out whether a source is random
 _MOST_COLUMNS = 7  # in a list; a longer list of arrays holds examples
 _BYTES_PER_INDEX = 56  # at the peak, while the examples are shuffled and divided
-_CONSTANT = int, float, str, bytes, np.generic
 
 _stop = ContextVar[tuple[Callable[[], bool], int]]("stop")
 
@@ -197,15 +196,14 @@ def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
 
 
 def _copied(value: Any) -> Any:
-    if isinstance(value, _CONSTANT):
+    if isinstance(value, (int, float, str, bytes, np.generic)):
         return value
     if type(value) is dict:
         return {name: _copied(one) for name, one in value.items()}
     if hasattr(value, "__array__") or isinstance(value, Buffer):
         return np.asarray(value).copy()
     if type(value) in (list, tuple):
-        is_flat = isinstance(value, list) and value and isinstance(value[0], _CONSTANT)
-        return [*value] if is_flat else type(value)(map(_copied, value))
+        return type(value)(map(_copied, value))
     return value if jax.tree_util.all_leaves([value]) else jax.tree.map(_copied, value)
 
 
