@@ -138,8 +138,9 @@ def corrected_exchange(
     """Corrected gossip: `corrected_update` with the pull of `elastic_exchange`. Call it at every step.
 
     The correction c is the control variate of ProxSkip (Mishchenko et al., 2022). It learns a worker's
-    drift on non-IID data, and cancels it. If you scale the learning rate, scale c too. If workers
-    leave, subtract the mean of the others' c from each, so that c sums to zero again.
+    drift on non-IID data, and cancels it. If you scale the learning rate, or lower the gain, multiply
+    every worker's c by the same factor. If workers leave, subtract the mean of the others' c from each,
+    so that c sums to zero again.
 
     Args:
       params: this worker's parameters.

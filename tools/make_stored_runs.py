@@ -59,6 +59,7 @@ def runs(version: str) -> dict[str, str]:
     return found | {
         "push_sum_delayed": "--protocol push_sum --delayed",
         "momentum_0": "--p 0.5 --momentum 0",
+        "falling_p": "--protocol corrected_gossip --p 1,1/16@9",
         "adamw_warmup": "--protocol diloco --period 4 --optimizer adamw --warmup 12 --clip 1",
         TWO_PROCESSES: "--protocol diloco --period 4 --optimizer adamw",
         OVERLAP_PENDING: "--protocol diloco --period 4 --overlap 3 --epochs 2",

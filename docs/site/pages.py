@@ -109,7 +109,7 @@ def _settings(spec: Spec, p: float) -> Resolved:
 
 def _state(spec: Spec) -> str:
     config = _settings(spec, 1 / 8)
-    options = config.protocol_options
+    options = config.protocol_options | ({"learning_rate": 1.0} if spec.follows_learning_rate else {})
     joined = jax.eval_shape(
         spec.join(gj.protocols.no_communication.no_communication(), **options).init, _REPLICA
     )

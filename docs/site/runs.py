@@ -34,8 +34,9 @@ def replicas_of(protocol: str) -> np.ndarray:
     config = settings_of(protocol)
     # Under protocols that assume equal initial replicas, an initial spread would persist.
     start = 0 if config.spec.rounds == "none" or protocol == "noloco" else 1
+    rate = {"learning_rate": 1.0} if config.spec.follows_learning_rate else {}
     return replicas(
-        lambda local: config.spec.join(local, **config.protocol_options), config.draw, start
+        lambda local: config.spec.join(local, **config.protocol_options, **rate), config.draw, start
     )
 
 

@@ -75,7 +75,8 @@ def measure(num_workers: int, protocols: Sequence[ProtocolName] = ()) -> list[Co
     ]
     for name in protocols if num_workers == 8 else ():
         config = resolve(Config(protocol=name, workers=num_workers, batch_size=num_workers))
-        optimizer = config.spec.join(sgd, **config.protocol_options)
+        rate = {"learning_rate": 1.0} if config.spec.follows_learning_rate else {}
+        optimizer = config.spec.join(sgd, **config.protocol_options, **rate)
         found.append(_compiled(name, devices, optimizer, config.draw))
     return found
 

@@ -42,14 +42,8 @@ _UNDOES_EXCHANGE = {
 _LINE_SEARCH = {"ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState"}
 """State classes of line searches, which would follow each worker's own loss."""
 
-_ACCUMULATES = {"MultiStepsState", "ApplyEvery"}
-"""State classes of optimizers whose updates are zero while they accumulate gradients."""
-
 _ADDS_TO_UPDATES = TrackingState, DiffusionState, QuasiGlobalState
 """State classes of protocols that move a worker even if its local update is zero."""
-
-_CHANGES_RATE = optax.ScaleByScheduleState, optax.contrib.ReduceLROnPlateauState
-"""State classes of optimizers whose learning rate is not constant."""
 
 
 class DecentralisedState(NamedTuple):
@@ -120,9 +114,8 @@ def decentralise(
       TypeError: an argument has the wrong type.
       ValueError: optimizer and protocol are swapped, or there is a key without a schedule. In `init`:
         the local optimizer keeps a copy of the parameters that the protocol would not exchange, or
-        accumulates gradients inside a protocol that adds to every update, or has a changing learning
-        rate that `corrected_gossip` was not given. In `update`: an exchange of parameters is chained
-        before the local optimizer, or before a learning rate.
+        accumulates gradients inside a protocol that adds to every update. In `update`: an exchange of
+        parameters is chained before the local optimizer, or before a learning rate.
 
     Examples:
       >>> import gossip_jax as gj
@@ -250,14 +243,13 @@ def _checked_local(
     def init(params: Any) -> Any:
         state = optimizer.init(params)
         _check_state(state, is_before=protocol.place == "before")
-        accumulates = protocol.place == "after" and _classes_in(state, _ACCUMULATES)
+        accumulates = protocol.place == "after" and _accumulation.accumulates(state)
         if accumulates and isinstance(jax.eval_shape(protocol.init, params), _ADDS_TO_UPDATES):
             raise ValueError(
                 "decentralise: the protocol adds to each update, and would also do so while gradients "
                 "are only accumulated. Accumulate around it: "
                 "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
             )
-        _check_rate_is_known(state, protocol)
         if protocol.place != "before" and not is_wrapped:  # a wrapper may only average gradients
             _check_master_weights(optimizer, params)
         return state
@@ -313,23 +305,6 @@ def _check_state(state: Any, is_before: bool) -> None:
         raise ValueError(
             f"decentralise: {_UNDOES_EXCHANGE[name]}, which undoes each exchange. Use another "
             f"local optimizer, or all_reduce"
-        )
-
-
-def _check_rate_is_known(state: optax.OptState, protocol: Protocol) -> None:
-    """Refuses corrections that would keep their size while the learning rate falls."""
-
-    def changes_rate(node: optax.OptState) -> bool:
-        is_injected = "learning_rate" in getattr(node, "hyperparams_states", ())
-        return is_injected or isinstance(node, _CHANGES_RATE)
-
-    name, arguments = protocol.origin or ("", {})
-    is_untold = name == "corrected_gossip" and arguments["learning_rate"] is None
-    if is_untold and any(map(changes_rate, jax.tree.leaves(state, is_leaf=changes_rate))):
-        raise ValueError(
-            "corrected_gossip: the optimizer's learning rate changes, and the corrections must change "
-            "with it, or the replicas drift apart. Pass its schedule as learning_rate=, or in a task "
-            "keep it outside the optimizer, as in Task(optimizer=optax.adamw, schedule=...)"
         )
 
 

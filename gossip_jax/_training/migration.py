@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from gossip_jax.protocols._fragments import differs_from_contiguous
+from gossip_jax.protocols.corrected_gossip import CorrectionState
 from gossip_jax.protocols.streaming_diloco import ChosenState, InterleavedState, StreamingState
 from gossip_jax.schedules.peers import _UniformPairing, _UniformPeers, uniform_peers
 from gossip_jax.schedules.rounds import Round
@@ -87,9 +88,10 @@ def _upgrading(kind: type) -> type:
 def upgrade_state(stored: Any, like: Any) -> Any:
     """Returns a stored state in the structure of the current version.
 
-    Only the state of `streaming_diloco` has changed since version 0.2.0: it had a list of outer states,
-    one per fragment, and now has one for the parameters' tree. All other leaves are matched by path and
-    returned as they are, so it is safe to pass any state, old or current, through this function.
+    In version 0.2.0, `streaming_diloco` had a list of outer states, one per fragment, and now has one
+    for the parameters' tree. In 0.10.0, the state of `corrected_gossip` lacked the gain, which becomes
+    0. All other leaves are matched by path and returned as they are, so it is safe to pass any state,
+    old or current, through this function.
 
     Version 0.2.0 always used `pattern="contiguous"`, which is no longer the default for stacked layers.
     Its state is refused if `like` is that of an optimizer whose named or default pattern may split the
@@ -118,8 +120,11 @@ def upgrade_state(stored: Any, like: Any) -> Any:
     leading = {np.shape(leaf)[:1] for _, leaf in expected}
     is_stacked = len(leading) == 1 and () not in leading
     for path, node in jax.tree.leaves_with_path(
-        like, is_leaf=lambda one: isinstance(one, StreamingState)
+        like, is_leaf=lambda one: isinstance(one, StreamingState | CorrectionState)
     ):
+        # An unpickled state has the field's default, which is not stacked.
+        if isinstance(node, CorrectionState) and not np.any(found.get(gain := (*_path(path), "gain"))):
+            found[gain] = np.zeros(np.shape(node.gain), np.float32)
         if isinstance(node, StreamingState):
             prefix = (*_path(path), "optimizers")
             _check_fragments(stored, prefix, node, is_stacked)

@@ -19,6 +19,7 @@ from jaxtyping import Float, Num
 
 from gossip_jax._base import _finite, _groups, axis, wire
 from gossip_jax._base._mesh import inner_axes
+from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, AxisName, replica_rows, stack_replicas
 from gossip_jax.exchange._conditional import varying, when
 from gossip_jax.exchange._fold import fold_received
@@ -33,6 +34,7 @@ __all__ = [
     "receive",
     "receive_scalar",
     "select_worker",
+    "towards_mean",
     "varying",
     "weighted_neighbour_sum",
     "when",
@@ -221,21 +223,7 @@ def mean(
     Raises:
       ValueError: the axis is not bound; or `jax.shard_map` knows a leaf to be equal on all workers.
     """
-    workers = axis.bound(axis_name)
-    worker_axes = axis.varying_over(workers.worker())
-    for leaf in jax.tree.leaves(tree):
-        # With check_vma=True, JAX has already summed the gradient of parameters that all workers share,
-        # and a mean over workers would leave it W times too large.
-        if worker_axes - axis.varying_over(leaf):
-            raise ValueError(
-                f"the values to average over {axis_name!r} are the same on every worker already: pass "
-                f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
-            )
-
-    of_rows = of_devices = None
-    if weights is not None:
-        by_device = weights.reshape(workers.num_devices, -1)
-        of_rows, of_devices = by_device[workers.device()], by_device.sum(axis=1)
+    workers, of_rows, of_devices = _averaging(tree, axis_name, weights)
 
     def mean_on_device(leaf: Array) -> Array:
         leaf = wire.round_to(leaf, wire_dtype)
@@ -250,6 +238,50 @@ def mean(
     if workers.num_devices > 1 or not (workers.devices is None or inner_axes()):
         means = [_mean_over_devices(message, workers, wire_dtype, of_devices) for message in means]
     return structure.unflatten(groups.split(means))
+
+
+def towards_mean(
+    tree: PyTree, axis_name: AxisName, wire_dtype: np.dtype, weights: Array | None = None
+) -> PyTree:
+    """Moves each worker by the mean of the rounded values minus its own rounded values.
+
+    The moves sum to zero, so a change below the precision of `wire_dtype` is never lost, as it would be
+    in a rounded `mean`. It sends as much as that does, and has the same arguments. The leaves must be
+    in float32 or wider.
+    """
+    workers, of_rows, of_devices = _averaging(tree, axis_name, weights)
+
+    def moved(leaf: Array) -> Array:
+        own = wire.round_to(leaf, wire_dtype)
+        local = own if workers.replicas is None else _exact_mean(replica_rows(own, workers), of_rows)
+        move = _finite.difference(local, own)
+        if workers.num_devices > 1 and leaf.size:
+            move += _gap_over_devices(wire.round_to(local, wire_dtype), workers, wire_dtype, of_devices)
+        return leaf + move
+
+    leaves, structure = jax.tree.flatten(tree)
+    groups = _messages(leaves, workers, is_coded=True)
+    return structure.unflatten(groups.split([*map(moved, groups.join(leaves))]))
+
+
+def _averaging(
+    tree: PyTree, axis_name: AxisName, weights: Array | None
+) -> tuple[Axis, Array | None, Array | None]:
+    """Checks what is to be averaged. Returns the axis, and the weights of its rows and its devices."""
+    workers = axis.bound(axis_name)
+    worker_axes = axis.varying_over(workers.worker())
+    for leaf in jax.tree.leaves(tree):
+        # With check_vma=True, JAX has already summed the gradient of parameters that all workers share,
+        # and a mean over workers would leave it W times too large.
+        if worker_axes - axis.varying_over(leaf):
+            raise ValueError(
+                f"the values to average over {axis_name!r} are the same on every worker already: pass "
+                f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
+            )
+    if weights is None:
+        return workers, None, None
+    by_device = weights.reshape(workers.num_devices, -1)
+    return workers, by_device[workers.device()], by_device.sum(axis=1)
 
 
 def _mean_over_devices(
@@ -298,6 +330,50 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
         return scattered(*primals), varying(tangent, workers.devices)
 
     return scattered(leaf, weights)
+
+
+def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
+    """Returns the mean minus this device's rounded values, with the messages of `_scattered_mean`.
+
+    The device that reduces a slice answers each with its gap, which rounds far less than the mean. It
+    adds what that rounding loses to its own gap.
+    """
+    count, device = workers.num_devices, workers.device()
+
+    def exact(leaf: Array, weights: Array | None) -> Array:
+        return _finite.difference(_mean_over_devices(leaf, workers, None, weights), leaf)
+
+    def transposed(rows: Array) -> Array:
+        received = lax.all_to_all(wire.encode(rows, dtype, True), workers.devices, 0, 0)
+        return wire.decode(received, dtype, rows.dtype)
+
+    @jax.custom_jvp
+    def scattered(leaf: Array, weights: Array | None) -> Array:
+        rows = transposed(jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1))
+        mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
+        gaps = wire.round_to(_finite.difference(mean, rows), dtype)
+        # A device that counts little would have to move far, and so takes only a part.
+        share = (
+            1 / count if weights is None else jnp.maximum(weights[device] / weights.sum(), 0.25 / count)
+        )
+        lost = _mean_of_rows(_finite.without_masks(gaps), weights) / share
+        return transposed(gaps).at[device].add(-lost).ravel()[: leaf.size].reshape(leaf.shape)
+
+    @scattered.defjvp
+    def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
+        own = tangents[0] * _own_term(jnp.ones((), leaf.dtype), workers, primals[1])
+        return scattered(*primals), varying(
+            lax.pmean(own, workers.devices), workers.devices
+        ) - tangents[0]
+
+    return (exact if inner_axes() else scattered)(leaf, weights)
+
+
+def _exact_mean(rows: Array, weights: Array | None) -> Array:
+    """`_mean_of_rows`, without a rounding error where all rows are equal."""
+    mean = _mean_of_rows(rows, weights)
+    error = jnp.where((rows == rows[:1]).all(axis=0), _finite.difference(rows[0], mean), 0)
+    return mean + lax.stop_gradient(error)
 
 
 def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:

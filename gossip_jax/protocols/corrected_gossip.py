@@ -5,6 +5,7 @@ d_i = α Σ_{k ∈ K_i} (θ_k - θ_i),    c_i ← c_i + gain · d_i,    θ_i ←
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -27,12 +28,13 @@ _LEAST_GAIN = 2**-20  # limits the steps by which the learning rate is read ahea
 
 
 class CorrectionState(NamedTuple):
-    """State of `corrected_gossip`. The product of its fields sums to zero over workers."""
+    """State of `corrected_gossip`. The correction times the weight sums to zero over workers."""
 
     # c, divided by the learning rate if that is a schedule. It has the parameters' structure, in
     # float32 or wider, because rounding errors would accumulate.
     correction: PyTree
     weight: Array  # float32: what this worker counted in the last exchange; 1 if all count equally
+    gain: ArrayLike = 0.0  # float32, equal on all workers: that to which c belongs; 0 at first
 
 
 @built_in
@@ -52,6 +54,7 @@ def corrected_gossip(
     ProxSkip, with gossip in place of its global mean. With SGD, all workers reach the optimum at a
     constant step size. It sends the same as `elastic_gossip`, and equals it for a gain of 0.
 
+    If the gain falls, c shrinks by the same factor, because rarer pulls would be slow to mend it.
     The corrections sum to zero, so they do not move the mean replica. A worker that leaves for good
     takes its part of that sum along: the others must then call `centre`, or they stay biased.
 
@@ -63,21 +66,22 @@ def corrected_gossip(
       axis_name: the worker axis.
       wire_dtype: as in `elastic_gossip`.
       wire_bits: as in `elastic_gossip`.
-      learning_rate: the local optimizer's learning rate. If it changes, c must be scaled with it, as
-        the drift is, so `decentralise` then requires its schedule here. That is read at
-        `round.step - 1`; a number states that the rate is constant.
+      learning_rate: required: the local optimizer's schedule, or any number if its rate is constant.
+        The drift scales with the rate, and so must c. A schedule is read at `round.step - 1`, so with
+        `optax.MultiSteps(local, k)` pass `lambda count: schedule(count // k)`.
 
     Returns:
       A protocol that goes after the optimizer and needs a communication schedule. Its state is a
       `CorrectionState`.
 
     Raises:
-      ValueError: the gain is out of range; otherwise as `elastic_gossip`.
+      ValueError: the gain is out of range. In `init`: `learning_rate` is missing. Otherwise as
+        `elastic_gossip`.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
       >>> import gossip_jax as gj
-      >>> protocol = gj.corrected_gossip(alpha=0.25, gain=0.125)
+      >>> protocol = gj.corrected_gossip(alpha=0.25, gain=0.125, learning_rate=0.5)
       >>> optimizer = gj.decentralise(optax.sgd(0.5), protocol, gj.pairing(2, p=1.0))
       >>> def step(params, grads):
       ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
@@ -96,10 +100,13 @@ def corrected_gossip(
         return jnp.asarray(learning_rate(step - 1) if callable(learning_rate) else 1, float)
 
     def init(params: PyTree) -> CorrectionState:
-        return CorrectionState(optax.tree.zeros_like(at_least_float32(params)), jnp.float32(1))
+        _arguments.check_rate_is_known(_NAME, learning_rate)
+        zeros = optax.tree.zeros_like(at_least_float32(params))
+        return CorrectionState(zeros, jnp.float32(1), jnp.float32(0))
 
     def learn(state: CorrectionState, pull: PyTree, step: Array, weight: Array) -> CorrectionState:
         now = jnp.asarray(checks.at_step(gain, step), float)
+        state = faded(state, now)
         # A pull stays in the correction for about 1 / gain steps. If the rate rises meanwhile, as in a
         # warm-up or a warm restart, dividing by the present rate would magnify the pull without bound.
         ahead = (1 / jnp.maximum(now, _LEAST_GAIN)).astype(step.dtype)
@@ -111,10 +118,10 @@ def corrected_gossip(
             dtype = correction.dtype
             return kept.astype(dtype) * correction + factor.astype(dtype) * pull.astype(dtype)
 
-        return CorrectionState(jax.tree.map(of_leaf, state.correction, pull), weight)
+        return CorrectionState(jax.tree.map(of_leaf, state.correction, pull), weight, state.gain)
 
     def correct(updates: PyTree, state: CorrectionState, step: Array) -> PyTree:
-        rate = rate_at(step)
+        rate, state = rate_at(step), faded(state, checks.at_step(gain, step))
 
         def of_leaf(update: Array, correction: Array) -> Array:
             dtype = correction.dtype
@@ -132,7 +139,7 @@ def corrected_gossip(
     ) -> tuple[PyTree, CorrectionState]:
         round = _arguments.checked_round(_NAME, params, round, axis_name)
         if round.is_silent:
-            return correct(updates, state, round.step), state
+            return correct(updates, state, round.step), faded(state, checks.at_step(gain, round.step))
         local = at_least_float32(updates)
         moves, _state = gossip.update(local, optax.EmptyState(), params, round=round)
         state = learn(state, jax.tree.map(_finite.difference, moves, local), round.step, state.weight)
@@ -141,6 +148,21 @@ def corrected_gossip(
     protocol = Protocol(init, update, "after", axis_name)
     protocol.correcting, protocol.allows_weights = Correcting(gossip, learn, correct), True
     return protocol
+
+
+def faded(state: PyTree, gain: ArrayLike) -> PyTree:
+    """Shrinks any `CorrectionState` in a state by the factor by which the gain has fallen.
+
+    All workers must do so at the same steps, also if they skip one, or the corrections' sum changes.
+    """
+
+    def of(own: CorrectionState) -> CorrectionState:
+        now = jnp.full_like(own.weight, gain)
+        has_fallen = now < own.gain
+        factor = jnp.where(has_fallen, now / jnp.where(has_fallen, own.gain, 1), 1)
+        return CorrectionState(optax.tree.scale(factor, own.correction), own.weight, now)
+
+    return _with_each(of, state)
 
 
 def centre(state: PyTree, is_active: ArrayLike = True, axis_name: str = "workers") -> PyTree:
@@ -158,13 +180,18 @@ def centre(state: PyTree, is_active: ArrayLike = True, axis_name: str = "workers
     def centred(own: CorrectionState) -> CorrectionState:
         counts = is_active & axis.on_all_shards(_finite.is_finite(own), axis_name)
         zeros = optax.tree.zeros_like(own)
-        terms = CorrectionState(optax.tree.scale(own.weight, own.correction), own.weight)
+        terms = optax.tree.scale(own.weight, own)._replace(weight=own.weight)
         mean = exchange.mean(optax.tree.where(counts, terms, zeros), axis_name)
         found = optax.tree.add_scale(own.correction, -1 / mean.weight, mean.correction)
-        return own._replace(correction=optax.tree.where(counts, found, zeros.correction))
+        gain = jnp.where(counts, mean.gain / mean.weight, 0)  # a worker that joins has another one
+        return CorrectionState(optax.tree.where(counts, found, zeros.correction), own.weight, gain)
 
+    return _with_each(centred, state)
+
+
+def _with_each(change: Callable[[CorrectionState], CorrectionState], state: PyTree) -> PyTree:
     return jax.tree.map(
-        lambda node: centred(node) if is_correction(node) else node, state, is_leaf=is_correction
+        lambda node: change(node) if is_correction(node) else node, state, is_leaf=is_correction
     )
 
 
@@ -195,4 +222,5 @@ SPEC = dataclasses.replace(
     check=functools.partial(elastic_gossip.check_options, owner=_NAME),
     can_be_late=False,
     conserved=(CorrectionState,),
+    revision=2,  # the correction shrinks with the gain
 )

@@ -5,12 +5,11 @@ every τ steps:  θ_i ← (1/W) Σ_k (θ_k + u_k)
 
 from typing import Any
 
-import jax
 import optax
 from jax import Array
 
 from gossip_jax import exchange
-from gossip_jax._base import _finite, checks, wire
+from gossip_jax._base import checks
 from gossip_jax.protocols._outer import float32_shapes, periodic
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
@@ -33,7 +32,8 @@ def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -
       axis_name: the worker axis.
       wire_dtype: "bfloat16" or "float16", to halve the bytes sent. Default: float32, or the parameters'
         dtype if that is wider. Each worker then moves by the mean of the rounded parameters minus its
-        own rounded parameters, so replicas agree only up to the wire dtype's precision.
+        own rounded parameters. That conserves the mean replica, but replicas agree only up to the wire
+        dtype's precision.
         `diloco(optax.sgd(1.0), wire_dtype=...)` is local SGD that sends the change since the last
         average instead: it is more accurate and leaves replicas equal, but stores a copy of the model.
 
@@ -72,12 +72,9 @@ def averaging(
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
 
     def average(point: Any, state: Any, round: Round, weights: Array | None) -> tuple[Any, Any]:
-        mean = exchange.mean(point, axis_name, wire_dtype, weights)
-        return mean if wire_dtype is None else jax.tree.map(keep_residual, point, mean), state
-
-    def keep_residual(own: Array, mean: Array) -> Array:
-        """Keeps what rounding left out, so that progress below the wire precision is not lost."""
-        return mean + _finite.difference(own, wire.round_to(own, wire_dtype))
+        if wire_dtype is None:
+            return exchange.mean(point, axis_name, weights=weights), state
+        return exchange.towards_mean(point, axis_name, wire_dtype, weights), state
 
     return periodic(owner, period, axis_name, optax.init_empty_state, average, start=start)
 
@@ -102,4 +99,5 @@ SPEC = Spec(
     can_resize=True,
     can_overlap=True,
     can_sample=True,
+    revision=2,  # a wire_dtype conserves the mean replica
 )

@@ -42,8 +42,8 @@ def quasi_global_momentum(
     `u + β v` instead of v. This sends as much as `dpsgd("atc")`, and equals it for β = 0.
 
     The paper keeps m in units of gradients, so that steps follow a change of the learning rate at once.
-    Here m is in units of updates. That is the same while the learning rate is constant; if it is not,
-    pass its schedule as `learning_rate`, and m is rescaled with it.
+    Here m is in units of updates. That is the same, because m is rescaled whenever `learning_rate`
+    changes.
 
     Use a local optimizer without momentum: SGD, or Adam with `b1=0`. Steps become 1 / (1 - β) times as
     long, as with SGD's own momentum.
@@ -58,16 +58,16 @@ def quasi_global_momentum(
       nesterov: whether to use Nesterov momentum.
       axis_name: the worker axis.
       wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
-      learning_rate: the local optimizer's learning rate. A schedule is read at `round.step - 1`; a
-        number has no effect. A step with a rate of 0 resets m.
+      learning_rate: required: the local optimizer's schedule, or any number if its rate is constant. A
+        schedule is read at `round.step - 1`. A step with a rate of 0 resets m.
 
     Returns:
       A protocol that goes after the optimizer and needs a communication schedule; it mixes with the
       weights of the round's graph. Its state is a `QuasiGlobalState`.
 
     Raises:
-      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, or the round
-        is for another number of workers.
+      ValueError: an argument is out of range. In `init`: `learning_rate` is missing. In `update`:
+        `params` or `round` is missing, or the round is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
@@ -75,7 +75,8 @@ def quasi_global_momentum(
       >>> import optax
       >>> import gossip_jax as gj
       >>> schedule = gj.schedules.static(gj.graphs.ring(2))
-      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.quasi_global_momentum(), schedule)
+      >>> protocol = gj.quasi_global_momentum(learning_rate=0.5)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), protocol, schedule)
       >>> def step(params, grads):
       ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
       >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
@@ -92,6 +93,7 @@ def quasi_global_momentum(
     wire_dtype = checks.wire_dtype(name, wire_dtype)
 
     def init(params: Any) -> QuasiGlobalState:
+        _arguments.check_rate_is_known(name, learning_rate)
         return QuasiGlobalState(jax.tree.map(jnp.zeros_like, _outer.at_least_float32(params)))
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):

@@ -15,7 +15,7 @@ from gossip_jax._base import checks
 from gossip_jax.protocols import local_sgd
 from gossip_jax.protocols._outer import SGD_DEFAULTS
 from gossip_jax.protocols.diloco import outer_mean
-from gossip_jax.spec import Option, Spec, communication_period
+from gossip_jax.spec import Option, Spec, _arguments, communication_period
 from gossip_jax.spec._protocol import Protocol, built_in
 
 _CHUNK = 256  # steps whose learning rates are computed at once
@@ -37,8 +37,8 @@ def slowmo(
     `local_sgd`. The local optimizer keeps its state, which is one of the paper's three strategies.
 
     The paper divides the change by the local learning rate γ, and multiplies v by γ again. This matters
-    only if γ changes; then pass its schedule as `learning_rate`. Each period uses the mean of γ over
-    the period, whereas fairscale uses the last value.
+    only if γ changes. Each period uses the mean of γ over the period, whereas fairscale uses the last
+    value.
 
     SlowMo can follow another protocol in a chain, such as `dpsgd`, which is then the paper's base
     algorithm. Even a single worker trains differently than with the local optimizer alone.
@@ -48,9 +48,9 @@ def slowmo(
         should be a multiple of k.
       beta: the slow momentum β, in [0, 1).
       alpha: the slow learning rate α, above 0.
-      learning_rate: the schedule of the local optimizer's learning rate γ, if that is not constant.
-        Under `gj.decentralise` it is read by optimizer step, also with `optax.MultiSteps`. If its mean
-        over a period is 0, nothing is added to v, and φ moves by α times the mean change.
+      learning_rate: required: the local optimizer's learning rate γ, a number or a schedule. Under
+        `gj.decentralise` it is read by optimizer step, also with `optax.MultiSteps`. If its mean over a
+        period is 0, nothing is added to v, and φ moves by α times the mean change.
       axis_name: the worker axis.
 
     Returns:
@@ -58,15 +58,16 @@ def slowmo(
       `OuterState`. All replicas must start equal.
 
     Raises:
-      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, or the round
-        is for another number of workers.
+      ValueError: an argument is out of range. In `init`: `learning_rate` is missing. In `update`:
+        `params` or `round` is missing, or the round is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
       >>> import jax.numpy as jnp
       >>> import optax
       >>> import gossip_jax as gj
-      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.slowmo(period=1, alpha=1.5))
+      >>> protocol = gj.slowmo(period=1, alpha=1.5, learning_rate=0.5)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), protocol)
       >>> def step(params, grads):
       ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
       >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
@@ -80,8 +81,7 @@ def slowmo(
     beta = checks.in_range("slowmo", "beta", beta, "[0, 1)")
     alpha = checks.in_range("slowmo", "alpha", alpha, "(0, inf)")
     period = checks.period("slowmo", period)
-    rate = 1.0 if learning_rate is None else learning_rate
-    outer = _slow_momentum(beta, alpha, rate, period, axis_name)
+    outer = _slow_momentum(beta, alpha, learning_rate, period, axis_name)
     return outer_mean("slowmo", outer, period, axis_name, extra_args=("optimizer_step",))
 
 
@@ -93,9 +93,10 @@ class _SlowState(NamedTuple):
 
 
 def _slow_momentum(
-    beta: float, alpha: float, rate: optax.ScalarOrSchedule, period: int, axis_name: str
+    beta: float, alpha: float, rate: optax.ScalarOrSchedule | None, period: int, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
     def init(params: Any) -> _SlowState:
+        _arguments.check_rate_is_known("slowmo", rate)
         return _SlowState(jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
     def mean_rate(periods: Array, optimizer_step: Array | None) -> tuple[Array, Array]:

@@ -81,8 +81,8 @@ class Spec:
 
     Args:
       factory: creates the protocol from keyword options; its name is the protocol's name. An argument
-        `learning_rate` is given the local optimizer's schedule, if there is one; that of a user's
-        factory also gets a constant one, but neither if it has a default other than None.
+        `learning_rate` is given the local optimizer's learning rate, unless it has a default other than
+        None. A user's factory always gets it as a schedule.
       label: its name in plots.
       summary: a clause that says what workers do, for command-line help.
       rounds: what it needs from a round: only the step, peers, pairs, a graph, or a static graph.

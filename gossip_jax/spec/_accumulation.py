@@ -36,6 +36,15 @@ def tolerating_optimizer_step(update: Callable[..., Any]) -> Callable[..., Any]:
     return lambda *args, optimizer_step=None, **extra_args: update(*args, **extra_args)
 
 
+def accumulates(state: optax.OptState) -> bool:
+    """Returns whether a state is that of an optimizer which sums several steps before it updates."""
+
+    def is_sum(node: object) -> bool:
+        return isinstance(node, optax.MultiStepsState | optax.ApplyEvery)
+
+    return any(map(is_sum, jax.tree.leaves(state, is_leaf=is_sum)))
+
+
 def _is_accumulator(node: Any) -> bool:
     return isinstance(node, optax.MultiStepsState)
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from gossip_jax._base import axis
 from gossip_jax._base._typing import PyTree
@@ -47,6 +48,20 @@ def checked_round(owner: str, params: Any, round: Any, axis_name: str) -> Round:
     check_readable(params, axis_name)
     _order.check_not_scaled()
     return round
+
+
+def check_rate_is_known(owner: str, learning_rate: optax.ScalarOrSchedule | None) -> None:
+    """For a protocol whose state follows the learning rate. An array may be another at each step."""
+    if learning_rate is None or isinstance(learning_rate, jax.Array):
+        got = (
+            "None"
+            if learning_rate is None
+            else "an array, as inject_hyperparams makes without static_args"
+        )
+        raise ValueError(
+            f"{owner}: its state follows the local optimizer's learning rate. Pass its schedule as "
+            f"learning_rate=, or a Python number if the rate is constant; got {got}"
+        )
 
 
 def check_readable(params: PyTree, axis_name: axis.AxisName) -> None:

@@ -86,6 +86,7 @@ def test_a_stored_state_loads(version, name, stored):
             ("0.3.0", "streaming_diloco"),
             ("0.4.0", "sparse_loco"),
             ("0.6.0", "elastic_gossip"),
+            ("0.10.0", "corrected_gossip"),
         ]
     ),
 )
@@ -113,6 +114,21 @@ def test_a_run_with_overlap_or_shares_applies_each_exchange_once(name, position,
     assert code == 0, message
     assert_ends_with(directory, json.loads((directory / "expected.json").read_text()))
     assert "resumed at epoch 1 of 2" + f", step {STOPPED_AT}" * bool(position.offset) in shown
+
+
+@pytest.mark.slow
+def test_a_run_whose_p_falls_continues_with_smaller_corrections_and_records_that(stored, train_cli):
+    directory = stored("0.10.0", "falling_p")
+    with jax.numpy_dtype_promotion("standard"):
+        code, shown, message = train_cli("--resume", directory, "--epochs", 2)
+    assert code == 0, message
+    assert "corrected_gossip was changed since this run began" in shown + message
+    earlier = json.loads((directory / "expected.json").read_text())
+    assert last_metrics(directory)["consensus_distance"] != pytest.approx(
+        earlier["consensus_distance"], 0.01
+    )
+    starts = RunDirectory(directory).checkpoints.open(2).notes["provenance"]
+    assert [start["protocol_revision"] for start in starts] == [1, 2]
 
 
 @pytest.mark.slow

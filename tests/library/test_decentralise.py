@@ -15,7 +15,7 @@ from flax.training.train_state import TrainState
 import gossip_jax as gj
 from gossip_jax.spec._protocol import Protocol
 from tests.protocols.test_silence import SIZE, all_exchanges, compiled, exchanges_outside_conditionals
-from tests.support.cases import BACKENDS, TRAJECTORIES
+from tests.support.cases import BACKENDS, TRAJECTORIES, constant_rate
 from tests.support.commands import ENVIRONMENT, ROOT
 from tests.support.hlo import AS_IN_USE
 
@@ -74,7 +74,7 @@ def drawn():
 def test_a_protocol_with_default_options_declares_its_position(name, params):
     spec = gj.protocols.SPECS[name]
     options = {option.name: option.default_for(W) for option in spec.options}
-    assert spec.join(optax.sgd(0.1), **options).init(params) is not None
+    assert spec.join(optax.sgd(0.1), **options, **constant_rate(spec)).init(params) is not None
     options.pop("delayed", None)
     protocol = (spec.make or spec.factory)(**options)
     assert isinstance(protocol, Protocol)
@@ -318,7 +318,8 @@ def test_a_line_search_optimizer_is_refused(protocol):
 
 
 @pytest.mark.parametrize(
-    "protocol", [gj.exact_diffusion(), gj.gradient_tracking(), gj.quasi_global_momentum()]
+    "protocol",
+    [gj.exact_diffusion(), gj.gradient_tracking(), gj.quasi_global_momentum(learning_rate=1.0)],
 )
 def test_accumulation_is_refused_inside_protocols_that_add_to_each_update(protocol):
     params, local = jnp.ones(3), optax.sgd(0.1)

@@ -20,7 +20,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.spec import Spec
 from tests.support import cases
-from tests.support.cases import CASES
+from tests.support.cases import CASES, constant_rate
 
 
 def discovered() -> list[str]:
@@ -222,7 +222,7 @@ def sent(
     spec: Spec, draw: gj.CommunicationSchedule, params: jax.Array, options: dict[str, Any]
 ) -> float:
     """Bytes sent per worker, read from the program of one step."""
-    optimizer = spec.join(optax.sgd(0.1), **options)
+    optimizer = spec.join(optax.sgd(0.1), **options, **constant_rate(spec))
 
     def update(gradient: Any, state: Any, params: Any, round: gj.Round) -> Any:
         return optimizer.update(gradient, state, params, round=round)

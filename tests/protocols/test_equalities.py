@@ -56,15 +56,15 @@ def test_streaming_diloco_with_one_fragment_and_no_delay_is_diloco():
 
 
 def test_slowmo_without_momentum_is_local_sgd():
-    same(gj.slowmo(3, beta=0.0, alpha=1.0), gj.local_sgd(3), peers)
+    same(gj.slowmo(3, beta=0.0, alpha=1.0, learning_rate=1.0), gj.local_sgd(3), peers)
 
 
 def test_slowmo_is_diloco_with_heavy_ball_momentum():
-    same(gj.slowmo(3, 0.6, 0.7), gj.diloco(optax.sgd(0.7, momentum=0.6), 3), peers)
+    same(gj.slowmo(3, 0.6, 0.7, learning_rate=1.0), gj.diloco(optax.sgd(0.7, momentum=0.6), 3), peers)
 
 
 def test_slowmo_is_independent_of_a_constant_learning_rate():
-    same(gj.slowmo(3, 0.6, 0.7, learning_rate=0.01), gj.slowmo(3, 0.6, 0.7), peers)
+    same(gj.slowmo(3, 0.6, 0.7, learning_rate=0.01), gj.slowmo(3, 0.6, 0.7, learning_rate=1.0), peers)
 
 
 def test_sparse_loco_without_compression_or_error_feedback_is_local_sgd():
@@ -81,7 +81,7 @@ def test_push_sum_on_a_regular_graph_is_dpsgd_atc():
 
 
 def test_quasi_global_momentum_without_momentum_is_dpsgd_atc():
-    same(gj.quasi_global_momentum(beta=0.0, mu=0.3), gj.dpsgd("atc"), ring)
+    same(gj.quasi_global_momentum(beta=0.0, mu=0.3, learning_rate=1.0), gj.dpsgd("atc"), ring)
 
 
 @pytest.mark.parametrize(

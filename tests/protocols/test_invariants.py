@@ -278,7 +278,7 @@ def test_outer_parameters_accumulate_steps_below_bfloat16_resolution(make):
 @pytest.mark.slow
 def test_slowly_changing_state_has_more_precision_than_bfloat16():
     """The momentum of constant gradients, u / (1 - β), and a centre close to its workers."""
-    momentum = optax.chain(optax.sgd(1.0), gj.quasi_global_momentum(beta=0.9))
+    momentum = optax.chain(optax.sgd(1.0), gj.quasi_global_momentum(beta=0.9, learning_rate=1.0))
     centre = gj.elastic_averaging(0.05, period=4, phase="staggered")
 
     def train(optimizer, started, params, gradient):

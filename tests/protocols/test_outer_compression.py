@@ -38,6 +38,42 @@ def test_local_sgd_keeps_progress_below_the_wire_precision():
     assert actual.tolist() == [2 - 3 * 2.0**-12] * W
 
 
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(
+    ("workers", "devices", "dtype", "weights"),
+    [
+        (5, 5, "bfloat16", None),
+        (5, 1, "float16", None),
+        (6, 3, "float16", None),
+        (6, 3, "bfloat16", (4, 1, 2, 3, 1, 1)),
+    ],
+)
+def test_a_narrow_wire_conserves_the_mean_replica_of_local_sgd(workers, devices, dtype, weights, rng):
+    """The replicas differ by a few steps at a rate of 1e-5, by their size, or not at all."""
+    spread = np.repeat([1e-4, 1, 0], 67)
+    params = np.float32(
+        rng.uniform(0.5, 1, spread.size) + spread * rng.normal(size=(workers, spread.size))
+    )
+    protocol, round = gj.local_sgd(1, wire_dtype=dtype), gj.rounds.silent_round(workers, 1)
+    place = gj.place(workers, "vmap" if devices == 1 else "shard_map", devices=jax.devices()[:devices])
+    found = place.map(lambda x: gj.overlap.exchange(protocol, x, protocol.init(x), round, weights)[0])(
+        params
+    )
+    before, after = (np.average(np.asarray(one, float), 0, weights) for one in (params, found))
+    np.testing.assert_allclose(after, before, rtol=0, atol=3e-7)
+    assert np.ptp(found, axis=0).max() < 0.1
+    np.testing.assert_array_equal(found[:, spread == 0], params[:, spread == 0])
+
+
+@pytest.mark.slow
+def test_with_a_narrow_wire_an_inactive_worker_gets_the_mean_and_keeps_a_mask():
+    params = np.float32([[1, -np.inf] * 4, [np.nan, -np.inf] * 4, [2, -np.inf] * 4])
+    protocol = gj.local_sgd(1, wire_dtype="bfloat16")
+    round = gj.rounds.silent_round(3, 1).replace(inactive=jnp.array([False, True, False]))
+    step = gj.place(3, "pmap").map(lambda x: gj.overlap.exchange(protocol, x, (), round)[0])
+    np.testing.assert_array_equal(step(params), [[1.5, -np.inf] * 4] * 3)
+
+
 @pytest.mark.parametrize(
     ("make", "backend"),
     [(gj.diloco, "vmap"), (functools.partial(gj.streaming_diloco, fragments=1), "pmap")],

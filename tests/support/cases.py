@@ -227,12 +227,17 @@ def variants(*quick: str) -> list[Any]:
     return [pytest.param(name, marks=[] if name in quick else pytest.mark.slow) for name in _VARIANTS]
 
 
+def constant_rate(spec: Any) -> dict[str, float]:
+    """The argument that tells a protocol of a constant learning rate, if it takes one."""
+    return {"learning_rate": 1.0} if spec.follows_learning_rate else {}
+
+
 def optimizer_of(variant: str, local: Any, num_workers: int, **options: Any) -> Any:
     """One of `variants`, with its schedule. It communicates about every other step."""
     spec = gj.protocols.SPECS[variant.split(",")[0]]
     defaults = {option.name: option.default_for(num_workers) for option in spec.options}
     frequent = {name: value for name, value in _FREQUENT.items() if defaults.get(name) is not None}
-    protocol = spec.build(**defaults | frequent | _VARIANTS[variant] | options)
+    protocol = spec.build(**defaults | constant_rate(spec) | frequent | _VARIANTS[variant] | options)
     ring, period = gj.graphs.ring(num_workers), 1 if spec.name == "exact_diffusion" else 2
     schedules = {
         "none": None,
@@ -334,7 +339,10 @@ TRAJECTORIES = (
     Trajectory("gossip_pga", lambda: gj.gossip_pga(4), oracles.gossip_pga(4), ring),
     Trajectory("diloco", lambda: gj.diloco(period=2), oracles.diloco(0.7, 0.9, 2), peers),
     Trajectory(
-        "slowmo", lambda: gj.slowmo(2, 0.6, 0.8), oracles.slowmo(0.6, 0.8, lambda t: 1, 2), peers
+        "slowmo",
+        lambda: gj.slowmo(2, 0.6, 0.8, learning_rate=1.0),
+        oracles.slowmo(0.6, 0.8, lambda t: 1, 2),
+        peers,
     ),
     Trajectory(
         "slowmo, with a schedule",
@@ -367,13 +375,13 @@ TRAJECTORIES = (
     ),
     Trajectory(
         "quasi_global_momentum",
-        lambda: gj.quasi_global_momentum(0.8, 0.7),
+        lambda: gj.quasi_global_momentum(0.8, 0.7, learning_rate=1.0),
         oracles.quasi_global_momentum(0.8, 0.7, False),
         ring,
     ),
     Trajectory(
         "quasi_global_momentum, nesterov",
-        lambda: gj.quasi_global_momentum(0.8, 0.7, nesterov=True),
+        lambda: gj.quasi_global_momentum(0.8, 0.7, nesterov=True, learning_rate=1.0),
         oracles.quasi_global_momentum(0.8, 0.7, True),
         peers,
     ),
@@ -386,7 +394,7 @@ TRAJECTORIES = (
     ),
     Trajectory(
         "corrected_gossip",
-        lambda: gj.corrected_gossip(0.3, 0.1),
+        lambda: gj.corrected_gossip(0.3, 0.1, learning_rate=1.0),
         oracles.corrected_gossip(0.3, 0.1),
         peers,
     ),

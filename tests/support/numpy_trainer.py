@@ -65,6 +65,7 @@ class Trainer:
         self.isolated, self.step, self.exchanges = np.zeros(W, bool), 0, 0
         self.is_scheduled, self.due = False, None
         self.drift, self.drift_weight, self.pull_weight = np.zeros_like(self.x), np.ones(W), np.ones(W)
+        self.gain = 0.0
 
     @property
     def weights(self):
@@ -113,6 +114,9 @@ class Trainer:
         if self.protocol == "all_reduce":
             grads[:], self.exchanges = grads.mean(axis=0), self.exchanges + 1
         updates = self.updates(grads, takes)
+        if self.protocol == "corrected_gossip":  # the corrections shrink with the gain
+            gain = config["gain"] * (1 - self.isolated.sum() / (W - 1))
+            self.drift, self.gain = self.drift * gain / max(self.gain, gain), gain
         if config.spec.needs_schedule and not config.exchanges_apart:
             pull = self.gossip(takes)  # with the parameters from before the step
             self.learn(pull)
@@ -151,7 +155,7 @@ class Trainer:
     def learn(self, pull):
         """Updates the corrections of corrected gossip, which are divided by the learning rate."""
         if self.protocol == "corrected_gossip" and pull.any():
-            gain = self.config["gain"] * (1 - self.isolated.sum() / (W - 1))
+            gain = self.gain
             rate = max(self.rate(), self.rate(ahead=int(1 / gain)))
             self.drift = (self.drift_weight / self.pull_weight)[
                 :, None

@@ -11,7 +11,7 @@ from gossip_jax.protocols.elastic_gossip import highest_rate
 from gossip_jax.runner.config.resolved import Resolved
 from gossip_jax.schedules.rounds import CommunicationSchedule
 
-_GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about twice this
+GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about twice this
 
 
 def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
@@ -28,7 +28,7 @@ def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
     present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
     frequency = np.minimum(contacts, 1) * present / config["period"]
     delay = np.minimum(config["overlap"] * frequency, 1)  # the next exchange ends it at the latest
-    return _GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * margin
+    return GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * margin
 
 
 @functools.lru_cache(maxsize=8)  # if p or α changes, the trainer derives gains for every plan

@@ -383,8 +383,8 @@ class CommunicationConfig:
 
     share_statistics: tyro.conf.DisallowNone[bool | None] = field(default=None, metadata=RESULT)
     """Average the model state, such as batch-norm statistics, whenever all workers synchronise, as in
-    local_sgd or diloco. Default: on with --participation. By default, All-reduce averages the state
-    that training reads; --no-share-statistics keeps that local too."""
+    local_sgd or diloco. Default: on with --participation. All-reduce averages only the state that
+    training reads, and needs this flag or --no-share-statistics if that depends on the batch."""
 
     protocol_args: tuple[str, ...] = field(default=(), metadata=COMPILED)
     """Keyword arguments of your own --protocol, such as radius=0.5."""

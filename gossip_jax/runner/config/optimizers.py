@@ -13,8 +13,10 @@ import optax.contrib
 from jax.core import Tracer
 from jaxtyping import PyTree
 
+from gossip_jax._base.wire import at_least_float32
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
+from gossip_jax.spec import _accumulation
 
 # lbfgs needs the loss for its line search; noisy_sgd's noise would be the same on every worker.
 _UNSUPPORTED = ("lbfgs", "noisy_sgd")
@@ -148,8 +150,32 @@ def _with_outputs_last(
 
 
 def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.GradientTransformation:
-    """Returns the optimizer for gradients that are clipped to a global norm, unless that is 0."""
-    return optax.chain(optax.clip_by_global_norm(clip), optimizer) if _is_set(clip) else optimizer
+    """Returns the optimizer for gradients that are clipped to a global norm, unless that is 0.
+
+    An `optax.MultiSteps` gets its accumulated gradient clipped. The norm is taken in float32 or wider.
+    """
+    if not _is_set(clip):
+        return optimizer
+    steps: Any = getattr(optimizer.update, "__self__", None)
+    is_summing = type(steps) is optax.MultiSteps
+    inner = optax.with_extra_args_support(steps.inner_opt if is_summing else optimizer)
+
+    def init(params: PyTree) -> optax.OptState:
+        state: Any = optimizer.init(params)
+        if _accumulation.accumulates(state.inner_opt_state if is_summing else state):
+            raise ValueError(
+                f"{flag('clip')} must limit the accumulated gradient, and cannot reach it inside this "
+                f"optimizer: put optax.MultiSteps outermost, or replace it by {flag('accumulate')}"
+            )
+        return state
+
+    def update(grads: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree) -> PyTree:
+        wide, _ = optax.clip_by_global_norm(clip).update(jax.tree.map(at_least_float32, grads), ())
+        return inner.update(optax.tree.cast_like(wide, grads), state, params, **extra)
+
+    whole: Any = _accumulation.with_inner_update(steps, update).update if is_summing else update
+    # Checkpoints hold the state of a chain whose first link is empty.
+    return optax.chain(optax.identity(), optax.GradientTransformationExtraArgs(init, whole))
 
 
 @functools.cache  # a table checks the same one for each of its rows

@@ -99,8 +99,7 @@ class ProtocolInfo:
         spec, given = source.load()
         declared = {one.name: one.default for one in spec.options}
         rate = (own.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
-        is_built_in = any(spec.factory is one.factory for one in SPECS.values())  # a constant cancels
-        needs_rate = spec.follows_learning_rate and rate is None and not is_built_in
+        needs_rate = spec.follows_learning_rate and rate is None and not _is_built_in(spec)
         lazy = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
         protocol, defaults = lazy.build(**options), dict(spec.defaults)
         rounds = "none" if protocol.goes_by_step else spec.rounds
@@ -211,6 +210,8 @@ class OwnSpec(Spec):
         what = flag("protocol", self.source.reference)
         if self.needs_learning_rate:
             options.setdefault("learning_rate", optax.constant_schedule(1.0))
+        elif not self.keeps_learning_rate and _is_built_in(self.source.load()[0]):
+            options.setdefault("learning_rate", 1.0)  # a constant cancels
         if options.get("key") is None and self.source.load()[0].needs_key:
             options["key"] = keys.run_key(0)
         spec, arguments = self.arguments(**options)
@@ -253,6 +254,10 @@ class OwnSpec(Spec):
         if inspect.getfullargspec(function).varkw:
             return function(*first, **arguments)
         return keywords.call(function, *first, **arguments)
+
+
+def _is_built_in(spec: Spec) -> bool:
+    return any(spec.factory is one.factory for one in SPECS.values())
 
 
 def _traffic_of(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic:

@@ -11,7 +11,7 @@ from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, withou
 from gossip_jax.runner.storage import changes
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
-from gossip_jax.runner.trainer import plan, statistics
+from gossip_jax.runner.trainer import plan, statistics, usage
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.state import Shares
 from gossip_jax.runner.util.spelling import flag
@@ -38,6 +38,7 @@ def warnings(setup: Setup) -> list[str]:
         _unread_examples,
         _statistics,
         _three_axes,
+        _narrow_parameters,
         lambda setup: changes.warning(setup.identity),
     )
     return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
@@ -285,11 +286,25 @@ def _unread_examples(setup: Setup) -> str | None:
     )
 
 
+def _narrow_parameters(setup: Setup) -> str | None:
+    config, step, params = setup.config, setup.program.step, setup.worker_state.params
+    if step.usage.accepted_by_wrapper is not None:  # it may keep master weights
+        params = usage.inside_wrapper(config, step.parts(config.traced)[0], params)
+    if not (narrow := {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}):
+        return None
+    return (
+        f"parameters in {' and '.join(sorted(narrow))} lose every update below half of their last "
+        f"digit: let init return float32 parameters, and cast them in the loss"
+    )
+
+
 def _statistics(setup: Setup) -> str | None:
     is_shared, is_sampled = setup.config["share_statistics"], setup.config["participation"] < 1
     has_state = statistics.has_any(setup.worker_state.model_state)
     if is_shared and not (is_sampled or has_state):
         return f"{flag('share_statistics', True)} has no effect: the model has no state"
+    if is_shared and setup.config.spec.averages_gradients and not setup.program.step.shared:
+        return f"{flag('share_statistics', True)} has no effect: training reads no state that differs"
     if is_sampled and has_state and not is_shared:
         return (
             "a worker's batch statistics stay behind the parameters while it rests, so the scores may "

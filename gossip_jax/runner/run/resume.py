@@ -101,7 +101,7 @@ def require_writable(path: Path) -> None:
         )
 
 
-def checked(stored: Config, config: Config) -> Config:
+def checked(stored: Resolved, config: Config) -> Config:
     """Returns the settings with which a run resumes.
 
     Args:
@@ -129,10 +129,12 @@ def checked(stored: Config, config: Config) -> Config:
     if len(changed) == 1:  # it replaces the other
         config = config.replace(**dict.fromkeys(intervals - changed))
     may_change = names_that_may_change()
+    averages = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
+    unsaid = ["share_statistics"] * (averages and stored["share_statistics"] is None)  # as in 0.10.0
     moved = moved_task_args(task, config.data.task_args, stored.data.task_dir, config.data.task_dir)
     config = config.replace(task_args=moved)
     before, now = (portable(one.select(names_of("result"))) for one in (stored, config))
-    for name in sorted(before.keys() - {*may_change, "protocol_info"}):
+    for name in sorted(before.keys() - {*may_change, *unsaid, "protocol_info"}):
         if now[name] == before[name]:
             continue
         value = "left out" if config[name] is None else config[name]

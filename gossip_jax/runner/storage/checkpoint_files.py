@@ -29,7 +29,7 @@ from gossip_jax.runner.storage.migrations import checkpoints as earlier
 from gossip_jax.runner.util import packing, strict_json
 from gossip_jax.runner.util.files import checksum, copy_contents, files_below, sync, write_atomically
 
-FORMAT = 6
+FORMAT = 7
 """Increase it whenever a leaf or a note changes its name or meaning, and add a migration."""
 
 _FORMAT_FILE = "format.json"

@@ -244,6 +244,8 @@ class Journal:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self._settings()
             free = {*names_that_may_change(), "reader"}  # the data's checksum decides
+            if notes["settings"].get("share_statistics") is None:  # resuming may have to say it
+                free.add("share_statistics")
             changeable = {name: expected[name] for name in free & expected.keys()}
             found = upgrade(notes["settings"]) | changeable
             left = {name: found[name] for name in self.setup.config.left_to_factories}

@@ -69,6 +69,14 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     traced, listed = TracedLoss(gradient, first), {metric.name for metric in task.metrics}
     streams = traced.effects(()).streams if randomness.paths_of_keys(model[1]) else frozenset[str]()
     shared = traced.drifting(streams) if _shares_state(config, program) else ()
+    if shared and config["share_statistics"] is None:
+        path = jax.tree_util.keystr(jax.tree.leaves_with_path(model[1])[shared[0]][0])
+        raise ValueError(
+            f"the task's loss reads state{path}, which depends on a worker's batch. Give "
+            f"{flag('share_statistics', True)} to average such state with the gradients, as a bias "
+            f"that balances experts needs; or {flag('share_statistics', False)} if it belongs to the "
+            f"worker's own examples, as a recurrent carry does"
+        )
     warnings = list[str]()
     if is_loss_default_score(task):
         if isinstance(task.score, LossAsScore):
@@ -110,7 +118,7 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
 
 
 def _shares_state(config: Resolved, program: Program) -> bool:
-    """Returns whether the state that training reads is averaged wherever the gradients are."""
+    """Returns whether the state that training reads may be averaged wherever the gradients are."""
     is_wanted = config["strict_task"] and config["share_statistics"] is not False
     return is_wanted and program.step.averages_until > 0 and config["workers"] > 1
 
@@ -198,7 +206,7 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
 @retracing.anew()
 def _trace_protocol(config: Resolved, params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
     """Returns the shapes of the parameters and the state, before and after a step."""
-    protocol = config.spec.join(optax.identity(), **config.protocol_options)
+    protocol = config.spec.join(optax.identity(), **optimizer.offered(config, lambda step: 1.0, None))
 
     def step(params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
         state = protocol.init(params)

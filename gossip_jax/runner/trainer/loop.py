@@ -258,7 +258,7 @@ class Loop:
             apart = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
             opt_state = state.opt_state[0], program.for_steps(replicas.drift)
             carry = carry._replace(state=state._replace(opt_state=opt_state))
-        if config["share_statistics"] and statistics.has_any(state.model_state):
+        if config["share_statistics"] and program.step.turns and statistics.has_any(state.model_state):
             averager = statistics.Averager(program, program.of_all(state.model_state))
 
         def arguments(block: Block) -> Arguments:

@@ -143,6 +143,8 @@ def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -
     elif info is not None and info.needs_learning_rate:
         is_known = config["schedule"] != OWN  # else it is inside the task's optimizer
         options["learning_rate"] = (lambda step: rate) if is_known else None
+    elif info is None and spec.follows_learning_rate:
+        options["learning_rate"] = 1.0  # a constant cancels
     return options
 
 

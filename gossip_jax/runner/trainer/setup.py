@@ -240,7 +240,7 @@ def set_up(
         inspection.check_own_protocol(config, key, program.initial_model.result[0])
     if group.size > 1:
         _require_same_code(identity, group)
-    if config["share_statistics"]:
+    if config["share_statistics"] and not config.spec.averages_gradients:
         statistics.check(config, program.step.turns)
     state = jax.tree.map(lambda one: one.update(shape=(len(workers), *one.shape)), setup.worker_state)
     size, share = capacity.num_bytes(state) // len(workers), capacity.host_share(group, len(workers))

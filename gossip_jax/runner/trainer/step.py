@@ -25,6 +25,7 @@ from gossip_jax._training import training
 from gossip_jax._training.absence import skip_inactive
 from gossip_jax._training.training import WorkerState
 from gossip_jax.protocols._outer import equal_starts
+from gossip_jax.protocols.corrected_gossip import faded
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.own_protocol import OwnSpec
 from gossip_jax.runner.tasks.custom import OWN
@@ -534,6 +535,8 @@ def _tallied(
     key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker(shared, axis.worker_index()))
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
+        if (gains := (shared.varying or {}).get("gain")) is not None:
+            state = faded(state, gains[round.step - shared.rounds.step[0]])
     state, measured = update(state, given, round, key)
     tally = tally._replace(totals=_added(tally.totals, measured))
     if (first := tally.first_nonfinite) is not None:

@@ -69,7 +69,9 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
             inner = inside_wrapper(config, rate, params)
     with user_code("the task's optimizer"):
         usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner))
-        usage = injection.with_injected(config, usage, inner, stand_ins(np.zeros((), loss.dtype)))
+        inputs = stand_ins(np.zeros((), loss.dtype))
+        usage = injection.with_injected(config, usage, inner, inputs)
+    injection.require_known_rate(config, updates_per_epoch, usage, inner, inputs)
     trace = functools.partial(trace_for, params)
     own_state = local_state = traced.result[1]
     if task.wrapper is not None:

@@ -7,6 +7,7 @@ import pytest
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.storage import leaves
+from tests.support.cases import constant_rate
 from tests.support.timings import untimed_metrics
 
 # An epoch has nine steps, so it ends inside a period of four, and inside a delay of one.
@@ -27,7 +28,7 @@ def arguments_of(spec) -> list[str]:
 @pytest.mark.parametrize("name", SPECS)
 def test_a_checkpoint_holds_all_of_a_protocols_state(name):
     spec = SPECS[name]
-    options = {option.name: option.default_for(4) for option in spec.options}
+    options = {option.name: option.default_for(4) for option in spec.options} | constant_rate(spec)
     like = jax.eval_shape(spec.join(optax.identity(), **options).init, jnp.zeros(3))
     assert len(leaves.by_name(like)) == len(jax.tree.leaves(like))
 

@@ -3,6 +3,7 @@
 tests/runner/test_pairs.py compares whole runs with NumPy.
 """
 
+import contextlib
 import dataclasses
 import json
 
@@ -40,6 +41,10 @@ def with_standard_promotion():
 def configured(**settings):
     length = {"steps": STEPS, "eval_every": STEPS // 2}
     return Config(**SETTINGS | length | settings, task=TASK.name, task_object=TASK)
+
+
+def corrections_of(progress):
+    return of_type(jax.device_get(progress.state.opt_state), gj.CorrectionState).correction[:, 0]
 
 
 def replayed(gain):
@@ -108,6 +113,54 @@ def test_with_the_default_gain_every_worker_reaches_the_optimum(settings):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("more", [{}, {"overlap": 2}, {"pace": (1, 1, 1, 5)}], ids=str)
+def test_if_p_falls_all_corrections_shrink_by_one_factor(more):
+    """The slow worker skips the steps at which p is lowest."""
+    setup = set_up(configured(p="1,1/64@31,1/16@33", period=1, **more))
+    before = loop.train_to(setup, initial_progress(setup), 30)
+    size = abs(corrections_of(before)).max()
+    after = corrections_of(loop.train_to(setup, before, 60))
+    assert abs(after).max() < size / 4
+    assert abs(after.sum()) < 1e-5
+
+
+def plateau(rate):
+    return optax.chain(optax.sgd(rate), optax.contrib.reduce_on_plateau())
+
+
+FALLING = optax.cosine_decay_schedule(0.1, 10)
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(
+    ("protocol", "optimizer", "refusal"),
+    [
+        ("slowmo", optax.adam(FALLING), "by itself"),
+        ("quasi_global_momentum", plateau, "by itself"),
+        ("corrected_gossip", optax.inject_hyperparams(optax.sgd)(FALLING), "by itself"),
+        (
+            "slowmo",
+            lambda rate: optax.chain(optax.sgd(rate), optax.scale_by_schedule(FALLING)),
+            "by itself",
+        ),
+        ("corrected_gossip", lambda rate: optax.MultiSteps(optax.sgd(rate), 2), "more slowly"),
+        ("corrected_gossip", optax.adam(optax.constant_schedule(0.1)), None),
+        ("corrected_gossip", optax.inject_hyperparams(optax.sgd)(0.1, momentum=FALLING), None),
+        ("slowmo", optax.inject_hyperparams(optax.adam), None),
+        ("local_sgd", plateau, None),
+    ],
+)
+def test_an_optimizer_is_refused_if_the_protocol_would_follow_another_rate(
+    protocol, optimizer, refusal
+):
+    task = dataclasses.replace(TASK, optimizer=optimizer)
+    settings = {name: control.SETTINGS[name] for name in ("workers", "batch_size", "backend", "steps")}
+    settings |= {"warmup": 4} if callable(optimizer) else {}
+    with pytest.raises(ValueError, match=refusal) if refusal else contextlib.nullcontext():
+        set_up(Config(**settings, protocol=protocol, task=task.name, task_object=task))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [0, 2])
 def test_a_schedule_inside_the_optimizer_is_refused_until_the_task_states_it(overlap):
     rate = optax.piecewise_constant_schedule(0.125, {STEPS - 20: 0.01})
@@ -167,7 +220,7 @@ def test_if_the_shares_change_the_sum_is_zero_with_the_new_weights(overlap):
     setup = set_up(configured(shares=(1, 1, 1, 1), overlap=overlap))
     shares = Shares.initial(setup.config).changed(31, (4, 2, 1, 1))
     progress = loop.train_to(setup, initial_progress(setup)._replace(shares=shares), 60)
-    corrections = of_type(jax.device_get(progress.state.opt_state), gj.CorrectionState).correction[:, 0]
+    corrections = corrections_of(progress)
     assert abs(corrections.sum()) > 0.1
     assert abs(shares.latest @ corrections) < 1e-5
 

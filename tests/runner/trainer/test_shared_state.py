@@ -1,4 +1,4 @@
-"""Under All-reduce, the model state that training reads stays equal on all workers."""
+"""Under All-reduce, the model state that training reads stays equal on all workers, if asked."""
 
 import dataclasses
 
@@ -8,7 +8,10 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax.runner import Dataset, Task
+from gossip_jax import runner
+from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.run import advice
+from gossip_jax.runner.trainer import inspection
 from gossip_jax.runner.trainer.steps import workload
 from tests.support.regression import set_up, trained
 
@@ -46,7 +49,12 @@ TASK = Task(
 
 def progress_of(task=TASK, **settings):
     """Every step takes all examples."""
-    given = {"protocol": "all_reduce", "batch_size": 32, "epochs": 3} | settings
+    given = {
+        "protocol": "all_reduce",
+        "batch_size": 32,
+        "epochs": 3,
+        "share_statistics": True,
+    } | settings
     return trained(set_up(task, **given)).progress
 
 
@@ -73,7 +81,9 @@ def test_the_result_is_that_of_a_plain_loop_and_its_bytes_are_counted(backend, i
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [{"share_statistics": False}, {"strict_task": False}])
+@pytest.mark.parametrize(
+    "settings", [{"share_statistics": False}, {"share_statistics": None, "strict_task": False}]
+)
 def test_the_state_stays_local_on_request_and_in_a_stored_run(settings):
     found = progress_of(**settings)
     assert equal_leaves(found) == {"steps"}
@@ -86,7 +96,8 @@ def test_post_local_sgd_shares_the_state_while_it_averages_gradients(backend):
     settings = {"protocol": "post_local_sgd", "start": 2, "period": 8, "backend": backend}
     early, late = (progress_of(**settings, epochs=epochs) for epochs in (2, 3))
     assert "bias" in equal_leaves(early) - equal_leaves(late)
-    assert late.traffic.bytes_sent.tolist() == [1.5 * 16 * 2] * 4
+    # The flag also averages all five numbers of the state whenever the workers synchronise.
+    assert late.traffic.bytes_sent.tolist() == [1.5 * (16 + 20) * 2] * 4
 
 
 @pytest.mark.slow
@@ -97,3 +108,34 @@ def test_a_step_without_units_keeps_the_state():
         init=lambda key: (jnp.zeros(()), START | {"bias": np.float32(3)}),
     )
     assert progress_of(task).state.model_state["bias"].tolist() == [3] * 4
+
+
+@pytest.mark.parametrize("protocol", ["all_reduce", "post_local_sgd"])
+def test_state_that_depends_on_the_batch_is_refused_until_the_user_says_what_it_is(protocol):
+    with pytest.raises(ValueError, match=r"state\['bias'\].* --share-statistics .* --no-share-stat"):
+        set_up(TASK, protocol=protocol)
+
+
+def test_statistics_that_training_does_not_read_need_no_answer():
+    def batch_norm(weight, batch, state):
+        return weight * state["steps"].astype(float), loss(weight, batch, state)[1]
+
+    task = dataclasses.replace(TASK, loss=batch_norm)
+    assert not set_up(task, protocol="all_reduce").program.step.shared
+    asked = set_up(task, protocol="all_reduce", share_statistics=True)
+    assert any("--share-statistics has no effect" in one for one in advice.warnings(asked))
+
+
+@pytest.mark.slow
+def test_a_stored_run_that_has_not_said_it_does_so_when_it_resumes(tmp_path, monkeypatch):
+    settings = {"protocol": "all_reduce", "batch_size": 32, "backend": "vmap", "epochs": 1}
+    with monkeypatch.context() as earlier:  # a release that did not ask
+        earlier.setattr(inspection, "_shares_state", lambda *_: False)
+        run = runner.train(TASK, Config(**settings, out=tmp_path / "run"), quiet=True)
+    with pytest.raises(ValueError, match="share_statistics=False"):
+        runner.train(TASK, Config(resume=run, epochs=2), quiet=True)
+    runner.train(TASK, Config(resume=run, epochs=2, share_statistics=True), quiet=True)
+    assert len({float(runner.load_model(run, worker=one)["state"]["bias"]) for one in range(4)}) == 1
+    runner.train(TASK, Config(resume=run, epochs=3), quiet=True)
+    with pytest.raises(ValueError, match="cannot change it"):
+        runner.train(TASK, Config(resume=run, epochs=4, share_statistics=False), quiet=True)

@@ -13,6 +13,8 @@ import msgspec
 import numpy as np
 
 from gossip_jax._training.migration import upgrade_state
+from gossip_jax.protocols.corrected_gossip import is_correction
+from gossip_jax.runner.config.gain import GAIN_TIMES_LAG
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer import plan
 from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
@@ -51,6 +53,15 @@ def upgrade_leaves(
     if number == 4 and settings.get("balance") and not settings["overlap"]:
         gained = ".opt_state[1].correction"  # by mistake, when a worker returned
         return {name: leaf for name, leaf in stored.items() if not name.startswith(gained)}
+    if number == 6:  # corrected gossip did not store its gain
+        # If that varied, the corrections may stem from the largest one, and shrink at the next step.
+        is_built_in = settings.get("protocol") == "corrected_gossip"
+        gain = (settings["gain"] or GAIN_TIMES_LAG) if is_built_in else 0
+        return stored | {
+            f"{jax.tree_util.keystr(path)}.gain": np.full(node.gain.shape, gain, np.float32)
+            for path, node in jax.tree.leaves_with_path(like, is_leaf=is_correction)
+            if is_correction(node)
+        }
     return stored
 
 

@@ -7,6 +7,7 @@ import collections
 import hashlib
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -115,6 +116,13 @@ def _code(name: str, config: Resolved) -> str:
     return loading.digest_of(value, directory) or ""
 
 
+def upgrade_parts(parts: Mapping[str, Any], protocol: str) -> dict[str, Any]:
+    """Lets a run of 0.10.0 continue with its corrected protocol. `is_outdated` says if it matters."""
+    if protocol not in ("corrected_gossip", "local_sgd"):
+        return {**parts}
+    return {**parts, "revision": re.sub(r"\.1$", ".2", parts["revision"])}
+
+
 def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, Any]]) -> bool:
     """Returns whether any part of a run was trained by a revision that gives other results.
 
@@ -128,8 +136,13 @@ def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, A
     equivalent = {SPECS[protocol].revision}
     changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
     is_constant = settings["schedule"] == "constant" and not any(changes)
-    if protocol == "quasi_global_momentum" and equivalent == {2} and is_constant:
-        equivalent.add(1)  # revision 2 changed only the response to a changing learning rate
+    is_unaffected = {  # by what revision 2 has corrected
+        "quasi_global_momentum": is_constant,
+        "corrected_gossip": settings.get("gain") is not None,
+        "local_sgd": settings.get("wire_dtype") is None,
+    }
+    if equivalent == {2} and is_unaffected.get(protocol):
+        equivalent.add(1)
     return any(start.get("protocol_revision", 1) not in equivalent for start in provenance)
 
 
