@@ -90,7 +90,7 @@ def test_collective_protocols_need_no_schedule(name, params, grads):
     spec = gj.protocols.SPECS[name]
     options = {option.name: option.default_for(W) for option in spec.options}
     options |= {name: value for name, value in {"period": 4, "start": 2}.items() if name in options}
-    protocol = (spec.make or spec.factory)(**options)
+    protocol = (spec.make or spec.factory)(**options, **constant_rate(spec))
     drawn = mapped("vmap", gj.decentralise(optax.sgd(0.1), protocol, DRAW), params, grads)
     itself = mapped("vmap", gj.decentralise(optax.sgd(0.1), protocol), params, grads)
     np.testing.assert_array_equal(itself, drawn)

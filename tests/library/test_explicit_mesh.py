@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 import gossip_jax as gj
 from gossip_jax.protocols import SPECS
+from tests.support.cases import constant_rate
 
 SPEC_OF = {"w": P("data"), "v": P(None, "data"), "b": P()}  # FSDP
 SHAPES = {"w": (8, 6), "v": (6, 8), "b": (3,)}
@@ -27,6 +28,7 @@ def optimizer_of(name, num_workers):
     spec, key = SPECS[name], jax.random.key(3)
     options = {o.name: EVERY_STEP.get(o.name, o.default_for(num_workers)) for o in spec.options}
     options.pop("delayed", None)
+    options |= constant_rate(spec)
     protocol = (spec.make or spec.factory)(**options, **({"key": key} if spec.needs_key else {}))
     if spec.rounds in ("peers", "pairs"):
         schedule = gj.pairing(num_workers, 1.0)

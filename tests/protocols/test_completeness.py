@@ -70,7 +70,7 @@ def test_a_protocol_is_registered_with_a_spec(protocol):
 
 
 GIVEN = {"alpha": 0.1, "period": 4, "start": 1, "global_period": 4, "gamma": 0.5, "gain": 0.1}
-GIVEN |= {"compressor": gj.compression.identity()}
+GIVEN |= {"compressor": gj.compression.identity(), "learning_rate": 0.1}
 
 
 def test_a_protocol_initialises_on_any_parameters_that_optax_accepts():
@@ -99,7 +99,9 @@ def test_a_protocol_communicates_over_the_given_axis(protocol):
 def test_a_protocol_without_a_schedule_requires_a_round(name):
     """Otherwise it would silently train without communication."""
     spec = SPECS[name]
-    options = {o.name: o.default_for(4) for o in spec.options if o.name != "delayed"}
+    options = {o.name: o.default_for(4) for o in spec.options if o.name != "delayed"} | constant_rate(
+        spec
+    )
     optimizer = gj.decentralise(optax.sgd(0.1), (spec.make or spec.factory)(**options))
     params = jnp.ones((4, 3))
     state = jax.vmap(optimizer.init)(params)

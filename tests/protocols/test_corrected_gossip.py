@@ -151,7 +151,8 @@ from gossip_jax.protocols import SPECS
 place, params, found = gj.place(2, "shard_map"), np.zeros(2**18, "f"), []
 draw, key = gj.pairing(2, 1.0, period=2), gj.keys.run_key(0)
 for wire in ({}, {"wire_dtype": "bfloat16"}, {"wire_bits": 4}):
-    optimizer = gj.decentralise(optax.sgd(0.1), gj.corrected_gossip(0.5, 0.05, learning_rate=1.0, **wire), draw)
+    protocol = gj.corrected_gossip(0.5, 0.05, learning_rate=0.1, **wire)
+    optimizer = gj.decentralise(optax.sgd(0.1), protocol, draw)
     step = place.map(lambda x, state, grads: gj.apply_gradients(optimizer, grads, state, x))
     carry = place.replicate((params, optimizer.init(params)))
     grads = place.scatter(np.random.default_rng(0).normal(size=(2, len(params))).astype("f"))

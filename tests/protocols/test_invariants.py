@@ -18,6 +18,7 @@ from tests.support.cases import (
     TRAJECTORIES,
     UPDATES,
     as_matrices,
+    constant_rate,
     drawn,
     joined,
     name_of,
@@ -226,7 +227,7 @@ def test_messages_are_rounded_to_the_wire_dtype(name, rng):
     options = {
         option.name: option.default_for(4) for option in spec.options if option.name != "delayed"
     }
-    options |= dict.fromkeys({"period", "fragments"} & options.keys(), 1)
+    options |= dict.fromkeys({"period", "fragments"} & options.keys(), 1) | constant_rate(spec)
     rounds = drawn(gj.pairing(4, 1.0) if spec.rounds == "peers" else ring(4), 1)
     whole, half = (
         run((spec.make or spec.factory)(**options | {"wire_dtype": wire}), rounds, start, grads)[0]

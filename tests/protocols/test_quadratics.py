@@ -23,7 +23,7 @@ EXACT = {
 BIASED = {
     "dpsgd, awc": gj.dpsgd,
     "dpsgd, atc": lambda: gj.dpsgd("atc"),
-    "quasi_global_momentum": gj.quasi_global_momentum,
+    "quasi_global_momentum": lambda: gj.quasi_global_momentum(learning_rate=1.0),
 }
 
 

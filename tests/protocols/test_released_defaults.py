@@ -19,14 +19,15 @@ RECORD = Path(__file__).with_name("defaults_0_3_0.json.gz")
 RELEASED = [name for name in gj.protocols.SPECS if name != "corrected_gossip"]  # which came later
 WORKERS = 4
 MODELS = {"flat": {"bias": (2,), "kernel": (3, 2)}, "stacked": {"head": (3,), "layers": (4, 2, 2)}}
-# Only the arguments that have no default.
+# Only the arguments that must be given.
 REQUIRED = {
     "elastic_gossip": {"alpha": 0.5},
     "elastic_averaging": {"alpha": 0.2},
     "local_sgd": {"period": 2},
     "post_local_sgd": {"start": 1, "period": 2},
     "gossip_pga": {"global_period": 3},
-    "slowmo": {"period": 2},
+    "slowmo": {"period": 2, "learning_rate": 1.0},
+    "quasi_global_momentum": {"learning_rate": 1.0},
     "choco": {"compressor": gj.compression.top_k(0.5), "gamma": 0.2},
 }
 # Two default periods, and a few steps more.

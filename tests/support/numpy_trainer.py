@@ -114,9 +114,8 @@ class Trainer:
         if self.protocol == "all_reduce":
             grads[:], self.exchanges = grads.mean(axis=0), self.exchanges + 1
         updates = self.updates(grads, takes)
-        if self.protocol == "corrected_gossip":  # the corrections shrink with the gain
-            gain = config["gain"] * (1 - self.isolated.sum() / (W - 1))
-            self.drift, self.gain = self.drift * gain / max(self.gain, gain), gain
+        if self.protocol == "corrected_gossip":
+            self.fade()
         if config.spec.needs_schedule and not config.exchanges_apart:
             pull = self.gossip(takes)  # with the parameters from before the step
             self.learn(pull)
@@ -152,10 +151,16 @@ class Trainer:
             grads = grads + momentum * self.m
         return np.where(takes[:, None], -self.rate() * grads, 0)
 
+    def fade(self):
+        """Returns the gain of corrected gossip, and shrinks the corrections if it has fallen."""
+        gain = self.config["gain"] * (1 - self.isolated.sum() / (W - 1))
+        self.drift, self.gain = self.drift * gain / max(self.gain, gain), gain
+        return gain
+
     def learn(self, pull):
         """Updates the corrections of corrected gossip, which are divided by the learning rate."""
         if self.protocol == "corrected_gossip" and pull.any():
-            gain = self.gain
+            gain = self.fade()
             rate = max(self.rate(), self.rate(ahead=int(1 / gain)))
             self.drift = (self.drift_weight / self.pull_weight)[
                 :, None

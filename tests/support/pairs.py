@@ -171,7 +171,7 @@ def conflict(settings):
         needs_gossip = (
             absent or "wire_bits" in given or settings.get("on_nan") in ("isolate", "restart")
         )
-        if needs_gossip or settings.get("protocol", "diloco") not in _PERIODIC:
+        if needs_gossip or settings.get("protocol", "diloco") not in (*_PERIODIC, "all_reduce"):
             return "protocol", "share_statistics"
     if protocol == OWN:
         pairs += [("protocol", "delayed"), ("protocol", "wire_dtype")]
