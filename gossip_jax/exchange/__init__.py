@@ -34,7 +34,6 @@ __all__ = [
     "receive",
     "receive_scalar",
     "select_worker",
-    "towards_mean",
     "varying",
     "weighted_neighbour_sum",
     "when",
@@ -324,10 +323,7 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
     @scattered.defjvp
     def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
-        tangent = lax.pmean(
-            tangents[0] * _own_term(jnp.ones((), leaf.dtype), workers, primals[1]), workers.devices
-        )
-        return scattered(*primals), varying(tangent, workers.devices)
+        return scattered(*primals), _mean_tangent(tangents[0], workers, primals[1])
 
     return scattered(leaf, weights)
 
@@ -338,10 +334,9 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
     The device that reduces a slice answers each with its gap, which rounds far less than the mean. It
     adds what that rounding loses to its own gap.
     """
-    count, device = workers.num_devices, workers.device()
-
-    def exact(leaf: Array, weights: Array | None) -> Array:
+    if inner_axes():  # splitting a leaf that is sharded within a worker would gather it
         return _finite.difference(_mean_over_devices(leaf, workers, None, weights), leaf)
+    count, device = workers.num_devices, workers.device()
 
     def transposed(rows: Array) -> Array:
         received = lax.all_to_all(wire.encode(rows, dtype, True), workers.devices, 0, 0)
@@ -353,20 +348,20 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
         mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)
         # A device that counts little would have to move far, and so takes only a part.
-        share = (
-            1 / count if weights is None else jnp.maximum(weights[device] / weights.sum(), 0.25 / count)
-        )
-        lost = _mean_of_rows(_finite.without_masks(gaps), weights) / share
+        share = 1 if weights is None else jnp.maximum(weights[device] / weights.mean(), 0.25)
+        lost = _mean_of_rows(_finite.without_masks(gaps), weights) * (count / share)
         return transposed(gaps).at[device].add(-lost).ravel()[: leaf.size].reshape(leaf.shape)
 
     @scattered.defjvp
     def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
-        own = tangents[0] * _own_term(jnp.ones((), leaf.dtype), workers, primals[1])
-        return scattered(*primals), varying(
-            lax.pmean(own, workers.devices), workers.devices
-        ) - tangents[0]
+        return scattered(*primals), _mean_tangent(tangents[0], workers, primals[1]) - tangents[0]
 
-    return (exact if inner_axes() else scattered)(leaf, weights)
+    return scattered(leaf, weights)
+
+
+def _mean_tangent(tangent: Array, workers: Axis, weights: Array | None) -> Array:
+    own = tangent * _own_term(jnp.ones((), tangent.dtype), workers, weights)
+    return varying(lax.pmean(own, workers.devices), workers.devices)
 
 
 def _exact_mean(rows: Array, weights: Array | None) -> Array:

@@ -53,14 +53,10 @@ def checked_round(owner: str, params: Any, round: Any, axis_name: str) -> Round:
 def check_rate_is_known(owner: str, learning_rate: optax.ScalarOrSchedule | None) -> None:
     """For a protocol whose state follows the learning rate. An array may be another at each step."""
     if learning_rate is None or isinstance(learning_rate, jax.Array):
-        got = (
-            "None"
-            if learning_rate is None
-            else "an array, as inject_hyperparams makes without static_args"
-        )
         raise ValueError(
             f"{owner}: its state follows the local optimizer's learning rate. Pass its schedule as "
-            f"learning_rate=, or a Python number if the rate is constant; got {got}"
+            f"learning_rate=, or a Python number if it is constant. In inject_hyperparams, list it in "
+            f"static_args; got {type(learning_rate).__name__}"
         )
 
 
