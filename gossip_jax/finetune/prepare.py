@@ -15,7 +15,7 @@ from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig, Request
 from gossip_jax.finetune.splits import Text, Texts
 from gossip_jax.finetune.task import Finetuning, with_template_text
-from gossip_jax.runner.config import Config, resolve
+from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.groups import OutputConfig
 from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.run import resume
@@ -206,7 +206,7 @@ def _show_data(
     return passes.Reading(text, context, "least" if texts.train.tokens.is_packed else "most")
 
 
-def stored_run(path: Path) -> Config:
+def stored_run(path: Path) -> Resolved:
     """Returns the settings of a stored run. Raises ValueError if it is no fine-tuning run."""
     stored = resume.stored_config(path)
     if stored.data.task != settings.TASK:
@@ -214,7 +214,7 @@ def stored_run(path: Path) -> Config:
     return stored
 
 
-def resumed_run(path: Path, stored: Config, request: Request) -> Config:
+def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
     """Returns the settings with which a run continues. Raises like `new_run`.
 
     Args:
