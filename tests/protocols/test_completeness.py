@@ -20,7 +20,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.spec import Spec
 from tests.support import cases
-from tests.support.cases import CASES
+from tests.support.cases import CASES, constant_rate
 
 
 def discovered() -> list[str]:
@@ -70,7 +70,7 @@ def test_a_protocol_is_registered_with_a_spec(protocol):
 
 
 GIVEN = {"alpha": 0.1, "period": 4, "start": 1, "global_period": 4, "gamma": 0.5, "gain": 0.1}
-GIVEN |= {"compressor": gj.compression.identity()}
+GIVEN |= {"compressor": gj.compression.identity(), "learning_rate": 0.1}
 
 
 def test_a_protocol_initialises_on_any_parameters_that_optax_accepts():
@@ -99,7 +99,9 @@ def test_a_protocol_communicates_over_the_given_axis(protocol):
 def test_a_protocol_without_a_schedule_requires_a_round(name):
     """Otherwise it would silently train without communication."""
     spec = SPECS[name]
-    options = {o.name: o.default_for(4) for o in spec.options if o.name != "delayed"}
+    options = {o.name: o.default_for(4) for o in spec.options if o.name != "delayed"} | constant_rate(
+        spec
+    )
     optimizer = gj.decentralise(optax.sgd(0.1), (spec.make or spec.factory)(**options))
     params = jnp.ones((4, 3))
     state = jax.vmap(optimizer.init)(params)
@@ -222,7 +224,7 @@ def sent(
     spec: Spec, draw: gj.CommunicationSchedule, params: jax.Array, options: dict[str, Any]
 ) -> float:
     """Bytes sent per worker, read from the program of one step."""
-    optimizer = spec.join(optax.sgd(0.1), **options)
+    optimizer = spec.join(optax.sgd(0.1), **options, **constant_rate(spec))
 
     def update(gradient: Any, state: Any, params: Any, round: gj.Round) -> Any:
         return optimizer.update(gradient, state, params, round=round)

@@ -18,6 +18,7 @@ from tests.support.cases import (
     TRAJECTORIES,
     UPDATES,
     as_matrices,
+    constant_rate,
     drawn,
     joined,
     name_of,
@@ -226,7 +227,7 @@ def test_messages_are_rounded_to_the_wire_dtype(name, rng):
     options = {
         option.name: option.default_for(4) for option in spec.options if option.name != "delayed"
     }
-    options |= dict.fromkeys({"period", "fragments"} & options.keys(), 1)
+    options |= dict.fromkeys({"period", "fragments"} & options.keys(), 1) | constant_rate(spec)
     rounds = drawn(gj.pairing(4, 1.0) if spec.rounds == "peers" else ring(4), 1)
     whole, half = (
         run((spec.make or spec.factory)(**options | {"wire_dtype": wire}), rounds, start, grads)[0]
@@ -278,7 +279,7 @@ def test_outer_parameters_accumulate_steps_below_bfloat16_resolution(make):
 @pytest.mark.slow
 def test_slowly_changing_state_has_more_precision_than_bfloat16():
     """The momentum of constant gradients, u / (1 - β), and a centre close to its workers."""
-    momentum = optax.chain(optax.sgd(1.0), gj.quasi_global_momentum(beta=0.9))
+    momentum = optax.chain(optax.sgd(1.0), gj.quasi_global_momentum(beta=0.9, learning_rate=1.0))
     centre = gj.elastic_averaging(0.05, period=4, phase="staggered")
 
     def train(optimizer, started, params, gradient):
