@@ -19,6 +19,7 @@ from gossip_jax.runner.storage.migrations.checkpoints import upgrade_progress
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import digest_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer import arguments
@@ -297,6 +298,7 @@ class Journal:
             entry["source"] = source
         if passed := arguments.of(setup.config):
             entry["arguments"] = passed
+        entry["validation_examples"] = number_of(setup.validation)
         if not setup.has_validation:
             entry["validated_on_test"] = True
         if setup.about:
