@@ -232,7 +232,7 @@ class Resolved(Config):
         """
         names = ["learning_rate", "clip", "warmup", *self.spec.traced]
         names += ["momentum"] if self["optimizer"] == "sgd" else []
-        found = {name: value for name, value in self._numbers(names).items() if value != 0}
+        found = {name: value for name, value in self._numbers(names).items() if value}
         decay = optimizers.weight_decay(self["optimizer"], self["optimizer_args"])
         return found if decay is None else found | {"weight_decay": decay}
 
