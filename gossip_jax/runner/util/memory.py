@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import ctypes
+import functools
 import gc
 import os
 import re
@@ -93,6 +94,7 @@ def cgroup_limits() -> dict[str, int]:
     return limits
 
 
+@functools.cache  # the kernel is slow to write the statistics, and a table asks for each run
 def _limit_in(file: Path) -> int:
     """Reads a cgroup's limit. In version 1, its statistics also show that of parents out of sight."""
     inherited = list[str]()
