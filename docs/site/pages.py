@@ -228,7 +228,7 @@ _DOCUMENTED = {
     "Your own protocol": "exchange.mix mixing.graph_weights",
     "The trainer": "runner.tasks.task.Task runner.tasks.task.Stream runner.tasks.data.Dataset "
     "runner.tasks.metric.Metric runner.config.Config runner.api.train runner.api.FinishedRun "
-    "runner.api.load_model runner.api.load_dataset runner.table_api.table "
+    "runner.api.evaluate runner.api.load_model runner.api.load_dataset runner.table_api.table "
     "runner.table_api.load_results runner.report.table_results.TableResults "
     "runner.trainer.control.Measurement runner.trainer.control.consensus_control",
 }

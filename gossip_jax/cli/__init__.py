@@ -21,6 +21,7 @@ COMMANDS = {
     "table": "Run the missing rows of a table of experiments.",
     "report": "Write a report with tables and plots of finished runs.",
     "watch": "Show the progress of runs.",
+    "evaluate": "Score the trained model of a run again.",
     "export": "Write the trained model of a run as safetensors.",
     "doctor": "Check this machine's devices, or the link between machines.",
 }

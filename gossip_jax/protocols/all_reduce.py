@@ -8,13 +8,15 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array
 
 from gossip_jax import exchange
-from gossip_jax._base import axis
+from gossip_jax._base import axis, checks
 from gossip_jax.schedules import traffic
-from gossip_jax.spec import Spec, _accumulation, _arguments, _order
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.spec import WIRE_DTYPE, Spec, _accumulation, _arguments, _order
 from gossip_jax.spec._protocol import Protocol, built_in
 
 _LOCAL_VALUES = ("value", "grad")
@@ -22,7 +24,7 @@ _LOCAL_VALUES = ("value", "grad")
 
 
 @built_in
-def all_reduce(axis_name: str = "workers") -> Protocol:
+def all_reduce(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """All-reduce SGD (data parallelism): replaces each worker's gradient by the mean over workers.
 
     `g ← (1/W) Σ_i g_i`. It goes before the optimizer, so that the optimizer state stays equal on all
@@ -36,13 +38,15 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
 
     Args:
       axis_name: the worker axis.
+      wire_dtype: "bfloat16" or "float16", to halve the bytes sent. Each worker's gradient is rounded to
+        it, and the sum is taken in float32. Default: the gradients' own dtype.
 
     Returns:
       A stateless protocol. Its `update` ignores `params` and `round`.
 
     Raises:
       TypeError: in `update`, a gradient is not floating point.
-      ValueError: in `update`, the axis is not bound.
+      ValueError: `wire_dtype` is another dtype. In `update`: the axis is not bound.
 
     Examples:
       >>> import jax.numpy as jnp
@@ -55,6 +59,7 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
       >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # the mean gradient is 4
       [-2.0, -2.0]
     """
+    wire_dtype = checks.wire_dtype("all_reduce", wire_dtype)
 
     def update(updates: Any, state: Any, params: Any = None, **extra_args: Any):
         del params
@@ -62,14 +67,18 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
         _arguments.check_floating("all_reduce", updates)
         _arguments.refuse_masked("all_reduce", extra_args.get("round"))
         _order.warn_if_after_local_step()
-        return exchange.mean(updates, axis_name), state
+        return exchange.mean(updates, axis_name, wire_dtype), state
 
-    return _AllReduce(optax.init_empty_state, update, "before", axis_name)
+    protocol = _AllReduce(optax.init_empty_state, update, "before", axis_name)
+    protocol.wire_dtype = wire_dtype
+    return protocol
 
 
 class _AllReduce(Protocol):
+    wire_dtype: np.dtype | None = None
+
     def join(self, local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-        return behind_all_reduce("all_reduce", local, self.axis_name)
+        return behind_all_reduce("all_reduce", local, self.axis_name, wire_dtype=self.wire_dtype)
 
 
 def behind_all_reduce(
@@ -77,6 +86,7 @@ def behind_all_reduce(
     local: optax.GradientTransformation,
     axis_name: Any,
     is_active: Callable[[Any, dict[str, Any]], Array] | None = None,
+    wire_dtype: np.dtype | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Like `optax.chain(all_reduce(), local)`, with the same state.
 
@@ -89,6 +99,7 @@ def behind_all_reduce(
       local: the local optimizer.
       axis_name: the worker axis.
       is_active: maps `(params, extra_args)` to whether this step is averaged. Default: all are.
+      wire_dtype: that in which the gradients are sent.
     """
     steps = _accumulation.as_multi_steps(local)
     local = optax.with_extra_args_support(local)
@@ -107,7 +118,7 @@ def behind_all_reduce(
             is_due = is_last if is_due is None else is_due & is_last
 
         def average(carry: Any) -> Any:
-            return exchange.mean(carry[0], axis_name), _mean(carry[1], axis_name)
+            return exchange.mean(carry[0], axis_name, wire_dtype), _mean(carry[1], axis_name)
 
         def averaged_update(grads: Any, state: Any, params: Any = None, **_: Any) -> Any:
             values = {name: extra_args[name] for name in _LOCAL_VALUES if name in extra_args}
@@ -155,6 +166,10 @@ def _averaged_objective(
     return lambda params: objective(identity(params))
 
 
+def _traffic(rounds: Round, params: Any, wire_dtype: Any = None) -> traffic.Traffic:
+    return traffic.all_reduce(rounds, traffic.as_sent(params, wire_dtype))
+
+
 SPEC = Spec(
     factory=all_reduce,
     label="All-reduce SGD",
@@ -162,6 +177,7 @@ SPEC = Spec(
     when="When the network keeps up with the workers, or as a baseline.",
     averages_gradients=True,
     rounds="none",
-    traffic=traffic.all_reduce,
+    options=(WIRE_DTYPE,),
+    traffic=_traffic,
     needs_all=True,
 )

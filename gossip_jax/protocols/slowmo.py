@@ -97,6 +97,8 @@ def _slow_momentum(
 ) -> optax.GradientTransformationExtraArgs:
     def init(params: Any) -> _SlowState:
         _arguments.check_rate_is_known("slowmo", rate)
+        if not callable(rate):
+            checks.in_range("slowmo", "learning_rate", rate, "(0, inf)")
         return _SlowState(jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
     def mean_rate(periods: Array, optimizer_step: Array | None) -> tuple[Array, Array]:

@@ -4,7 +4,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gossip_jax.runner.api import FinishedRun, load_dataset, load_model, train
+    from gossip_jax.runner.api import FinishedRun, evaluate, load_dataset, load_model, train
     from gossip_jax.runner.config import Config
     from gossip_jax.runner.report.table_results import TableResults
     from gossip_jax.runner.table_api import load_results, table
@@ -25,6 +25,7 @@ __all__ = [
     "TableResults",
     "Task",
     "consensus_control",
+    "evaluate",
     "load_dataset",
     "load_model",
     "load_results",
@@ -44,6 +45,7 @@ _MODULES = {
     "TableResults": "report.table_results",
     "Task": "tasks.task",
     "consensus_control": "trainer.control",
+    "evaluate": "api",
     "load_dataset": "api",
     "load_model": "api",
     "load_results": "table_api",

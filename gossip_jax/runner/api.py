@@ -1,4 +1,4 @@
-"""`train`, `load_model` and `load_dataset`: a whole run, from Python."""
+"""`train`, `evaluate`, `load_model` and `load_dataset`: a whole run, from Python."""
 
 import contextlib
 import dataclasses
@@ -16,7 +16,7 @@ from rich.console import Console
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config, own
-from gossip_jax.runner.run import caller, frontend, resume
+from gossip_jax.runner.run import caller, frontend, rescoring, resume
 from gossip_jax.runner.run.run import Callback
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.records import Record
@@ -208,6 +208,35 @@ def load_model(
     for warning in model.warnings:
         warnings.warn(warning, stacklevel=2)
     return variables
+
+
+def evaluate(
+    run: str | os.PathLike[str],
+    task: Task | str | None = None,
+    split: rescoring.Split = "test",
+    *,
+    data_dir: str | os.PathLike[str] | None = None,
+) -> dict[str, Any]:
+    """Scores a run's last checkpoint with a task as it is now. It trains and writes nothing.
+
+    Args:
+      run: the run's directory, or a table's kept model.
+      task: a `Task` or "FILE.py:NAME" with the run's model. It may have another score and other data.
+        Default: the run's own, if that was given by name and you have trained the run.
+      split: the examples to score. The same validation examples are held out as in the run.
+      data_dir: holds the dataset, if that has moved.
+
+    Returns:
+      The scores of the workers and the mean replica, by the names of `FinishedRun.scores`. Those of a
+      worker that was lost, or is on another machine, are NaN.
+
+    Raises:
+      ValueError: there is no usable checkpoint, or the task is invalid or has another model.
+      OSError: a file cannot be read.
+    """
+    directory = None if data_dir is None else Path(os.path.expanduser(data_dir))
+    with caller.call(quiet=True):
+        return rescoring.scores(Path(os.path.expanduser(run)), task, split, directory)
 
 
 def load_dataset(

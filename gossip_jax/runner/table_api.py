@@ -20,7 +20,7 @@ from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.run import caller
 from gossip_jax.runner.run.display import cell_of
 from gossip_jax.runner.sweep import command, table_file
-from gossip_jax.runner.sweep.defaults import require_equal_defaults
+from gossip_jax.runner.sweep.defaults import require_equal_data, require_equal_defaults
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.planned_run import model_path
@@ -172,7 +172,12 @@ def _plan(source: Source, options: TableOptions) -> Plan:
     runs = functools.partial(options.runs, table, rows, options.named_seeds)
     paths = {run.record_path(options.out) for run in runs()}  # refuses settings that are out of range
     Results(options.out, [table])  # a table that contradicts a record must not replace its copy
-    warnings = [*require_equal_defaults(table, options.out), *options.warnings(rows), *matcher.warnings]
+    require_equal_data(rows, options)
+    warnings = [
+        *require_equal_defaults(table, options, matcher.num_steps),
+        *options.warnings(rows),
+        *matcher.warnings,
+    ]
     lacking = [path for path in paths if path.exists() and not model_path(path).exists()]
     if options.keep_models and lacking:
         warnings.append(
@@ -280,7 +285,7 @@ class _Converter:
         self, given: Mapping[str, Any], label: str, shared: Mapping[str, Any]
     ) -> dict[str, Any]:
         found = dict[str, Any]()
-        require_known(given.keys() - {"published", "expand"}, SETTINGS)
+        require_known(given.keys() - {"published", "expand", "baseline"}, SETTINGS)
         for name, value in given.items():
             if value is not None:
                 found[name] = self._value(name, value, label)
@@ -296,7 +301,7 @@ class _Converter:
                 f"row that leaves out {name}"
             )
         if name == "expand" and isinstance(value, Mapping):
-            return {key: self._each(key, one, label) for key, one in value.items()}
+            return {key: self._expanded(key, one, label) for key, one in value.items()}
         if name in values.ARGUMENTS and isinstance(value, Mapping):
             return {key: _argument(name, key, one) for key, one in value.items()}
         if isinstance(value, list | tuple) and name in (*own.SETTINGS, "task"):
@@ -314,6 +319,13 @@ class _Converter:
         if not all(isinstance(one, str | int | float) for one in jax.tree.leaves([value])):
             raise ValueError(f"{name} cannot be such a {kind}{values.own_form(name)}")
         return _listed(value)
+
+    def _expanded(self, name: str, given: object, label: str) -> object:
+        """Converts a list of `expand`: the values of a setting, or mappings of coupled settings."""
+        items: Any = given if name not in DEFAULTS and isinstance(given, list | tuple) else ()
+        if items and all(isinstance(one, Mapping) for one in items):
+            return [self._settings(one, label, {}) for one in items]
+        return self._each(name, given, label)
 
     def _each(self, name: str, given: object, label: str) -> object:
         """Converts several values of a setting. Schedules, which have one name, get their number."""

@@ -56,7 +56,7 @@ def check_rate_is_known(owner: str, learning_rate: optax.ScalarOrSchedule | None
         raise ValueError(
             f"{owner}: its state follows the local optimizer's learning rate. Pass its schedule as "
             f"learning_rate=, or a Python number if it is constant. In inject_hyperparams, list it in "
-            f"static_args; got {type(learning_rate).__name__}"
+            f"static_args; got {'none' if learning_rate is None else 'an array'}"
         )
 
 

@@ -32,6 +32,7 @@ def test_every_example_is_tested():
     names = {path.stem for path in (ROOT / "examples").glob("*.py")}
     tested_elsewhere = {"asynchronous_ray", "asynchronous_threads", "clipped_gossip", "own_task"}
     tested_elsewhere |= {"compare_protocols", "consensus_control", "nnx_mnist", "thesis_mnist"}
+    tested_elsewhere |= {"scaling_study"}
     assert names - tested_elsewhere == {*MOST}
 
 

@@ -317,6 +317,18 @@ def test_a_branch_has_the_rate_that_its_settings_name_and_says_what_it_kept(tmp_
     assert_close(model(branch, task), params)
 
 
+@slow
+@pytest.mark.parametrize("protocol", ["slowmo", "quasi_global_momentum"])
+def test_a_protocols_momentum_does_not_carry_on_the_rate_of_the_source(protocol, tmp_path):
+    task = dataclasses.replace(TASK, loss=lambda params, batch: -params["b"], score=None)
+    settings = {"protocol": protocol, "momentum": 0, "steps": 24, "period": 2}
+    source = train(tmp_path / "a", task, learning_rate=1, **settings)
+    new = train(tmp_path / "b", task, learning_rate=0.1, **settings)
+    branch = train(tmp_path / "c", task, learning_rate=0.1, init_from=source, **settings)
+    before, alone, after = (model(run, task)["b"] for run in (source, new, branch))
+    np.testing.assert_allclose(after - before, alone, rtol=1e-4)
+
+
 def with_master_weights(inner):
     def update(grads, state, params):
         updates, after = inner.update(optax.tree.cast(grads, "float32"), *state[::-1])

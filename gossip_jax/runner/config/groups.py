@@ -49,6 +49,7 @@ else:
 
 _DATASETS = tyro.conf.arg(metavar="{" + ",".join([*TASKS, "FILE.npz", "FOLDER", "NAME"]) + "}")
 DatasetName = Annotated[str, _DATASETS]
+_StepsOrShare = Annotated[int | str | None, tyro.conf.arg(metavar="STEPS|PERCENT")]
 _PROTOCOLS = tyro.conf.arg(
     metavar=or_own(SPECS),
     help="How workers communicate. Your own protocol is FILE.py:NAME or MODULE:NAME: a function that "
@@ -190,6 +191,10 @@ class TrainingConfig:
     steps: int | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """Train for this many steps instead of --epochs."""
 
+    total_examples: int | None = field(default=None, metadata=RESULT | MAY_CHANGE)
+    """Train on this many examples of all workers, instead of --epochs or --steps. The steps are this
+    number divided by --batch-size, rounded down."""
+
     eval_every: int | None = field(default=None, metadata=RESULT)
     """With --steps: steps between evaluations. This interval takes the place of an epoch in other
     flags. Default: a tenth of --steps, at most 500."""
@@ -288,12 +293,21 @@ class OptimizerConfig:
     """Nesterov momentum of SGD. Default: 0.99; 0.9 for diloco, streaming_diloco, noloco and slowmo; 0
     for quasi_global_momentum, which has its own."""
 
-    schedule: Literal["constant", "cosine", "task"] | None = field(default=None, metadata=COMPILED)
-    """Learning-rate schedule; cosine decays to a tenth. Default: a task's own (task), cosine for text,
-    else constant."""
+    schedule: Literal["constant", "cosine", "linear", "task"] | None = field(
+        default=None, metadata=COMPILED
+    )
+    """Learning-rate schedule; cosine and linear decay to --final-rate. Default: a task's own (task),
+    cosine for text, else constant."""
 
-    warmup: int | None = field(default=None, metadata=COMPILED)
-    """Number of warm-up steps. Default: 20 for text, else 0."""
+    warmup: _StepsOrShare = field(default=None, metadata=COMPILED)
+    """Length of the linear warm-up, such as 100 or 5%. Default: 20 for text, else 0."""
+
+    decay_for: _StepsOrShare = field(default=None, metadata=COMPILED)
+    """With a cosine or linear --schedule: keep the peak rate until this many steps are left, such as
+    200 or 20% (warmup-stable-decay). Default: the decay begins after the warm-up."""
+
+    final_rate: float | None = field(default=None, metadata=COMPILED)
+    """The fraction of the peak rate to which it decays. Default: 0.1 for cosine, 0 for linear."""
 
     halve_after: tuple[int, ...] = field(default=(), metadata=COMPILED)
     """Epochs after which the learning rate is halved."""

@@ -4,7 +4,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -24,7 +24,10 @@ SCALAR_RATE_ONLY = ("optimistic_adam", "sm3")
 """Optimizers whose learning rate cannot be a schedule."""
 LAYERWISE = ("adafactor", "fromage", "lamb", "lars", "muon", "novograd", "sm3")
 """Optimizers whose update of an entry depends on the others in its array."""
-_FLOOR = 0.1  # the share of the peak learning rate to which a cosine schedule decays
+FINAL_RATES = {"cosine": 0.1, "linear": 0.0}
+"""The schedules that decay, each with its default for `final_rate`."""
+SPANS = ("warmup", "decay_for")
+"""The settings that are a number of steps, or a percentage of the run."""
 
 
 def _is_optimizer(name: str, found: Any) -> bool:
@@ -201,30 +204,43 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
         ) from error
 
 
-def schedule(
-    learning_rate: optax.ScalarOrSchedule, warmup: int | jax.Array, num_updates: int | None
-) -> optax.ScalarOrSchedule:
-    """Adds linear warm-up and cosine decay to a learning rate.
+def steps_of(span: int | str, num_steps: int) -> int:
+    """Returns one of the `SPANS` in steps, for a run of this length."""
+    return round(num_steps * float(span.removesuffix("%")) / 100) if isinstance(span, str) else span
 
-    Args:
-      learning_rate: the peak, a number or a schedule.
-      warmup: the number of warm-up steps.
-      num_updates: the step at which the decay reaches a tenth of the peak; None for no decay.
-    """
-    if not _is_set(warmup) and num_updates is None:
+
+class Decay(NamedTuple):
+    """How a learning rate falls at the end of a run."""
+
+    kind: str  # a key of `FINAL_RATES`
+    end: int  # the step at which it reaches the final rate
+    start: int | None = None  # None: after the warm-up
+    final: float | None = None  # a fraction of the peak; None: that of its kind
+
+
+def schedule(
+    learning_rate: optax.ScalarOrSchedule, warmup: int | jax.Array, decay: Decay | None
+) -> optax.ScalarOrSchedule:
+    """Adds so many steps of linear warm-up, and a decay, to a peak rate or to a schedule."""
+    if not _is_set(warmup) and decay is None:
         return learning_rate
 
+    # optax's schedules take no traced length, and stored runs hold digests of the cosine's program.
     def rate(update: Any) -> Any:
         highest = learning_rate(update) if callable(learning_rate) else learning_rate
         rising = jnp.minimum((update + 1) / (warmup if _is_set(warmup) else 1), 1.0)
-        if num_updates is None:
+        if decay is None:
             return highest * rising
-        if isinstance(length := num_updates - warmup, Tracer):
+        start = warmup if decay.start is None else decay.start
+        final = FINAL_RATES[decay.kind] if decay.final is None else decay.final
+        if isinstance(length := decay.end - start, Tracer):
             length = jax.lax.full_like(0.0, jnp.maximum(length, 1))
-        else:  # stored runs hold digests of this program
+        else:
             length = float(max(length, 1))
-        done = jnp.clip((update - warmup) / length, 0.0, 1.0)
-        return highest * rising * (_FLOOR + (1 - _FLOOR) * (1 + jnp.cos(jnp.pi * done)) / 2)
+        done = jnp.clip((update - start) / length, 0.0, 1.0)
+        if decay.kind == "linear":
+            return highest * rising * optax.linear_schedule(1.0, final, 1)(done)
+        return highest * rising * (final + (1 - final) * (1 + jnp.cos(jnp.pi * done)) / 2)
 
     return rate
 

@@ -51,6 +51,15 @@ def has_momentum(config: Config) -> bool:
     return (outer := _OUTER.get(config["protocol"])) is not None and bool(config[outer.momentum])
 
 
+def settings(config: Config) -> tuple[str, ...]:
+    """Returns the names of the settings of a protocol's outer optimizer, if it has one."""
+    return (
+        ()
+        if (outer := _OUTER.get(config["protocol"])) is None
+        else (outer.learning_rate, outer.momentum)
+    )
+
+
 def derive(config: Config, num_steps: int) -> dict[str, float]:
     """Returns the values of the `open_defaults` for a run of so many steps."""
     usual, origin = open_defaults(config), config.training.origin

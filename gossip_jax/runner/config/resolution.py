@@ -67,6 +67,8 @@ def _defaults(config: Resolved) -> dict[str, Any]:
     if config.has_own_compressor:  # it may have defaults of its own
         defaults |= dict.fromkeys(own.SIZES)
     defaults |= dict.fromkeys(outer.open_defaults(config))  # the trainer derives them
+    if (total := config["total_examples"]) is not None:
+        defaults["steps"] = total // config["batch_size"]
     data = config.data
     if data.text_file is None:
         defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES

@@ -47,6 +47,7 @@ DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
     "graph": ("peers", ("graph",)),
     "routes": ("peers", ("graph",)),
+    **dict.fromkeys(("decay_for", "final_rate"), ("schedule", (*optimizers.FINAL_RATES,))),
 }
 """Settings that take effect only if another setting has one of these values."""
 
@@ -230,11 +231,19 @@ class Resolved(Config):
 
         A value of 0 is compiled in, since it turns off a part of the step, such as a momentum buffer.
         """
-        names = ["learning_rate", "clip", "warmup", *self.spec.traced]
+        names = ["learning_rate", "clip", *self.spec.traced]
+        names += ["warmup"] if isinstance(self["warmup"], int) else []
         names += ["momentum"] if self["optimizer"] == "sgd" else []
         found = {name: value for name, value in self._numbers(names).items() if value}
         decay = optimizers.weight_decay(self["optimizer"], self["optimizer_args"])
         return found if decay is None else found | {"weight_decay": decay}
+
+    @property
+    def scaled_to_length(self) -> str | None:
+        """The setting, if any, by which the learning rate depends on the length of the run."""
+        if self["schedule"] in optimizers.FINAL_RATES:
+            return "schedule"
+        return "warmup" if isinstance(self["warmup"], str) and self["schedule"] != custom.OWN else None
 
     def compiled(self) -> Resolved:
         """Returns the settings that are compiled into the program, with all others at their defaults.
@@ -246,7 +255,7 @@ class Resolved(Config):
         if traced.pop("weight_decay", None):
             given = keywords.by_name(self["optimizer_args"]) | {"weight_decay": str(_TRACED)}
             traced["optimizer_args"] = (*map(keywords.argument, given, given.values()),)
-        length = ("epochs", "steps") if self.optimization.schedule == "cosine" else ()
+        length = ("epochs", "steps") if self.scaled_to_length else ()
         info = self.communication.protocol_info
         seed = ("seed",) if info and "key" in (info.arguments or ()) else ()  # `init` gets no key
         options = (option.name for option in self.spec.options)

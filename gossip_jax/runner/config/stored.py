@@ -14,6 +14,7 @@ import msgspec
 
 from gossip_jax.runner.config import own
 from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
+from gossip_jax.runner.config.optimizers import SPANS
 from gossip_jax.runner.config.origin import Origin
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.validation import BUILT_IN
@@ -43,7 +44,7 @@ def to_stored(config: Config) -> dict[str, Any]:
 
 def typed(key: str, value: Any) -> Any:
     """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
-    if isinstance(value, own.Given) or (key in own.RATES and isinstance(value, str)):
+    if isinstance(value, own.Given) or (key in (*own.RATES, *SPANS) and isinstance(value, str)):
         return value
     if key == "init_from" and isinstance(value, str):
         return (value,)

@@ -1,6 +1,7 @@
 """Checks of settings. Each error names the flag, the allowed values and the value given."""
 
 import math
+import re
 from collections.abc import Callable
 from typing import Any, get_args
 
@@ -46,6 +47,7 @@ _COUNTS = (
     "control_every",
     "epochs",
     "keep_every",
+    "total_examples",
     "validate_every",
     "text_bytes",
     "period",
@@ -55,6 +57,7 @@ _COUNTS = (
 _POSITIVE = (lambda value: 0 < value < math.inf), "positive and finite"
 _BELOW_ONE = (lambda value: 0 <= value < 1), "in [0, 1)"
 _STEPS = (lambda value: 0 <= value < 2**31), "0 or more, and below 2^31"
+_SPAN = "steps, and below 2^31; or a percentage of the run, such as 5%"
 _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("features", lambda value: value % 32 == 0, "a multiple of 32"),
     ("dropout", lambda value: 0 <= value < 1, "at least 0 and below 1"),
@@ -69,7 +72,9 @@ _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("learning_rate", math.isfinite, "finite"),
     ("momentum", *_BELOW_ONE),
     ("clip", lambda value: 0 <= value < math.inf, "0 or more, and finite"),
-    ("warmup", *_STEPS),
+    ("warmup", lambda value: _is_span(value, 0), f"0 or more {_SPAN}"),
+    ("decay_for", lambda value: _is_span(value, 1), f"1 or more {_SPAN}"),
+    ("final_rate", lambda value: 0 <= value <= 1, "in [0, 1]"),
     ("overlap", *_STEPS),
     ("participation", lambda value: 0 < value <= 1, "in (0, 1]"),
     ("straggler", lambda value: 1 <= value <= 1000, "from 1 to 1000"),
@@ -106,6 +111,8 @@ def check_ranges(config: Config) -> None:
         if (value := config[name]) is not None:
             checks.at_least_one("train", flag(name), value)
             _require(config, name, f"at most {LIMITS.get(name)}", value <= LIMITS.get(name, math.inf))
+    total, size = config["total_examples"], config["batch_size"]
+    _require(config, "total_examples", f"at least one batch, {size}", total is None or total >= size)
     check_steps_per_launch("train", config.training.steps_per_launch)
     for name in (*_MILESTONES, "pace"):
         for number in config[name]:
@@ -160,6 +167,9 @@ def check_compatible(config: Resolved) -> None:
     _require(config, "backend", allowed, devices == 1 or training.backend in ("auto", "shard_map"))
     if training.steps is None:
         _require_unset(config, f"without {flag('steps')}", "eval_every")
+    elif training.total_examples is not None:
+        is_derived = training.steps == training.total_examples // training.batch_size
+        _require(config, "steps", f"left out with {flag('total_examples')}", is_derived)
     if not spec.tolerates_dropout:
         _require(config, "drop_rate", f"0 with {spec.name}", not config["drop_rate"])
         _require_unset(config, f"with {spec.name}", "pace")
@@ -278,10 +288,10 @@ def _check_optimizer(config: Resolved) -> None:
     if name != OWN:
         optimizers.check(name, config["optimizer_args"])
     milestones = [one for one in _MILESTONES if config[one]]
-    if schedule == "cosine" and milestones:
+    if schedule in optimizers.FINAL_RATES and milestones:
         raise ValueError(
-            f"train: {flag(milestones[0])} needs {flag('schedule', 'constant')}, and it is cosine; got "
-            f"{_shown(config[milestones[0]])}"
+            f"train: {flag(milestones[0])} needs {flag('schedule', 'constant')}, and it is {schedule}; "
+            f"got {_shown(config[milestones[0]])}"
         )
     if name == "rprop" and (milestones or config["warmup"] or schedule != "constant"):
         raise ValueError(
@@ -302,6 +312,12 @@ def _check_output(config: Config) -> None:
             "train: give a checkpoint interval in epochs or seconds, not both; got "
             f"{flag('checkpoint_every', every)} and {flag('checkpoint_seconds', seconds)}"
         )
+
+
+def _is_span(value: float | str, fewest: int) -> bool:
+    if not isinstance(value, str):
+        return fewest <= value < 2**31
+    return bool(re.fullmatch(r"\d*\.?\d+%", value, re.ASCII)) and float(value[:-1]) <= 100
 
 
 def _shown(value: object) -> object:

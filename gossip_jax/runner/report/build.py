@@ -294,7 +294,8 @@ def _file_name(name: str, length: Length | None) -> str:
     if length is None:
         return name
     examples = f"-{length.train_examples}-examples" if length.train_examples else ""
-    return f"{name}-{f'{length.steps}-steps' if length.steps else f'{length.epochs}-epochs'}{examples}"
+    number, unit = length.amount
+    return f"{name}-{number}-{'total' if length.total_examples else f'{unit}s'}{examples}"
 
 
 def _partition_figure(document: Document, results: Results, table: Table, name: str) -> str:

@@ -48,6 +48,7 @@ _MARKS = {
 }
 _DIVERGED = "diverged"
 _VOLUMES = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
+_EQUAL_DATA = 1.01  # the ratio of two rows' examples that incomplete batches may explain
 _ROUNDING = 1e-12  # scores that differ by less count as equal
 
 
@@ -128,18 +129,23 @@ def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mappin
     published = [of for of in compared if any(_published(table, one.row, of) for one in rows)]
     source = "thesis" if table.is_from_thesis else "published"
     varied = [name for name in SYMBOLS if len({row.config[name] for row in table.rows}) > 1]
-    units = {"steps" if runs.length.steps else "epochs" for runs in rows}
+    units = {f"{runs.length.amount[1]}s" for runs in rows}
+    trained = {runs.row.label: runs.records[0].metrics[-1].examples for runs in rows}
+    known = [*filter(None, trained.values())] or [0]
+    shows_examples = max(known) > _EQUAL_DATA * min(known)
 
     def cells(runs: RowRuns) -> Iterator[tuple[str, str]]:
         """Yields each heading with its text."""
         yield "row", runs.row.label
         yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
-        epochs, examples, steps = runs.length
+        examples, amount = runs.length.train_examples, runs.length.amount[0]
         provisional = _PROVISIONAL * (not runs.is_as_planned)
         if len(units) > 1:
             yield "length", f"{runs.length}{provisional}"
         else:
-            yield min(units), f"{steps or epochs}{f' × {examples:,}' if examples else ''}{provisional}"
+            yield min(units), f"{amount}{f' × {examples:,}' if examples else ''}{provisional}"
+        if shows_examples and units != {"examples"}:
+            yield "examples", f"{count:,}" if (count := trained[runs.row.label]) else UNKNOWN
         marks = _SEED_MISSING * bool(runs.missing_seeds)
         marks += _OTHER_IMAGES * (not runs.has_standard_data) + _EDITED * (runs.row.label in changed)
         yield "n", _count(len(runs.survivors), len(runs.diverged_seeds)) + marks
@@ -229,12 +235,14 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
             text = {key: table.metric.difference(value) for key, value in one.items()}
             interval = f"{text['low']} to {text['high']}" if math.isfinite(one["low"]) else ""
             cells += [text["difference"] if one["n"] else _DIVERGED, interval]
-        lines.append((runs.row.label, _count(int(found[0]["n"]), int(found[0]["diverged"])), *cells))
+        count = _count(int(found[0]["n"]), int(found[0]["diverged"]))
+        lines.append((runs.row.label, baseline.row.label * bool(table.baselines[1:]), count, *cells))
+    baselines = "each row's baseline" if table.baselines[1:] else "".join(table.baselines)
     return Grid(
-        f"{table.title}; against {table.baseline}",
-        ("row", "n", *(one for of in shown for one in (SCORES[of], "95% interval"))),
+        f"{table.title}; against {baselines}",
+        ("row", "baseline", "n", *(one for of in shown for one in (SCORES[of], "95% interval"))),
         tuple(lines),
-        f"Test {table.metric.label}: the difference from {table.baseline}"
+        f"Test {table.metric.label}: the difference from {baselines}"
         f"{' in percentage points' * table.metric.is_share}, paired by seed, with the confidence "
         f"interval of its mean (Student's t). A difference is significant if its interval excludes 0. "
         f"The intervals are not corrected for multiple comparisons."
@@ -290,7 +298,7 @@ def spread(metric: Metric, scores: np.ndarray) -> str:
 
 
 def optimizer_warning(rows: Sequence[RowRuns]) -> str:
-    """Returns a sentence if an earlier release gave the rows different optimizers by default."""
+    """Returns a sentence if the rows have got different optimizers by default."""
     unequal = unequal_defaults([(runs.row, runs.records[0].settings) for runs in rows])
     return f" Warning: {unequal}." if unequal else ""
 

@@ -70,16 +70,22 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
 
 
 def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
-    """Returns a key that is equal for rows that differ only in `free` and in tuned settings."""
+    """Returns a key that is equal for rows that differ only in `free`, tuned or derived settings."""
     config, settings = row.config, flat_settings(row.config.settings())
     schedules = [name for name in ("p", "alpha") if config.varies(name)]
-    skipped = {*free, *_INCIDENTAL, *dict(row.grid)} - {*schedules}
+    skipped = {*free, *_INCIDENTAL, *dict(row.grid), *_derived(config)} - {*schedules}
     kept = [
         (name, repr(one)) for name, one in settings.items() if not {name, name.split(".")[0]} & skipped
     ]
     is_periodic = config.spec.needs_schedule and config["period"] > 1
     is_alone = config["workers"] == 1 and [*free] != ["workers"]  # a baseline, unless W is the axis
     return is_alone, is_periodic and "p" in free, *kept
+
+
+def _derived(config: Resolved) -> list[str]:
+    """Returns the settings whose values follow from others."""
+    follow = {"gain": "gain" not in config.named, "epochs": config["steps"]}
+    return [name for name, does in (follow | {"steps": config["total_examples"]}).items() if does]
 
 
 def partition(config: Resolved) -> str:
@@ -146,7 +152,8 @@ def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ())
     def name(first: RowRuns, *others: RowRuns) -> str:
         if not (has_codes or others):
             return first.row.label
-        is_expanded = len(first.row.expanded) == 1 and not has_codes
+        lists = len(first.row.expanded) - sum(len(names) - 1 for names in first.row.coupled)
+        is_expanded = lists == 1 and not has_codes
         if is_expanded and all(one.row.origin == first.row.origin for one in others):
             return first.row.origin
         return _describe([first, *others], omit)
@@ -173,7 +180,7 @@ def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
 
     alike = _settings_of_rows(first.table, config["protocol"])
     varied = differing(shown_settings(runs.config) for runs in line[1:])
-    hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid)}
+    hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid), *_derived(config)}
     hidden -= {"workers"} if config["workers"] == 1 else set()  # it shares the panel of others
     shown = {name for name in differing(alike) - varied if not {name, name.split(".")[0]} & hidden}
     parts = [config.spec.label]

@@ -60,7 +60,7 @@ def differences(results: Results) -> Lines:
     for table in results.tables:
         for rows in results.parts(table).values():
             earlier = (pair[::-1] for pair in itertools.combinations(rows, 2))
-            for row, other in comparison.with_baselines(rows) if table.baseline else earlier:
+            for row, other in comparison.with_baselines(rows) if table.baselines else earlier:
                 key = _key(row) | {"baseline": other.row.label}
                 found += [key | {"of": of} | comparison.paired(row, other, of) for of in SCORES]
     return found

@@ -1,6 +1,7 @@
 """`plot`, which charts any recorded quantity of rows over their progress or a setting."""
 
 import dataclasses
+import itertools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args
@@ -18,9 +19,10 @@ from gossip_jax.runner.util.grids import fraction
 
 Band = Literal["seeds", "interval", "workers"]
 
-_PROGRESS = ("steps", "epochs", "examples", "seconds", "bytes", "share")
+_PROGRESS = ("steps", "epochs", "examples", "units", "seconds", "bytes", "share")
 _NAMES = {"p": "communication probability p", "alpha": "moving rate α", "period": "period τ"}
 _LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide range get a log scale
+_OF_MODELS = ("model", "width", "context", "layers", "features", "task_args")
 _MAX_TICKS = 9  # whose labels fit side by side
 _ROUNDING = 1e-4  # a consensus distance below this is rounding error
 _FAR = 20  # times the range of the better rows, beyond which a score is an outlier
@@ -98,7 +100,7 @@ def plot(
     ]
     note = _note(curves, band, is_points)
     y_axis = _y_axis(curves, quantity, is_late=not is_points and not axis.is_log)
-    counted = "examples" if x == "examples" else "bytes"
+    counted = x if x in ("examples", "units") else "bytes"
     remarks = [f"Left out, since their {counted} are unknown: {', '.join(unknown)}"] * bool(unknown)
     remarks += of_groups
     if link is not None:
@@ -200,6 +202,8 @@ def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[
         return axis, lambda runs, values: _seconds_behind(link, runs.config, values)
     if x == "examples":
         return Axis("examples of all workers"), _examples
+    if x == "units":
+        return Axis("units of the task's count"), lambda _, values: values.get("units", math.nan)
     if x == "share":
         axis = Axis(f"bytes {volume.word}, in % of All-reduce's (log scale)", is_log=True)
         return axis, lambda runs, _: 100 * volume.share(runs)
@@ -249,7 +253,8 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:
         return axis, lambda runs, _: places.get(str(value(runs)))
     least = min((one for one in numbers if one or name != "p"), default=0)
     is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
-    text, scaled = fraction if name == "p" else "{:g}".format, math.log if is_log else float
+    text = {"p": fraction, "parameters": "{:,}".format}.get(name, "{:g}".format)
+    scaled = math.log if is_log else float
     kept, gap = list[float](), (scaled(numbers[-1]) - scaled(least)) / _MAX_TICKS
     for one in sorted((one for one in numbers if one >= least), key=lambda one: len(text(one))):
         kept += [one] * all(abs(scaled(one) - scaled(other)) >= gap for other in kept)
@@ -334,6 +339,10 @@ def _series(
     """Connects the points of rows that differ only in x, and adds their published scores."""
     table, series = curves[0].runs.table, list[Series]()
     free = labels.FREQUENCY if setting in ("", "p") else (setting,)
+    if setting == "parameters":
+        free = _sizes([one.runs for one in curves])
+    coupled = (names for row in table.rows for names in row.coupled if {*names} & {*free})
+    free = (*dict.fromkeys(itertools.chain(free, *coupled)),)
 
     def key(curve: _Curve) -> object:
         return labels.kind(curve.runs.row, free) if is_points and len(curve.x) else curve.runs.row.label
@@ -362,6 +371,17 @@ def _series(
             theirs = style._replace(dash=":" * (len(x) > 1), is_hollow=not style.is_hollow)
             series.append(Series(name, x, scores, *theirs, is_points=True))
     return series
+
+
+def _sizes(rows: Sequence[RowRuns]) -> tuple[str, ...]:
+    """Returns the settings of the model and the task that differ only with the number of parameters."""
+    names = {name for runs in rows for name in runs.settings if name.partition(".")[0] in _OF_MODELS}
+    equal = grouped(rows, lambda runs: runs.settings["parameters"]).values()
+    return tuple(
+        name
+        for name in sorted(names)
+        if all(len({repr(runs.settings.get(name)) for runs in some}) == 1 for some in equal)
+    )
 
 
 def _note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> str:

@@ -68,9 +68,10 @@ class RowRuns:
 
     @functools.cached_property
     def settings(self) -> dict[str, Any]:
-        """Its `flat_settings`, with None for those that it does not use."""
+        """Its `flat_settings`, with None for those that it does not use; and its `parameters`."""
         unused = (self.config.unused | self.config.idle) & {*names_of("result")} - {"epochs"}
-        return flat_settings(self.records[0].settings | controlled(self.config) | dict.fromkeys(unused))
+        stored = self.records[0].settings | controlled(self.config) | dict.fromkeys(unused)
+        return flat_settings(stored) | {"parameters": self.records[0].result.parameters}
 
     @property
     def main_score(self) -> str:
@@ -115,7 +116,7 @@ class RowRuns:
     @property
     def num_ended_early(self) -> int:
         """The number of runs that a callback has ended before their last step."""
-        epochs, _, steps = self.length
+        epochs, steps = self.length.epochs, self.records[0].settings["steps"]
         return sum(
             run.result.updates < steps if steps else run.metrics[-1].epoch != epochs
             for run in self.records
@@ -457,10 +458,12 @@ class Results:
         found: dict[str, list[tuple[Table, Row, Resolved, str]]] = {}
         for table in self._respelled:
             for row in table.rows if table.group == group else ():
-                can_have_length = length.steps or not row.config.training.steps
+                can_have_length = not (length.epochs and row.config.training.steps)
                 if row.config.spec.name != protocol or not can_have_length:
                     continue
                 for chosen in map(row.at, row.choices):
+                    if 0 < (length.total_examples or 0) < chosen.config["batch_size"]:
+                        continue
                     config = chosen.run(0, *length)
                     for name in (names := chosen.names(config)):
                         found.setdefault(name, []).append((table, row, config, names[0]))
@@ -490,9 +493,10 @@ def _public_folder(name: str, record: Record) -> str:
     return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
 
 
-def _size(length: Length) -> tuple[float, int, int]:
-    """A sort key: by training examples, then by epochs or steps."""
-    return length.train_examples or float("inf"), length.epochs or 0, length.steps or 0
+def _size(length: Length) -> tuple[float, ...]:
+    """A sort key: by training examples, then by epochs, total examples or steps."""
+    amounts = length.epochs, length.total_examples, length.steps
+    return length.train_examples or float("inf"), *(one or 0 for one in amounts)
 
 
 def _group(path: Path) -> str:

@@ -124,9 +124,9 @@ class TableResults:
         Args:
           names: instead of the other arguments, the report's figures whose names end so, such as
             "against-p", "against-bytes", "consensus", or the metric's name for its curves.
-          x: "steps" (the default), "epochs", "examples", "seconds", "bytes", "share" (of All-reduce's
-            bytes), or a setting, such as "p" or an entry of `optimizer_args`. A tuned one shows the
-            tuning runs.
+          x: "steps" (the default), "epochs", "examples", "units" (of the task's `count`), "seconds",
+            "bytes", "share" (of All-reduce's bytes), "parameters", or a setting, such as "p" or an
+            entry of `task_args`. A tuned one shows the tuning runs.
           y: a metric's name, also after "test_" or "validation_", or a column of `curves` or `runs`,
             such as "training_loss". A test score gives a point for each row. Default: the first
             metric; its test score against "share" or an untuned setting, else its validation score.

@@ -6,6 +6,7 @@ import numpy as np
 from gossip_jax._training import training
 from gossip_jax.exchange import _lattice
 from gossip_jax.mixing import preserves_sum
+from gossip_jax.runner.config import optimizers
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
 from gossip_jax.runner.storage import changes
@@ -92,7 +93,7 @@ def _period_too_long(setup: Setup) -> str | None:
 
 
 def _warmup_too_long(setup: Setup) -> str | None:
-    warmup, steps = setup.config["warmup"], setup.batches.num_steps
+    warmup = optimizers.steps_of(setup.config["warmup"], steps := setup.batches.num_steps)
     if warmup <= steps or "warmup" in setup.config.unused:
         return None
     return (

@@ -16,7 +16,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
-from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config import Resolved, outer
 from gossip_jax.runner.config.own_protocol import OwnSpec
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.metric import Metric
@@ -337,8 +337,11 @@ def describe(config: Resolved) -> Iterator[str]:
     optimizer = "the task's own" if optimizer == OWN else optimizer
     yield with_settings(f"optimizer: {optimizer}", "learning_rate", "momentum")
     if not isinstance(config.spec, OwnSpec):  # `arguments.describe` shows that
-        yield with_settings(
-            f"protocol: {config.spec.name}", "peers", "graph", "p", "period", "alpha", "gain"
+        names = "peers", "graph", "p", "period", "alpha", "gain", *outer.settings(config)
+        line = with_settings(f"protocol: {config.spec.name}", *names)
+        is_plain = [config[name] for name in outer.settings(config)] == [1, 0]
+        yield line + " (plain averages, as in local_sgd)" * (
+            is_plain and not config.spec.needs_schedule
         )
 
 

@@ -15,7 +15,7 @@ import numpy as np
 from rich.console import Console
 from rich.filesize import decimal
 
-from gossip_jax.runner.config import Config, Resolved, resolve, values
+from gossip_jax.runner.config import Config, Resolved, outer, resolve, values
 from gossip_jax.runner.config.validation import check_ranges, require_effect
 from gossip_jax.runner.run import advice, estimates, resume
 from gossip_jax.runner.run.display import EpochProgress, describe, format_rate, result_grid
@@ -189,7 +189,9 @@ def prepare(
         make_directory(config.output.profile, flag("profile"))
     if config.output.export is not None:
         export.require_free(config)
-    for line in (*describe(config), f"reading {config.task.name}"):
+    lines = [*describe(config)]
+    is_open = bool(outer.open_defaults(config))  # the protocol's line then waits for the run's length
+    for line in (*lines[: len(lines) - is_open], f"reading {config.task.name}"):
         log.info(line)
     dataset = config.load()
     on_phase("compiling")
@@ -198,6 +200,8 @@ def prepare(
     branched = with_origin(config, dataset, group, _begun(out, group), of_source)
     setup = set_up(branched, dataset, group=group)
     require_same_data(setup)
+    if is_open:
+        log.info([*describe(setup.config)][-1])
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:
         console.quiet = False

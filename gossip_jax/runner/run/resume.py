@@ -22,6 +22,7 @@ from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.recovery.extension import how_to_branch
 from gossip_jax.runner.storage.recovery.source import is_origin_of
 from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.util.spelling import either, flag
 
 _KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "eval_every", "validate_every", "origin")
@@ -128,6 +129,11 @@ def checked(stored: Resolved, config: Config) -> Config:
     changed = {name for name in intervals if config[name] != stored[name]}
     if len(changed) == 1:  # it replaces the other
         config = config.replace(**dict.fromkeys(intervals - changed))
+    total, has_same_steps = config["total_examples"], config["steps"] == stored["steps"]
+    if total and total != stored["total_examples"] and has_same_steps:  # as do the two lengths
+        config = config.replace(steps=total // config["batch_size"])
+    elif total == stored["total_examples"] and not has_same_steps:
+        config = config.replace(total_examples=None)
     may_change = names_that_may_change()
     averages = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
     unsaid = ["share_statistics"] * (averages and stored["share_statistics"] is None)  # as in 0.10.0
@@ -135,12 +141,12 @@ def checked(stored: Resolved, config: Config) -> Config:
     config = config.replace(task_args=moved)
     before, now = (portable(one.select(names_of("result"))) for one in (stored, config))
     for name in sorted(before.keys() - {*may_change, *unsaid, "protocol_info"}):
-        if now[name] == before[name]:
+        if now[name] == before[name] or (name == "task_info" and _ranks_alike(before[name], now[name])):
             continue
         value = "left out" if config[name] is None else config[name]
         differs = f"{flag(name)} is {value}, but {stored[name]} in the run in {path}"
         if name == "task_info":
-            differs = f"the task has other metrics or defaults than that of the run in {path}"
+            differs = f"the task has other metrics than that of the run in {path}"
         if config["if_exists"] == "resume":
             raise ValueError(
                 f"{differs}: give that run's settings, or name another {flag('out')}, and perhaps "
@@ -155,17 +161,22 @@ def checked(stored: Resolved, config: Config) -> Config:
     return config
 
 
-def _check_length(stored: Config, config: Config, path: Path) -> None:
+def _ranks_alike(before: TaskInfo | None, now: TaskInfo | None) -> bool:
+    return bool(before and now and before.scored == now.scored)
+
+
+def _check_length(stored: Resolved, config: Config, path: Path) -> None:
     unit, other = ("epochs", "steps") if stored.training.steps is None else ("steps", "epochs")
     if config[other] != stored[other]:
+        other = "total_examples" if config["total_examples"] and unit == "epochs" else other
         raise ValueError(
             f"the run in {path} is counted in {flag(unit)}: leave out {flag(other)}, or "
             f"{how_to_branch(path)}"
         )
     before, now = stored[unit], config[unit] or 0
     why_fixed = ""
-    if config.optimization.schedule == "cosine":  # the learning rate decays over the whole length
-        why_fixed = f"with {flag('schedule', 'cosine')}"
+    if name := stored.scaled_to_length:
+        why_fixed = f"with {flag(name, stored[name])}"
     elif shares := [name for name in own.RATES if "%" in str(config[name])]:
         why_fixed = f"since {flag(shares[0], config[shares[0]])} counts in shares of the run,"
     elif config["byte_budget"] is not None:

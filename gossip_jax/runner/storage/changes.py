@@ -195,7 +195,7 @@ def differences(
 def _of_parts(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes:
     """Like `differences`, but other rounding of the data or the frozen parameters is no change."""
     before = earlier.upgrade_parts(stored["parts"], now.config["protocol"])
-    parts = now.parts(stored["batch_size"])
+    parts = now.parts(stored["batch_size"], before)
     for name in parts if now.is_own else ():
         if before.get(name) not in (parts[name], INCOMPLETE) and parts[name] != INCOMPLETE:
             is_close = now.data.is_close(name, stored.get("sketches", {}).get(name))

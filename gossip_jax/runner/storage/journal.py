@@ -158,6 +158,7 @@ class Journal:
             "readings": _stored(progress.readings),
             "seconds": progress.seconds,
             "examples": progress.examples,
+            "units": progress.units,
             "confirmed": self.confirmed,
             **{name: msgspec.to_builtins(getattr(progress, name)) for name in _TYPED_NOTES},
             "mean_weights": None if weights is None else weights.tolist(),
@@ -232,6 +233,7 @@ class Journal:
         stored = notes.get("readings", {})
         typed["readings"] = msgspec.convert(stored, dict[int, Reading], str_keys=True)
         typed["examples"] = msgspec.convert(notes.get("examples"), int | None)
+        typed["units"] = msgspec.convert(notes.get("units"), float | None)
         progress = progress._replace(diverged=bool(last and last.diverged), **typed)
         return upgrade_progress(setup, progress, notes)
 
@@ -244,7 +246,7 @@ class Journal:
         try:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self._settings()
-            free = {*names_that_may_change(), "reader"}  # the data's checksum decides
+            free = {*names_that_may_change(), "reader", "task_info"}  # the identity decides
             if notes["settings"].get("share_statistics") is None:  # resuming may have to say it
                 free.add("share_statistics")
             changeable = {name: expected[name] for name in free & expected.keys()}

@@ -1,7 +1,7 @@
 """Reads one replica from a run's checkpoints, without the dataset and without setting up training."""
 
 import functools
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip_jax._training.metrics import mean_replica
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved, moved_task_args, resolve
+from gossip_jax.runner.config import Config, Resolved, moved_task_args, resolve
 from gossip_jax.runner.storage import changes, leaves, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
@@ -40,6 +40,7 @@ class TrainedModel:
       workers: the workers in the mean replica.
       is_scored_mean: whether this is the mean of all active workers, which the run's scores describe.
       validation: the metrics of the checkpoint's epoch, if it was validated.
+      has_x64: whether the run had JAX's 64-bit types.
       provenance: describes the last start or resumption before the checkpoint.
       accepted: the changes of code or data that were accepted, during the run or since.
       warnings: ways in which this model may not be the expected one.
@@ -72,7 +73,7 @@ class TrainedModel:
                 for start in notes["provenance"]
                 if "accepted_changes" in start
             ]
-            self._has_x64 = bool(notes.get("settings", {}).get("jax_enable_x64"))
+            self.has_x64 = bool(notes.get("settings", {}).get("jax_enable_x64"))
             self.validation = next(
                 (m for m in _metrics(notes) if Position(m.epoch) == self.position), None
             )
@@ -135,6 +136,32 @@ class TrainedModel:
             named = leaves.to_host(self._frozen)
             found += [(("frozen", *leaves.path_of(name)), leaf) for name, leaf in named.items()]
         return found
+
+    def replicas(self) -> Iterator[tuple[int | None, dict[str, np.ndarray]]]:
+        """Yields the leaves of this replica, under None, and those of each worker on this machine."""
+        yield None, self._arrays
+        saved, count = self._checkpoint, self.config.training.workers
+        lost = {*map(int, saved.notes.get("lost", {}))}
+        held = [worker for worker in range(count) if worker not in lost and saved.holds(worker)]
+        if absent := sorted({*range(count)} - lost - {*held}):
+            self.warnings.append(f"this machine lacks worker {', '.join(map(str, absent))}")
+        stacked = saved.models(held, count)
+        for row, worker in enumerate(held):
+            yield worker, {name: leaf[row] for name, leaf in stacked.items()}
+
+    def with_present_task(self) -> Config:
+        """Returns the run's settings with its task where it is now. ValueError if that is unknown."""
+        if self.config.data.task is None:
+            return self.config
+        if (source := self._source) is None:
+            unnamed = f"the run's task was passed from Python: pass it again with {flag('task')}"
+            raise ValueError(self._not_imported("it cannot be run") if self._is_foreign else unnamed)
+        return self.config.replace(
+            task=source.reference,
+            task_args=() if source.given else source.arguments,
+            task_dir=source.directory or Path.cwd(),
+            task_object=source.given,
+        )
 
     def _may_import(self, task_dir: Path | None) -> bool:
         """Returns whether the stored task is ours, this user's, or in the folder that they name."""
@@ -302,7 +329,7 @@ class TrainedModel:
                 f"task was passed from Python: pass it again with {flag('task')}, or leave them out "
                 f"with {flag('frozen', False)}"
             )
-        with jax.enable_x64(self._has_x64):
+        with jax.enable_x64(self.has_x64):
             frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())
             if not has_frozen(self.provenance, frozen):
                 self._require_unchanged(Changes(("frozen parameters",)))
@@ -313,17 +340,11 @@ class TrainedModel:
         source, stored = self._source, self.provenance.get("identity")
         if not (source and stored and source.is_edited(self.provenance.get("source"))):
             return
-        moved = self.config.replace(
-            task=source.reference,
-            task_args=source.arguments,
-            task_dir=source.directory or Path.cwd(),
-            task_object=source.given,
-        )
         try:
-            config = resolve(moved)
-            with jax.enable_x64(self._has_x64):
+            config = resolve(self.with_present_task())
+            with jax.enable_x64(self.has_x64):
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
-                now = identity.of_model(stored[0]["batch_size"])
+                now = identity.of_model(stored[0]["batch_size"], stored[0]["parts"])
             found = changes.differences(
                 self.provenance,
                 {name: stored[0]["parts"][name] for name in now},
@@ -360,7 +381,7 @@ class TrainedModel:
             params, state = custom.spec(source, None).make(None, frozen=frozen).init(key)
             return WorkerState(params, (), state)
 
-        with jax.enable_x64(self._has_x64):
+        with jax.enable_x64(self.has_x64):
             like = jax.eval_shape(init, jax.random.key(0), self._frozen if needs_frozen else None)
         try:
             found = leaves.to_tree(self._arrays, like)

@@ -244,9 +244,10 @@ class Backlog:
 
     def label(self, runs: Sequence[PlannedRun]) -> str:
         """Names a run, or a group by its first run."""
-        first, others = runs[0], f" and {len(runs) - 1} more" if len(runs) > 1 else ""
+        first = runs[0]
         has_groups = len({table.group for table in self._tables}) > 1  # their labels may be equal
-        return f"{f'{first.group} ' * has_groups}{first.label}{first.choice} seed {first.seed}{others}"
+        name = f"{f'{first.group} ' * has_groups}{first.label}{first.choice} seed {first.seed}"
+        return f"group of {len(runs)} runs ({name}, ...)" if len(runs) > 1 else name
 
     def entries(self, runs: Iterable[PlannedRun]) -> list[Entry]:
         """Returns runs as events name them."""

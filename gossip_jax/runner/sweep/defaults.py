@@ -1,30 +1,58 @@
-"""Keeps a table from comparing protocols that would get different optimizers by default.
+"""Keeps a table from comparing rows that differ unnoticed in their optimizers or their amount of data.
 
-Some protocols have their own default learning rate and momentum. That suits a single run, but in a
-table a difference between rows would then be that of their optimizers.
+Some protocols have their own default learning rate and momentum, and the default outer optimizer
+depends on the number of periods. That suits a single run, but in a table a difference between rows
+would then be that of their optimizers.
 """
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+import functools
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from gossip_jax.runner.config import Resolved, outer
 from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util.spelling import flag
 
 _OF_THE_OPTIMIZER = ("optimizer", "learning_rate", "momentum", "clip")
 
+_Steps = Callable[[Resolved], int | None]
+"""Returns the length of a run, if it is known."""
 
-def require_equal_defaults(table: Table, results: Path) -> list[str]:
+
+def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
+    """Raises ValueError if the values that a row tunes would train on different amounts of data."""
+    for row in rows:
+        tuned, config = {name for name, values in row.grid if values[1:]}, options.config_of(row)
+        is_in_steps = config["steps"] is not None and config["total_examples"] is None
+        if names := tuned & ({"participation", "batch_size"} if is_in_steps else {"participation"}):
+            remedy = "expand it instead"
+            if (name := max(names)) == "batch_size":
+                remedy = f"give the length as total_examples, without {flag('steps')}; or {remedy}"
+            raise ValueError(
+                f"row {escaping.one_line(row.label)}: {name} cannot be tuned here, since its runs "
+                f"would train on different amounts of data: {remedy}"
+            )
+
+
+def require_equal_defaults(table: Table, options: SweepOptions, num_steps: _Steps) -> list[str]:
     """Raises ValueError if a table's rows get different optimizers that it does not name.
 
     A table that an earlier release began in this results folder may go on, with the returned warning.
     """
-    if not (unequal := _of_table(table)):
-        return []
+    num_steps, wanted = functools.cache(num_steps), {row.label: row for row in table.rows}
+    if not (unequal := _of_table(table, lambda row: num_steps(row.config))):
+        is_shortened = options.epochs or options.steps or options.train_examples
+        if not (is_shortened and (unequal := _of_table(table, _shortened(options, num_steps)))):
+            return []
     try:
-        has_begun = bool(_of_table(table_file.read_copy(table_file.copy_path(table, results))))
-    except ValueError:  # there is no copy
+        copy = table_file.read_copy(table_file.copy_path(table, options.out))
+        has_begun = bool(
+            _of_table(copy, lambda row: row.config["steps"] or num_steps(wanted[row.label].config))
+        )
+    except KeyError, ValueError:  # it had other rows, or there is no copy
         has_begun = False
     if has_begun:
         return [f"{unequal}. The table began so with an earlier release, and continues"]
@@ -34,23 +62,36 @@ def require_equal_defaults(table: Table, results: Path) -> list[str]:
     )
 
 
+def _shortened(options: SweepOptions, num_steps: _Steps) -> Callable[[Row], int | None]:
+    return lambda row: (
+        None if options.epochs and row.config["steps"] else num_steps(options.config_of(row))
+    )
+
+
 def unequal_defaults(runs: Sequence[tuple[Row, Mapping[str, Any]]]) -> str:
     """Describes the optimizer's settings whose defaults differ between rows of one task; else "".
+
+    The outer optimizer of a branch does not count, since that follows its source's.
 
     Args:
       runs: each row at one of its choices, with any settings in which its stored runs differ from it.
     """
-    if not any(row.config.spec.defaults.keys() & _OF_THE_OPTIMIZER for row, _ in runs):
-        return ""
+    has_own = any(row.config.spec.defaults.keys() & _OF_THE_OPTIMIZER for row, _ in runs)
     labels: dict[tuple[str, str], dict[object, str]] = {}  # by setting and task, then by value
     for row, stored in runs:
         config = row.config
         skipped = config.named | config.unused
         if config.spec.defaults.get("momentum") == 0:  # the protocol's own replaces the optimizer's
             skipped |= {"momentum"}
-        for name in (name for name in _OF_THE_OPTIMIZER if name not in skipped):
-            by_value = labels.setdefault((name, repr(config.task.defaults)), {})
-            by_value.setdefault(stored.get(name, config[name]), escaping.one_line(row.label))
+        keys = [(name, repr(config.task.defaults)) for name in _OF_THE_OPTIMIZER * has_own]
+        keys += [
+            (name, "")
+            for name in outer.open_defaults(config)
+            if name in stored and not config["init_from"]
+        ]
+        for key in (key for key in keys if key[0] not in skipped):
+            value = stored.get(key[0], config[key[0]])
+            labels.setdefault(key, {}).setdefault(value, escaping.one_line(row.label))
     found = [
         f"{name} is " + " and ".join(f"{value} in {label}" for value, label in by_value.items())
         for (name, _), by_value in labels.items()
@@ -59,7 +100,11 @@ def unequal_defaults(runs: Sequence[tuple[Row, Mapping[str, Any]]]) -> str:
     return f"the rows get different optimizers by default: {'; '.join(found)}" if found else ""
 
 
-def _of_table(table: Table) -> str:
-    return unequal_defaults(
-        [(row.at(one), dict(row.kept)) for row in table.rows for one in row.choices]
-    )
+def _of_table(table: Table, num_steps: Callable[[Row], int | None]) -> str:
+    rows = [row.at(one) for row in table.rows for one in row.choices]
+    is_open = [bool(outer.open_defaults(row.config)) for row in rows]
+    runs = list[tuple[Row, dict[str, Any]]]()
+    for row, derives in zip(rows, is_open, strict=True):
+        steps = num_steps(row) if derives and sum(is_open) > 1 else None
+        runs.append((row, (outer.derive(row.config, steps) if steps else {}) | dict(row.kept)))
+    return unequal_defaults(runs)

@@ -230,7 +230,7 @@ class SweepOptions:
 
     def config_of(self, row: Row) -> Resolved:
         """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""
-        return row.run(0, self.epochs, self.train_examples, self.steps, self.on_nan)
+        return row.run(0, self.epochs, self.train_examples, self.steps, on_nan=self.on_nan)
 
     def placed(self, config: Resolved, **kept: object) -> Resolved:
         """Returns the settings with those flags that change no result, and any `kept` defaults."""

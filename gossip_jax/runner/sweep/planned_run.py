@@ -86,11 +86,11 @@ def model_path(record: Path) -> Path:
 def expected_settings(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings that a `stored` run must have to count as a run of `config`.
 
-    It may differ in `on_nan`, which the report marks, in its `origin`, which `versions` compares, in
-    settings that the run does not read, and in those that only a user's code can compare.
+    It may differ in `on_nan`, which the report marks, in its `origin` and `task_info`, which `versions`
+    compares, in settings that the run does not read, and in those that only a user's code can compare.
     A stored run may have its `kept_defaults`.
     """
-    free = ("on_nan", "origin", *config.left_to_factories)
+    free = ("on_nan", "origin", "task_info", *config.left_to_factories)
     expected = config.settings() | {name: stored[name] for name in free}
     kept = kept_defaults(config, stored) | outer.derived_earlier(config, stored)
     expected |= kept

@@ -61,8 +61,8 @@ SETTINGS = {*names_of("result")} - {"seed"} - _DERIVED - _ASYNCHRONOUS
 
 _OF_THE_PROBLEM = {
     *(one.name for group in (DataConfig, FaultConfig) for one in dataclasses.fields(group)),
-    *("workers", "epochs", "steps", "eval_every", "context", "protocol", "balance", "shares"),
-    "init_from",
+    *("workers", "epochs", "steps", "total_examples", "eval_every", "context", "protocol"),
+    *("balance", "shares", "init_from"),
 } - {"augment"}
 """The settings that cannot be tuned: they say what is compared, and under which conditions."""
 
@@ -75,25 +75,49 @@ class _Listed(str):
     """The VALUE in a list of NAME=VALUE: text that is yet to be parsed, and not a string value."""
 
 
-def expansions(expand: Settings, row: Settings) -> dict[str, Choice]:
-    """Returns the values over which a row is expanded, by names as in `Values`.
+def expansions(expand: Settings, row: Settings) -> list[list[Values]]:
+    """Returns each list over which a row is expanded. An item has several values if they are coupled.
 
-    Those are its own `expand`, and the table's for whatever the row does not set itself.
+    Those are the lists of its own `expand`, and the table's for whatever the row does not set itself.
     """
+    own, found = _lists(row.get("expand", {})), list[list[Values]]()
+    taken = {*row, *_flat({name: _entries(row, name) for name in ARGUMENTS})}
+    for items in _lists(expand):
+        replacing = [one for one in own if dict(one[0]).keys() == dict(items[0]).keys()]
+        names = taken.union(*(dict(one[0]) for one in own))
+        left = dict.fromkeys(tuple(pair for pair in item if pair[0] not in names) for item in items)
+        found += replacing or [[*left]] * any(left)
+    found += [one for one in own if one not in found]
+    names = [name for items in found for name, _ in items[0]]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise ValueError(f"expand has {twice[0]} in two lists")
+    return found
 
-    def lists(given: object) -> Iterator[tuple[str, Choice]]:
-        if not isinstance(given, dict):
-            raise ValueError(f"expand must be a table, such as {{ workers = [4, 8] }}; got {given!r}")
-        for name, values in _flat(given).items():
-            require_known([name.partition(".")[0]], SETTINGS)
-            if not (isinstance(values, list) and values):
-                raise ValueError(f"expand needs a list of values for {name}; got {values!r}")
-            yield name, _typed_values(name, values)
 
-    own = {*row, *_flat({name: _entries(row, name) for name in ARGUMENTS})}
-    return {name: one for name, one in lists(expand) if name not in own} | dict(
-        lists(row.get("expand", {}))
-    )
+def _lists(expand: object) -> list[list[Values]]:
+    """Checks an `expand`. A name that is no setting has a list of tables, whose values go together."""
+    if not isinstance(expand, dict):
+        raise ValueError(f"expand must be a table, such as {{ workers = [4, 8] }}; got {expand!r}")
+    found = list[list[Values]]()
+    for name, values in _flat(expand).items():
+        is_list, is_setting = isinstance(values, list) and values, name.partition(".")[0] in SETTINGS
+        if is_list and not is_setting and all(isinstance(one, dict) and one for one in values):
+            tables = [*map(_flat, values)]
+            if any(one.keys() != tables[0].keys() for one in tables):
+                raise ValueError(f"each table in expand's {name} must have the same settings")
+            require_known([key.partition(".")[0] for key in tables[0]], SETTINGS)
+            items = [
+                (*((key, _typed_values(key, [one[key]])[0]) for key in tables[0]),) for one in tables
+            ]
+            if len({*items}) < len(items):
+                raise ValueError(f"{name} must have different values; got {values}")
+            found.append(items)
+            continue
+        require_known([name.partition(".")[0]], SETTINGS)
+        if not is_list:
+            raise ValueError(f"expand needs a list of values for {name}; got {values!r}")
+        found.append([((name, one),) for one in _typed_values(name, values)])
+    return found
 
 
 def label_of(origin: str, expanded: Values) -> str:
@@ -135,8 +159,10 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
       row: its own.
       place: its `task_dir`, and its `task_info` and `protocol_info` if a copy has them.
     """
-    own = {key: value for key, value in row.items() if key not in ("published", "expand")}
+    own = {key: value for key, value in row.items() if key not in ("published", "expand", "baseline")}
     require_known(own, SETTINGS)
+    if not isinstance(row.get("baseline", ""), str):
+        raise ValueError(f"baseline must be the label of a row; got {row['baseline']!r}")
     if "published" in row and expanded:
         raise ValueError("published scores are those of one row, and this one is expanded")
     merged = with_moved_task({**shared, **own})
@@ -175,8 +201,9 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
         configure,
         origin,
         expanded,
-        given.get("eval_every"),
-        once_in_names(unused),
+        baseline=row.get("baseline"),
+        eval_every=given.get("eval_every"),
+        once_in_names=once_in_names(unused),
     )
 
 

@@ -11,18 +11,19 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import OnNan, Resolved, own, resolve
+from gossip_jax.runner.config.optimizers import SPANS
 from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
 
-_IN_EVERY_NAME = {"protocol", "workers", "p", "period", "alpha", "epochs", "steps", "train_examples"}
+_IN_EVERY_NAME = ("protocol", "workers", "p", "period", "alpha")
 _MAX_FOLDER_BYTES = 255
 _MAX_SLUG = 80
 _POINTS_PER_CURVE = 25
 
-LENGTH_IN_NAME = re.compile(r"(-\d+examples)?-\d+(epochs|steps)$")
+LENGTH_IN_NAME = re.compile(r"(-\d+examples)?-\d+(epochs|steps|total)$")
 
 Choice = tuple[Any, ...]
 """One value for each name in a row's grid, in the grid's order."""
@@ -38,20 +39,28 @@ CHOSEN_BY = {"mean": "the mean over workers", "aggregate": "of the mean replica"
 
 
 class Length(NamedTuple):
-    """The length of a run, in epochs or in steps, and the size of its training set."""
+    """The length of a run, in epochs, steps or examples, and the size of its training set."""
 
     epochs: int | None
     train_examples: int | None = None  # None: all
     steps: int | None = None
+    total_examples: int | None = None
 
     @classmethod
     def of(cls, settings: Resolved | Mapping[str, Any]) -> Length:
         """Returns the length in a config, or in the settings of a record."""
-        steps = settings["steps"]
-        return cls(None if steps else settings["epochs"], settings["train_examples"], steps)
+        steps, size, total = settings["steps"], settings["train_examples"], settings["total_examples"]
+        return cls(None if steps else settings["epochs"], size, None if total else steps, total)
+
+    @property
+    def amount(self) -> tuple[int, str]:
+        """The number and its unit: "epoch", "step" or "example"."""
+        if self.total_examples:
+            return self.total_examples, "example"
+        return (self.steps, "step") if self.steps else (self.epochs or 0, "epoch")
 
     def __str__(self) -> str:
-        number, unit = (self.steps, "step") if self.steps else (self.epochs, "epoch")
+        number, unit = self.amount
         examples = f", {self.train_examples:,} training examples" if self.train_examples else ""
         return f"{number:,} {unit}{'' if number == 1 else 's'}{examples}"
 
@@ -83,6 +92,10 @@ class Row:
     """The label in the table's file, which the rows that `expand` has made from one have in common."""
     expanded: Values = ()
     """The values that tell it from those."""
+    coupled: tuple[tuple[str, ...], ...] = ()
+    """The names among those whose values `expand` changes together."""
+    baseline: str | None = None
+    """The label or origin of the row that it is compared with, if that is not the table's."""
     eval_every: int | None = None
     """As the table gives it. The default in `config` holds only for the full length."""
     once_in_names: Values = ()
@@ -102,6 +115,7 @@ class Row:
         epochs: int | None = None,
         train_examples: int | None = None,
         steps: int | None = None,
+        total_examples: int | None = None,
         on_nan: OnNan | None = None,
     ) -> Resolved:
         """Returns the settings of one run of this row.
@@ -116,7 +130,9 @@ class Row:
         if epochs is not None and config.training.steps is not None:
             raise ValueError(f"row {self.label} is trained for a number of steps: use {flag('steps')}")
         epochs = config.training.epochs if epochs is None else epochs
-        steps = config.training.steps if steps is None else steps
+        if steps is None:
+            total_examples = total_examples or config["total_examples"]
+            steps = total_examples // config["batch_size"] if total_examples else config["steps"]
         validation_examples = config.data.validation_examples
         if train_examples is None:
             train_examples = config.data.train_examples
@@ -129,6 +145,7 @@ class Row:
             on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
             epochs=epochs,
             steps=steps,
+            total_examples=total_examples,
             eval_every=self.eval_every,
             train_examples=train_examples,
             validation_examples=validation_examples,
@@ -181,14 +198,15 @@ class Row:
             parts += [f"tau{config.options.period}"]
         if config.spec.has("alpha"):
             parts += [f"alpha{_in_name('alpha', config['alpha'])}"]
-        for name in sorted({*self.own_settings} - _IN_EVERY_NAME):
+        for name in sorted({*self.own_settings} - {*_IN_EVERY_NAME, *Length._fields}):
             # --on-nan does not rename a run: its record says what was done.
             parts += [name + _in_name(name, (self.config if name == "on_nan" else config)[name])]
         parts += filter(None, (self.suffix, self.version))
         length = Length.of(config)
         if length.train_examples is not None:
             parts += [f"{length.train_examples}examples"]
-        parts += [f"{length.steps}steps" if length.steps else f"{length.epochs}epochs"]
+        number, unit = length.amount
+        parts += [f"{number}total" if length.total_examples else f"{number}{unit}s"]
         name = "-".join(parts)
         return name if len(os.fsencode(name)) <= _MAX_FOLDER_BYTES else slug(name)
 
@@ -220,11 +238,17 @@ class Table:
         """The main metric of all rows."""
         return self.rows[0].config.task.metric
 
+    @property
+    def baselines(self) -> list[str]:
+        """The labels or origins of all rows that others are compared with."""
+        return [*filter(None, dict.fromkeys([self.baseline, *(row.baseline for row in self.rows)]))]
+
     def baseline_of(self, row: Row) -> str | None:
         """Returns the label of a row's baseline: of an expanded one, that with the row's values."""
+        name = row.baseline or self.baseline
         for other in self.rows:
-            is_alike = other.origin == self.baseline and {*other.expanded} <= {*row.expanded}
-            if is_alike or other.label == self.baseline:
+            is_alike = other.origin == name and {*other.expanded} <= {*row.expanded}
+            if is_alike or other.label == name:
                 return other.label
         return None
 
@@ -330,5 +354,5 @@ def _in_name(setting: str, value: Any) -> str:
     if setting == "init_from":
         return slug(" ".join(value))
     text = value.name if isinstance(value, Path) else str(value)
-    is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *own.SETTINGS)
+    is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *SPANS, *own.SETTINGS)
     return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

@@ -156,6 +156,7 @@ class Source:
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
+        self._coupled = dict[str, tuple[tuple[str, ...], ...]]()
         self._expanded = self._expand()
 
     @classmethod
@@ -197,10 +198,11 @@ class Source:
             labels = " and ".join(sorted(metric.label for metric in metrics))
             raise ValueError(f"{self._where}: all rows must be scored by one metric; got {labels}")
         allowed = dict.fromkeys([*content["rows"], *(row.label for row in found)])
-        if (baseline := content.get("baseline")) not in (None, *allowed):
-            raise ValueError(
-                f"{self._where}: baseline must be {' or '.join(allowed)}; got {baseline!r}"
-            )
+        for name in (content.get("baseline"), *(row.baseline for row in found)):
+            if name not in (None, *allowed):
+                raise ValueError(
+                    f"{self._where}: baseline must be {' or '.join(allowed)}; got {name!r}"
+                )
         table = Table(
             slug(self.name),
             content["title"],
@@ -208,7 +210,7 @@ class Source:
             content.get("order", 1_000),
             rows.with_distinct_names(found),
             content.get("thesis", False),
-            baseline,
+            content.get("baseline"),
             content.get("chosen_by", "mean"),
             self.directory,
             self._copy(made),
@@ -217,8 +219,9 @@ class Source:
         )
         with prefixed(self._where):
             table.with_sources(table.rows)  # refuses a source that does not precede its row
-        for row in found if baseline else ():
-            if row.origin != baseline and table.baseline_of(row) is None:
+        for row in found:
+            baseline = row.baseline or table.baseline
+            if baseline not in (None, row.origin) and table.baseline_of(row) is None:
                 labels = " or ".join(one.label for one in table.select([str(baseline)]))
                 raise ValueError(
                     f"{self._where}: {row.label} is not expanded as the baseline is; name one of its "
@@ -244,12 +247,12 @@ class Source:
                     raise ValueError(f"a row must be a table of settings; got {row!r}")
                 rows.require_whole_label(origin, row)
                 lists = rows.expansions(self._content.get("expand", {}), row)
-                if (count := len(found) + math.prod(map(len, lists.values()))) > MAX_ROWS:
+                if (count := len(found) + math.prod(map(len, lists))) > MAX_ROWS:
                     raise ValueError(
                         f"expand makes {count:,} rows up to here; the limit is {MAX_ROWS:,}"
                     )
-            for values in itertools.product(*lists.values()):
-                found.append((origin, tuple(zip(lists, values, strict=True))))
+            self._coupled[origin] = tuple((*dict(one[0]),) for one in lists if len(one[0]) > 1)
+            found += [(origin, (*itertools.chain(*items),)) for items in itertools.product(*lists)]
         return found
 
     def _shared(self) -> dict[str, Any]:
@@ -274,7 +277,8 @@ class Source:
                 offered = {key: one for key, one in shared.items() if key not in replaced}
                 place = self._place(label, offered | mine, import_tasks)
                 row = rows.make(origin, expanded, offered, own, place)
-                row = dataclasses.replace(row, version=self.versions.get(row.label, ""))
+                version = self.versions.get(row.label, "")
+                row = dataclasses.replace(row, version=version, coupled=self._coupled[origin])
                 made[label] = first = by_label.setdefault(row.label, row)
                 if (first.origin, first.expanded) != (origin, row.expanded):
                     raise ValueError("another row has this label too")

@@ -35,7 +35,7 @@ from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
-_OF_EACH_RUN = ("seed", "epochs", "steps", "eval_every")  # in which the runs of a row may differ
+_OF_EACH_RUN = ("seed", "epochs", "steps", "total_examples", "eval_every")  # a row's runs may differ
 
 
 class _Stored(NamedTuple):
@@ -94,6 +94,13 @@ class Matcher:
             self.warnings.append(f"{labelled}: {text}")
         self._frozen.clear()
         return dataclasses.replace(table, rows=(*rows,))
+
+    def num_steps(self, config: Resolved) -> int | None:
+        """Returns the length of a run, or None if it depends on data that cannot be read now."""
+        with contextlib.suppress(ValueError, OSError):  # its runs report that
+            if config["steps"] is None and (found := self._identity(self._options.placed(config))):
+                return found.data.batches.num_steps
+        return config["steps"]
 
     def _with_source_compared(self, table: Table, row: Row, run: _Stored) -> _Stored:
         """Notes whether the row now starts from something else than a stored run did."""
@@ -156,7 +163,7 @@ class Matcher:
             return Changes(("run that it starts from",))
         if is_outdated(run.settings, run.provenance):  # also if it has no identity
             return Changes(("built-in task or protocol",))
-        if run.settings["task_info"] != run.config.settings()["task_info"]:
+        if _has_other_info(run):
             return Changes(("task's metrics or defaults",))
         try:
             if (now := self._identity(run.config)) is None:
@@ -206,6 +213,15 @@ class Matcher:
                         run = _Stored(begun, kept, settings, starts, path)
                         found.setdefault(version, []).append(run)
         return found
+
+
+def _has_other_info(run: _Stored) -> bool:
+    """Returns whether the task has other metrics now, or another default that the run would get."""
+    then, now = typed("task_info", run.settings["task_info"]), run.config["task_info"]
+    if then is None or now is None:
+        return then != now
+    edited = {name for name, _ in {*then.defaults} ^ {*now.defaults}} - run.config.named
+    return then.scored != now.scored or bool(edited)
 
 
 def _folders(table: Table, out: Path) -> dict[str, list[tuple[str, str]]]:

@@ -63,6 +63,11 @@ class TaskInfo:
             defaults["schedule"] = OWN
         return cls(tuple(task.metrics), tuple(sorted(defaults.items())))
 
+    @property
+    def scored(self) -> list[tuple[str, bool, bool]]:
+        """What of the metrics can change a result or the best checkpoint. A label or format cannot."""
+        return [(one.name, bool(one.is_higher_better), one.is_mean) for one in self.metrics]
+
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values."""
         names = [field.name for field in dataclasses.fields(Metric) if field.compare]

@@ -191,7 +191,7 @@ _MAY_HAVE_DEFAULTS = {
     "learning_rate": (numbers.Real, "a number (a schedule is Task(schedule=...))"),
     "momentum": (numbers.Real, "a number"),
     "schedule": (str, "a name (your own is Task(schedule=...))"),
-    "warmup": (numbers.Real, "a number"),
+    "warmup": (numbers.Real | str, "a number or a percentage"),
     "clip": (numbers.Real, "a number"),
     "steps": (numbers.Integral, "an int"),
     "eval_every": (numbers.Integral, "an int"),

@@ -10,7 +10,7 @@ it reads the same memory and compiles nothing. Several processes compare checksu
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -126,6 +126,7 @@ def measure(
         measurements=(loss.means | _of_state(setup, progress, mean is not None)) or None,
         diverged=progress.diverged,
         examples=progress.examples,
+        units=progress.units or None,
         worker_training_loss=[mean for mean, _ in losses] or None,
         worker_largest_loss=[largest for _, largest in losses] or None,
         speed=_speed(setup, progress, scored),
@@ -228,15 +229,7 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
     elif scored is None or scored.of_mean is None or setup.test is not setup.validation:
         scored = _score(setup, progress.state, mean, setup.test)
     assert scored.of_mean is not None
-    found: dict[str, Any] = {}
-    for name, of_mean in scored.of_mean.items():
-        every = _of_all_workers(setup, scored.by_metric.get(name, np.nan))
-        found[f"rank0_{name}"] = every[0]
-        found[f"aggregate_{name}"] = of_mean
-        found[f"worker_{name}"] = every
-    if setup.scores_initial:
-        initial = _of_initial_model(setup, setup.test)
-        found |= {f"aggregate_initial_{name}": score for name, score in initial.items()}
+    found = named(setup, scored.by_metric, scored.of_mean, setup.test)
     steps = setup.steps_after(progress.epoch)
     bytes_sent = float(progress.traffic.bytes_sent.mean())
     averaged = setup.program.step.num_gradients(steps)
@@ -253,7 +246,22 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
         updates=steps,
         updates_per_second=steps / progress.seconds,
         other_bytes_sent_per_worker=setup.bill.per_worker,
+        parameters=sum(leaf.size for leaf in jax.tree.leaves(setup.worker_state.params)),
     )
+
+
+def named(
+    setup: Setup, of_workers: Mapping[str, np.ndarray], of_mean: Mapping[str, float], examples: Any
+) -> dict[str, Any]:
+    """Returns the scores on a set of examples by their names in `Result.scores`."""
+    found: dict[str, Any] = {}
+    for name, score in of_mean.items():
+        every = _of_all_workers(setup, of_workers.get(name, np.nan))
+        found |= {f"rank0_{name}": every[0], f"aggregate_{name}": score, f"worker_{name}": every}
+    if setup.scores_initial:
+        initial = _of_initial_model(setup, examples)
+        found |= {f"aggregate_initial_{name}": score for name, score in initial.items()}
+    return found
 
 
 def sample(setup: Setup, progress: Progress) -> bytes | None:
@@ -334,7 +342,11 @@ def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
     stacked = setup.program.to_local(setup.program.init_model(*init_arguments(setup)))
-    model = _row_of(setup, stacked, 0)
+    return of_model(setup, _row_of(setup, stacked, 0), examples)
+
+
+def of_model(setup: Setup, model: Model, examples: Any) -> dict[str, float]:
+    """Returns the scores of one replica. All processes must call it."""
     found = _score(setup, None, MeanReplica(*model, distance=0.0), examples).of_mean
     assert found is not None
     return found

@@ -5,8 +5,9 @@ runs on the host is compared by its answers to recorded inputs. `data_identity` 
 docs/changes.md is the user's view of this.
 """
 
+import dataclasses
 import functools
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 import jax
@@ -76,7 +77,7 @@ class Identity:
         batches: Batches | None = None,
     ):
         self.config, self.about, self.frozen = config, dataset.about, functools.cache(frozen)
-        self._known = {} if known is None else known
+        self._dataset, self._known = dataset, {} if known is None else known
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
         self.totals = Totals()
@@ -86,17 +87,26 @@ class Identity:
         if self.is_own or own.is_own(config["protocol"]) or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)
 
-    def parts(self, batch_size: int) -> Parts:
-        """Returns all parts, with the loss on batches of that size."""
+    def parts(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
+        """Returns all parts, with the loss on batches of that size. `stored` is as in `of_model`."""
         revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}
         if not self.is_own:
             return revision | self.of_communication()
         found = revision | self.data.parts()
-        return found | self.of_model(batch_size) | self._of_optimizer() | self.of_communication()
+        found |= self.of_model(batch_size, stored)
+        return found | self._of_optimizer() | self.of_communication()
 
-    def of_model(self, batch_size: int) -> Parts:
-        """Returns the parts of a user's model."""
-        return self._once(self._model, batch_size, key=(batch_size, self.config.training.workers))
+    def of_model(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
+        """Returns the parts of a user's model, without what cannot change a result.
+
+        A part among the `stored` ones is also accepted if it is that of the task as it is written, as
+        before release 0.11.0.
+        """
+        key = batch_size, self.config.training.workers, self.config["strict_task"]
+        found = self._once(self._plain_model, batch_size, key=key)
+        if stored is None or found.items() <= stored.items():
+            return found
+        return found | dict(self._once(self._model, batch_size, key=key).items() & stored.items())
 
     def of_communication(self) -> Parts:
         """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
@@ -161,6 +171,22 @@ class Identity:
     @property
     def _initial_model(self) -> tuple[PyTree, PyTree]:
         return self._traces("init", self.frozen(), keys.run_key(0)).result
+
+    def _plain_model(self, batch_size: int) -> Parts:
+        """Like `_model`, without `jax.jit` around loss and score, and with the default batches."""
+        task, changed = self._task, dict[str, Any]()
+        for name in ("loss", "score"):
+            if isinstance(function := getattr(task, name), jax.stages.Wrapped):
+                changed[name] = getattr(function, "__wrapped__", function)
+        is_mean = self.config["strict_task"] and not any(one.is_in_batch for one in task.metrics)
+        if is_mean and task.eval_batch_size != Task.eval_batch_size:
+            changed["eval_batch_size"] = Task.eval_batch_size
+        if changed:
+            config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **changed))
+            plain = Identity(config, self._dataset, self.frozen, batches=self.data.batches)
+            if INCOMPLETE not in (found := plain._model(batch_size)).values():
+                return found
+        return self._model(batch_size)
 
     def _model(self, batch_size: int) -> Parts:
         task, model, key = self._task, self._initial_model, keys.run_key(0)

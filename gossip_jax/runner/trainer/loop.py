@@ -458,6 +458,7 @@ def _progress_of(
                 traffic=before.traffic + plan.sent(setup, plans[run], exchanged),
                 seconds=before.seconds + work.seconds,
                 examples=None if before.examples is None else before.examples + examples,
+                units=None if before.units is None else before.units + units,
                 mean=None,
                 scores=None,
             )

@@ -169,10 +169,13 @@ def learning_rate(
             if step < 2**31:  # steps are int32
                 factors[step] = factor * factors.get(step, 1.0)
     rate = optax.piecewise_constant_schedule(peak, factors) if factors else peak
-    decay_steps = None
-    if settings.schedule == "cosine":
-        decay_steps = length.steps or length.epochs * updates_per_epoch
-    return optimizers.schedule(rate, config["warmup"] if warmup is None else warmup, decay_steps)
+    end, decay = length.steps or length.epochs * updates_per_epoch, None
+    if config["schedule"] in optimizers.FINAL_RATES:
+        span = settings.decay_for
+        start = None if span is None else max(end - optimizers.steps_of(span, end), 0)
+        decay = optimizers.Decay(config["schedule"], end, start, settings.final_rate)
+    rising = optimizers.steps_of(config["warmup"], end) if warmup is None else warmup
+    return optimizers.schedule(rate, rising, decay)
 
 
 def local_optimizer(

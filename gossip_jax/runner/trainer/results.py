@@ -45,6 +45,8 @@ class EpochMetrics(NamedTuple):
     """Whether an active worker held NaN or infinity. The scores then mean nothing, even if finite."""
     examples: int | None = None
     """The examples that all workers have trained on. None in a run begun before release 0.10.0."""
+    units: float | None = None
+    """The sum of the task's `count` over those examples, such as tokens; None if it is not known."""
     worker_training_loss: list[float] | None = None
     """Each worker's mean loss on its own batches since the previous validation; NaN without a step."""
     worker_largest_loss: list[float] | None = None
@@ -107,6 +109,7 @@ class Result(NamedTuple):
     bytes_needed_per_worker: float | None = None
     """The part of the bytes sent that the protocol's contacts need; None if it was not counted."""
     needed_share_of_all_reduce_bytes: float | None = None
+    parameters: int | None = None  # the trained ones of a replica; None before release 0.11.0
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""

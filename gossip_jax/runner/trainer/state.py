@@ -158,6 +158,8 @@ class Progress(NamedTuple):
     """The digests of what each worker has read from a user's source or stream."""
     examples: int | None = 0
     """How many all workers have trained on. None if an earlier release began the run."""
+    units: float | None = 0.0
+    """Likewise for the task's `count`."""
 
     @property
     def resumable(self) -> Progress:

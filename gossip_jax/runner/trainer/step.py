@@ -19,7 +19,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax import exchange
-from gossip_jax._base import axis, keys
+from gossip_jax._base import axis, checks, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training import training
 from gossip_jax._training.absence import skip_inactive
@@ -403,7 +403,10 @@ class Step:
 
             def grad_fn(params: PyTree, _: int) -> PyTree:
                 grads = weighted(gradient_at(params).grads)
-                return exchange.mean(grads, "workers") if self.config.spec.averages_gradients else grads
+                if not self.config.spec.averages_gradients:
+                    return grads
+                wire_dtype = checks.wire_dtype("train", self.config["wire_dtype"])
+                return exchange.mean(grads, "workers", wire_dtype)
 
             inputs |= dict.fromkeys(
                 ("value_fn", "obj_fn"), lambda at: gradient_at(at).loss.astype(value.dtype)

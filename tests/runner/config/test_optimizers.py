@@ -158,7 +158,7 @@ def test_a_state_initialised_from_the_learning_rate_uses_that_of_the_run():
 
 @pytest.mark.slow
 def test_the_learning_rate_warms_up_and_decays_to_a_tenth():
-    rate: Any = optimizers.schedule(2.0, warmup=4, num_updates=14)
+    rate: Any = optimizers.schedule(2.0, warmup=4, decay=optimizers.Decay("cosine", 14))
     found = [float(rate(jnp.int32(update))) for update in (0, 3, 4, 9, 14, 20)]
     np.testing.assert_allclose(found, [0.5, 2, 2, 1.1, 0.2, 0.2], rtol=1e-6)
     rising: Any = optimizers.schedule(optax.piecewise_constant_schedule(2.0, {8: 0.5}), 4, None)

@@ -389,7 +389,7 @@ def whole(tmp_path_factory) -> Path:
 def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_path):
     wanted = runs(GOSSIP, seeds=(0, 1, 2), backend=backend)
     shown = finish(wanted, tmp_path / "together", together=2)
-    assert "A seed 0 and 1 more" in shown
+    assert "group of 2 runs (A seed 0, ...)" in shown
     assert "seed 2," in shown
     if backend == "pmap":  # whose records have the same names
         alone = tmp_path / "alone"

@@ -109,7 +109,9 @@ def test_features_of_different_scales_are_standardised_one_by_one(rng):
     np.testing.assert_allclose(normalised.mean(axis=0).ravel(), 0, atol=1e-6)
     np.testing.assert_allclose(normalised.std(axis=0).ravel(), [1, 1, 1, 0], atol=1e-6)
     with pytest.raises(ValueError, match="--augment needs images"):
-        resolve(Config(dataset="a.npz")).task.make(found, model="mlp", width=8, augment=True)
+        resolve(Config(dataset="a.npz")).task.make(
+            found, model="mlp", width=8, augment=True, dtype="float32"
+        )
 
 
 def test_floats_that_are_no_bytes_keep_their_values(rng):

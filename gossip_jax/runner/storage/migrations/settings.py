@@ -101,6 +101,8 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         found["layerwise"] = False
     if "share_statistics" not in stored and typed("participation", found["participation"]) < 1:
         found["share_statistics"] = False
+    if "total_examples" not in stored and stored["protocol"] == "all_reduce":
+        found["wire_dtype"] = None  # it had no effect before 0.11.0
     if "shuffle_intervals" not in stored:
         found |= _implied_before_0_9_0(found)
     if own.is_own(stored["protocol"]) and found["protocol_info"] is None:
@@ -157,6 +159,9 @@ def kept_defaults(
         for name, value in earlier.items()
         if stored[name] == value and config[name] != value and name not in {*config.named, *given}
     }
+    is_ignored = config["protocol"] == "all_reduce" and stored["wire_dtype"] is None  # before 0.11.0
+    if is_ignored and config["wire_dtype"] is not None and "wire_dtype" not in given:
+        found["wire_dtype"] = None
     *others, last = config["optimizer_args"] or [None]
     if (
         stored["shuffle_intervals"]

@@ -35,7 +35,8 @@ _LAST_FIELD = re.compile(r"(\.\w+|\['[^']*'\])$")
 # These fields of a protocol follow a schedule or hold a message in flight, and start anew.
 _RESTARTED = re.compile(r"\.(hyperparams|hyperparams_states|gradient_step|periods|flight)\b")
 _OF_THE_PROTOCOL = ("protocol", "peers", "graph")  # the settings that give its state a meaning
-_NOT_SHOWN = {"origin", "epochs", "steps", "eval_every", "validate_every", "derived_defaults", "reader"}
+_NOT_SHOWN = {"origin", "epochs", "steps", "total_examples", "eval_every", "validate_every"}
+_NOT_SHOWN |= {"derived_defaults", "reader"}
 
 
 def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
@@ -135,7 +136,8 @@ def _match_protocol(setup: Setup, source: Source, wanted: Shapes, stored: Arrays
     """Like `_match`, for the state of the protocol."""
     config, then = setup.config, source.config
     is_same = portable(config.select(_OF_THE_PROTOCOL)) == portable(then.select(_OF_THE_PROTOCOL))
-    if not is_same or config.spec.conserved:  # an invariant need not hold for other workers or weights
+    # An invariant need not hold for other workers or weights, and a momentum would carry on the rate.
+    if not is_same or config.spec.conserved or config.spec.follows_learning_rate:
         return {}
     params = leaves.by_name(setup.worker_state.params)
     # The point of the gradients, in `Trained`, has the name that outer parameters have in a chain.
