@@ -11,7 +11,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config
 from gossip_jax.runner.config import resolve
-from tests.support.regression import TASK, configured
+from tests.support.regression import TASK
 
 slow = pytest.mark.slow
 SLOPE = dataclasses.replace(
@@ -44,9 +44,11 @@ def joined(warmup, start, decay):
 )
 def test_a_run_follows_the_schedule_of_optax_at_every_step(settings, expected, tmp_path):
     length = {} if "epochs" in settings else {"steps": 24, "eval_every": 1}
-    config = configured(out=tmp_path, checkpoint_every=0, **PLAIN | length | settings)
-    metrics = runner.train(SLOPE, config, quiet=True).record.metrics
-    with jax.numpy_dtype_promotion("standard"):
+    config = Config(
+        out=tmp_path, batch_size=8, backend="vmap", checkpoint_every=0, **PLAIN | length | settings
+    )
+    with jax.numpy_dtype_promotion("standard"):  # schedules mix float and int32
+        metrics = runner.train(SLOPE, config, quiet=True).record.metrics
         moved = np.cumsum([expected(count) for count in range(24)])
     found = [-one.scores["validation_loss_mean"] for one in metrics]
     np.testing.assert_allclose(found, [moved[one.updates - 1] for one in metrics], rtol=1e-5)

@@ -78,8 +78,8 @@ ROWS = (
         "inject_hyperparams",
         "decentralise(sgd, lambda local: optax.chain(local, injected(alpha=0.5)), draw)",
         "agree",
-        "with `injected = optax.inject_hyperparams(gj.elastic_gossip)`, α can follow a schedule. A protocol's "
-        "`learning_rate` belongs in `static_args`",
+        "with `injected = optax.inject_hyperparams(gj.elastic_gossip)`, α can follow a schedule. "
+        "A protocol's `learning_rate` belongs in `static_args`",
     ),
     Row(
         "apply_if_finite",

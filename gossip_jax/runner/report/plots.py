@@ -339,7 +339,10 @@ def _series(
     """Connects the points of rows that differ only in x, and adds their published scores."""
     table, series = curves[0].runs.table, list[Series]()
     free = labels.FREQUENCY if setting in ("", "p") else (setting,)
-    if setting == "parameters":
+    # Over bytes, rows are connected by their size if they do not differ in how often they communicate.
+    is_apart = len({labels.kind(one.runs.row, free) for one in curves}) == len(curves)
+    has_sizes = len({one.runs.settings["parameters"] for one in curves} - {None}) > 1
+    if setting == "parameters" or (is_points and not setting and is_apart and has_sizes):
         free = _sizes([one.runs for one in curves])
     coupled = (names for row in table.rows for names in row.coupled if {*names} & {*free})
     free = (*dict.fromkeys(itertools.chain(free, *coupled)),)

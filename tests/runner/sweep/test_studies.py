@@ -131,11 +131,13 @@ def test_the_example_draws_a_line_over_the_sizes_and_counts_tokens(tmp_path):
     study = runpy.run_path(str(file))["STUDY"]
     sizes = [one | {"total_examples": one["total_examples"] // 100} for one in study["expand"]["size"]]
     keys = {"expand": {"size": sizes[:2]}, "settings": study["settings"] | {"learning_rate": 0.01}}
-    with jax.numpy_dtype_promotion("standard"):  # which optax's Adam needs
+    with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):  # JAX's defaults
         results = trained(tmp_path, {"A": study["rows"]["All-reduce"]}, f"{file}:gpt", keys)
     assert results.curves.groupby("row", sort=False).units.max().tolist() == [32 * 16, 64 * 16]
     for x, places in (("width", [8, 16]), ("parameters", results.runs.parameters.tolist())):
         ax = results.plot(x=x, ax=Figure().subplots())
         assert [text.get_text() for text in ax.get_legend().get_texts()] == ["A"]
         assert places in [[*line.get_xdata()] for line in ax.lines]
+    ax = results.plot(x="bytes", y="test_loss", ax=Figure().subplots())
+    assert [text.get_text() for text in ax.get_legend().get_texts()] == ["A"]
     assert results.plot(x="units", ax=Figure().subplots()).lines[0].get_xdata()[-1] == 32 * 16
