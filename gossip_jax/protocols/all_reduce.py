@@ -39,7 +39,8 @@ def all_reduce(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     Args:
       axis_name: the worker axis.
       wire_dtype: "bfloat16" or "float16", to halve the bytes sent. Each worker's gradient is rounded to
-        it, and the sum is taken in float32. Default: the gradients' own dtype.
+        it, and the sum is taken in float32; between devices, the mean is rounded too. Default: the
+        gradients' own dtype.
 
     Returns:
       A stateless protocol. Its `update` ignores `params` and `round`.

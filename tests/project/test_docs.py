@@ -87,7 +87,7 @@ def test_the_indexed_dataset_gives_inputs_and_their_next_tokens(monkeypatch, tmp
 def test_the_table_is_trained_reported_and_plotted(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     page = "docs/comparing.md"
-    table, _ = blocks(page, "toml")
+    table, *_ = blocks(page, "toml")
     Path("mine.toml").write_text(table.replace("epochs = 20", "epochs = 1\nwidth = 8"))
     run_commands(blocks(page, "sh")[0])
     run_programs(page, {})
@@ -185,6 +185,7 @@ def test_a_row_of_the_table_is_what_the_library_computes(
 
 
 def test_the_example_of_a_table_is_valid():
-    example, branches = blocks("docs/comparing.md", "toml")
+    example, study, branches = blocks("docs/comparing.md", "toml")
+    assert len(table_file.parse("study", study, ROOT / "examples").rows) == 9
     assert [row.label for row in table_file.parse("branches", branches).rows] == ["first", "cool"]
     assert [len(row.choices) for row in table_file.parse("mine", example).rows] == [3, 3, 6]

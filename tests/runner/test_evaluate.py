@@ -50,6 +50,9 @@ def test_bad_input_is_named(run):
         runner.evaluate(run)
     with pytest.raises(ValueError, match="must be test or validation; got 'train'"):
         runner.evaluate(run, TASK, "train")
+    root = dataclasses.replace(TASK, score=lambda params, batch: {"loss": error(params, batch) ** 0.5})
+    with pytest.raises(ValueError, match=r"depends on how examples are grouped.*is_in_batch=True\)$"):
+        runner.evaluate(run, root)
     other = dataclasses.replace(TASK, init=lambda key: {"w": jnp.ones(6), "b": jnp.zeros(1)})
     with pytest.raises(ValueError, match=r"another model .*float32\[\] there, float32\[1\] here"):
         runner.evaluate(run, other)

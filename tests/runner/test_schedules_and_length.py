@@ -60,7 +60,8 @@ def test_a_run_follows_the_schedule_of_optax_at_every_step(settings, expected, t
     [
         ({"warmup": "5"}, "or a percentage of the run"),
         ({"warmup": "101%"}, "or a percentage of the run"),
-        ({"decay_for": 0}, "1 or more steps"),
+        ({"warmup": 0.05}, "such as 5%; got 0.05"),
+        ({"decay_for": 0}, "1 or more whole steps"),
         ({"final_rate": 1.5}, r"in \[0, 1\]"),
         ({"total_examples": 100}, "at least one batch, 128"),
         ({"total_examples": 1280, "steps": 9}, "must be left out with --total-examples"),

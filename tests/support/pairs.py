@@ -120,6 +120,9 @@ EXEMPT = {
         "controller target_distance byte_budget control_every"
     ),
     "has the cases of corrected gossip in tests/runner/test_pairs.py": "gain",
+    "sets the steps or the rate; see tests/runner/test_schedules_and_length.py": (
+        "total_examples decay_for final_rate"
+    ),
     "is derived from the protocol": "protocol_info",
     "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
     "changes no model": "log profile cache download accept_changes layer_metrics",

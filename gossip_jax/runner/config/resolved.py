@@ -232,7 +232,7 @@ class Resolved(Config):
         A value of 0 is compiled in, since it turns off a part of the step, such as a momentum buffer.
         """
         names = ["learning_rate", "clip", *self.spec.traced]
-        names += ["warmup"] if isinstance(self["warmup"], int) else []
+        names += ["warmup"] if not isinstance(self["warmup"], str) else []
         names += ["momentum"] if self["optimizer"] == "sgd" else []
         found = {name: value for name, value in self._numbers(names).items() if value}
         decay = optimizers.weight_decay(self["optimizer"], self["optimizer_args"])

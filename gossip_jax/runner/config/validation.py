@@ -57,7 +57,7 @@ _COUNTS = (
 _POSITIVE = (lambda value: 0 < value < math.inf), "positive and finite"
 _BELOW_ONE = (lambda value: 0 <= value < 1), "in [0, 1)"
 _STEPS = (lambda value: 0 <= value < 2**31), "0 or more, and below 2^31"
-_SPAN = "steps, and below 2^31; or a percentage of the run, such as 5%"
+_SPAN = "whole steps, and below 2^31; or a percentage of the run, such as 5%"
 _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("features", lambda value: value % 32 == 0, "a multiple of 32"),
     ("dropout", lambda value: 0 <= value < 1, "at least 0 and below 1"),
@@ -194,7 +194,7 @@ def require_effect(config: Resolved) -> None:
         _require_unset(config, f"with {protocol}, which has settings of its own", "protocol_args")
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
-        why = f"without {flag(other, needed[0])}"
+        why = f"without {flag(other, needed[0])}" + f" or {needed[-1]}" * (other == "schedule")
         if other == "peers" and not spec.needs_schedule:
             why = f"with {spec.name}"
         elif config[other] in needed:
@@ -316,7 +316,7 @@ def _check_output(config: Config) -> None:
 
 def _is_span(value: float | str, fewest: int) -> bool:
     if not isinstance(value, str):
-        return fewest <= value < 2**31
+        return fewest <= value < 2**31 and isinstance(value, int)
     return bool(re.fullmatch(r"\d*\.?\d+%", value, re.ASCII)) and float(value[:-1]) <= 100
 
 

@@ -25,7 +25,7 @@ from gossip_jax.runner.report.results import (
 from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
-from gossip_jax.runner.sweep.defaults import unequal_defaults
+from gossip_jax.runner.sweep.defaults import EQUAL_DATA, unequal_defaults
 from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
@@ -48,7 +48,6 @@ _MARKS = {
 }
 _DIVERGED = "diverged"
 _VOLUMES = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
-_EQUAL_DATA = 1.01  # the ratio of two rows' examples that incomplete batches may explain
 _ROUNDING = 1e-12  # scores that differ by less count as equal
 
 
@@ -130,14 +129,17 @@ def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mappin
     source = "thesis" if table.is_from_thesis else "published"
     varied = [name for name in SYMBOLS if len({row.config[name] for row in table.rows}) > 1]
     units = {f"{runs.length.amount[1]}s" for runs in rows}
+    sizes = {runs.settings["parameters"] for runs in rows} - {None}
     trained = {runs.row.label: runs.records[0].metrics[-1].examples for runs in rows}
     known = [*filter(None, trained.values())] or [0]
-    shows_examples = max(known) > _EQUAL_DATA * min(known)
+    shows_examples = max(known) > EQUAL_DATA * min(known)
 
     def cells(runs: RowRuns) -> Iterator[tuple[str, str]]:
         """Yields each heading with its text."""
         yield "row", runs.row.label
         yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
+        if len(sizes) > 1:
+            yield "parameters", f"{size:,}" if (size := runs.settings["parameters"]) else UNKNOWN
         examples, amount = runs.length.train_examples, runs.length.amount[0]
         provisional = _PROVISIONAL * (not runs.is_as_planned)
         if len(units) > 1:

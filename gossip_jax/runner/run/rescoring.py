@@ -22,6 +22,8 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
     """Returns what `runner.evaluate` does, and raises its errors."""
     if split not in get_args(Split):
         raise ValueError(f"evaluate: {flag('split')} must be test or validation; got {split!r}")
+    if not isinstance(task, Task | str | None):
+        raise ValueError(f"evaluate: task must be a Task or 'FILE.py:NAME'; got {type(task).__name__}")
     model = TrainedModel(run, task=task)
     config = _for_scoring(model, keeps_optimizer=task is None, data_dir=data_dir)
     with jax.enable_x64(model.has_x64):
@@ -40,7 +42,10 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
                     f"the task has another model than the run in {run}: {error}"
                 ) from error
             log.info("scoring the mean replica" if worker is None else f"scoring worker {worker}")
-            found[worker] = evaluation.of_model(setup, (state.params, state.model_state), examples)
+            replica = state.params, state.model_state
+            if worker is None:
+                evaluation.require_means(setup, lambda one=replica: one, seed=0, is_training=False)
+            found[worker] = evaluation.of_model(setup, replica, examples)
         for warning in model.warnings:
             log.warning(warning)
         of_workers = evaluation.by_name([found.get(worker, {}) for worker in setup.workers])

@@ -173,6 +173,7 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
             f"the run in {path} is counted in {flag(unit)}: leave out {flag(other)}, or "
             f"{how_to_branch(path)}"
         )
+    unit = "total_examples" if stored["total_examples"] and config["total_examples"] else unit
     before, now = stored[unit], config[unit] or 0
     why_fixed = ""
     if name := stored.scaled_to_length:

@@ -16,6 +16,9 @@ from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.spelling import flag
 
+EQUAL_DATA = 1.01
+"""The ratio of two runs' examples that still counts as equal data, since batches are whole."""
+
 _OF_THE_OPTIMIZER = ("optimizer", "learning_rate", "momentum", "clip")
 
 _Steps = Callable[[Resolved], int | None]
@@ -27,6 +30,13 @@ def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
     for row in rows:
         tuned, config = {name for name, values in row.grid if values[1:]}, options.config_of(row)
         is_in_steps = config["steps"] is not None and config["total_examples"] is None
+        total = config["total_examples"]
+        for size in dict(row.grid)["batch_size"] if total and "batch_size" in tuned else ():
+            if total > EQUAL_DATA * (total - total % size):
+                raise ValueError(
+                    f"row {escaping.one_line(row.label)}: a batch_size of {size} would leave out "
+                    f"{total % size} of the {total} total_examples: make those a multiple of each value"
+                )
         if names := tuned & ({"participation", "batch_size"} if is_in_steps else {"participation"}):
             remedy = "expand it instead"
             if (name := max(names)) == "batch_size":
@@ -91,7 +101,8 @@ def unequal_defaults(runs: Sequence[tuple[Row, Mapping[str, Any]]]) -> str:
         ]
         for key in (key for key in keys if key[0] not in skipped):
             value = stored.get(key[0], config[key[0]])
-            labels.setdefault(key, {}).setdefault(value, escaping.one_line(row.label))
+            label = row.label + f" with period {config['period']}" * ("period" in dict(row.grid))
+            labels.setdefault(key, {}).setdefault(value, escaping.one_line(label))
     found = [
         f"{name} is " + " and ".join(f"{value} in {label}" for value, label in by_value.items())
         for (name, _), by_value in labels.items()

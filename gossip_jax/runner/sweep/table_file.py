@@ -190,9 +190,13 @@ class Source:
             with prefixed(f"{self._where}, row {row.label}"):
                 rows.check_choices(row, import_tasks)
         if import_tasks:
-            across = {
-                key: one for key, one in content.get("expand", {}).items() if key not in ARGUMENTS
+            lists = content.get("expand", {}).items()
+            named = {
+                name: one
+                for key, one in lists
+                for name in ([key] if key.partition(".")[0] in DEFAULTS else one[0])
             }
+            across = {name: one for name, one in named.items() if name not in ARGUMENTS}
             found = rows.with_warnings(found, shared | across, content["rows"])
         if len(metrics := {row.config.task.metric for row in found}) > 1:
             labels = " and ".join(sorted(metric.label for metric in metrics))

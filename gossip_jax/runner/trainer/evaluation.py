@@ -223,7 +223,7 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
     """Evaluates a finished run on the test set, unless that is `known`. All processes must call it."""
     num_workers = setup.config.training.workers
     mean, scored = mean_replica(setup, progress), progress.scores
-    _require_means(setup, lambda: mean[:2], seed=0)
+    require_means(setup, lambda: mean[:2], seed=0)
     if known:
         scored = known.scores
     elif scored is None or scored.of_mean is None or setup.test is not setup.validation:
@@ -296,10 +296,12 @@ def check_grouping(setup: Setup, progress: Progress, count: int) -> None:
         return
     models = progress.state.params, progress.state.model_state
     with setup.timesheet.during("scoring"):
-        _require_means(setup, lambda: _row_of(setup, setup.program.to_local(models), 0), seed=count)
+        require_means(setup, lambda: _row_of(setup, setup.program.to_local(models), 0), seed=count)
 
 
-def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
+def require_means(
+    setup: Setup, model: Callable[[], Model], seed: int, is_training: bool = True
+) -> None:
     """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
     config, found = setup.config, list[str]()
     if registry.is_built_in(config.data.task):
@@ -335,6 +337,8 @@ def _require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
         raise UserCodeError(
             f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "
             f"checkpoint"
+            if is_training
+            else text
         )
     if seed == 0:
         log.warning(text)

@@ -194,7 +194,7 @@ def test_the_program_depends_on_the_run_length_only_with_a_decay_schedule():
         ),
         ({"optimizer_args": ("nesterov=no",)}, "nesterov must be true or false; got no"),
         ({"clip": -1.0}, "--clip must be 0 or more, and finite; got -1.0"),
-        ({"warmup": -1}, "--warmup must be 0 or more, and below 2\\^31; got -1"),
+        ({"warmup": -1}, "--warmup must be 0 or more whole steps, .*; got -1"),
         (
             {"schedule": "cosine", "halve_after": (3, 5)},
             "needs --schedule constant, and it is cosine; got 3 5",

@@ -60,6 +60,7 @@ def test_a_resumed_run_may_change_only_the_listed_result_settings():
         "accumulate",
         "epochs",
         "steps",
+        "total_examples",
         "on_nan",
         "text_file",
         "text_encoding",

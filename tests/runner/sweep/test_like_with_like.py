@@ -6,10 +6,14 @@ import pytest
 
 from gossip_jax.runner.report import lines
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.sweep.defaults import require_equal_defaults
+from gossip_jax.runner.sweep import defaults, table_file
+from gossip_jax.runner.sweep.options import SweepOptions
 from tests.support.fabricated import pages_of, write_choices, write_run
 from tests.support.scalar import run_table
+
+
+def require_equal_defaults(table, out):
+    return defaults.require_equal_defaults(table, SweepOptions(out=out), lambda config: config["steps"])
 
 
 def beside_local_sgd(row, settings=""):

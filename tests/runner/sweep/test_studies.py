@@ -30,6 +30,8 @@ def test_a_tuned_batch_size_gets_equal_data_and_a_report_shows_unequal_data(tmp_
     tuned = ALONE | {"batch_size": [4, 16]}
     with pytest.raises(ValueError, match=r"batch_size cannot be tuned here.*total_examples"):
         trained(tmp_path, {"A": tuned | {"steps": 6}})
+    with pytest.raises(ValueError, match="batch_size of 16 would leave out 8 of the 40"):
+        trained(tmp_path, {"A": tuned | {"total_examples": 40}})
     rows = {"A": tuned | {"total_examples": 96}, "B": ALONE | {"steps": 3}}
     with pytest.raises(ValueError, match="batch_size cannot be tuned here"):
         trained(tmp_path, rows, steps=2)
@@ -77,6 +79,8 @@ def test_expand_couples_settings_and_a_row_may_name_its_baseline():
     labels = [row.label for row in table.rows]
     assert labels[1] == "A, width = 16, steps = 20, workers = 2"
     assert [*map(table.baseline_of, table.rows)] == labels[:2] * 2 + labels[2:4]
+    (row, *_) = table_file.parse("unread", text.replace("width", "layers")).rows
+    assert row.warnings == ("without an effect in any row: layers",)
     for old, new, message in (
         ("16, steps = 20", "16", "must have the same settings"),
         ("workers = [2]", "steps = [2]", "steps in two lists"),
