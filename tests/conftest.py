@@ -235,7 +235,10 @@ def compiled_once() -> Iterator[None]:
 
     def programs(dataset: Any, group: Any = None) -> Any:
         known = hashlib.sha256(pickle.dumps((dataset, models.MLP, numerics.here()))).digest()
-        return _PROGRAMS.setdefault(known, make(dataset))
+        found = _PROGRAMS.setdefault(known, make(dataset))
+        found._dataset = dataset
+        found._batches.clear()  # those of an earlier test live until the next collection
+        return found
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(setup, "Programs", programs)
