@@ -336,7 +336,7 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
     """
     if inner_axes():  # splitting a leaf that is sharded within a worker would gather it
         return _finite.difference(_mean_over_devices(leaf, workers, None, weights), leaf)
-    count, device = workers.num_devices, workers.device()
+    count = workers.num_devices
 
     def transposed(rows: Array) -> Array:
         received = lax.all_to_all(wire.encode(rows, dtype, True), workers.devices, 0, 0)
@@ -344,6 +344,7 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
 
     @jax.custom_jvp
     def scattered(leaf: Array, weights: Array | None) -> Array:
+        device = workers.device()
         rows = transposed(jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1))
         mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)

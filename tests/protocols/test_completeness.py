@@ -142,7 +142,11 @@ def test_traffic_is_counted_from_the_spec_alone(protocol):
     is_of_pairs = SPECS[protocol].rounds in ("peers", "pairs")
     draw = gj.pairing(4, 1.0) if is_of_pairs else gj.schedules.static(gj.graphs.ring(4))
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 500)
-    options = {o.name: o.default_for(4) for o in SPECS[protocol].options if not o.is_traced}
+    options = {
+        o.name: o.default_for(4)
+        for o in SPECS[protocol].options
+        if o.kind is not float or not o.is_traced
+    }
     sent = SPECS[protocol].count(rounds, jnp.zeros(256), **options).bytes_sent
     assert sent.tolist() == [SENT[protocol]] * 4
 

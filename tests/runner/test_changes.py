@@ -134,7 +134,7 @@ EDITS = {  # the old and the new text, and the parts that change
     "the argument of a callback": ("on_host, batch, batch", "on_host, batch, 2 * batch", {"loss"}),
     "the count": ("> -2", "> 0", {"loss"}),
     "the score": ("jnp.max", "jnp.min", {"score"}),
-    "the batches of the score": ("eval_batch_size=16", "eval_batch_size=4", {"score"}),
+    "the batches of the score": ("eval_batch_size=16", "eval_batch_size=4", set()),
     "the optimizer's momentum": ("0.75", "0.5", {"optimizer"}),
     "the state that the optimizer returns": ("new), new", "new), velocity", {"optimizer"}),
     "the optimizer's first state": ("tree.zeros_like", "tree.ones_like", {"optimizer"}),
