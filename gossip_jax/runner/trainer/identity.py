@@ -81,9 +81,6 @@ class Identity:
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
         self.totals = Totals()
-        if self.is_own:
-            size = min(self._task.eval_batch_size, data.number_of(dataset.test))
-            self._scored = data.batch_shapes(dataset.test, size)
         if self.is_own or own.is_own(config["protocol"]) or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)
 
@@ -125,7 +122,8 @@ class Identity:
 
     def finish(self, totals: np.ndarray) -> dict[str, float]:
         """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails."""
-        like = self._traces("score", self.frozen(), *self._initial_model, self._scored).result
+        scored = self._scored(self._task.eval_batch_size)
+        like = self._traces("score", self.frozen(), *self._initial_model, scored).result
         if (finish := self._traces.learner(self.frozen()).finish) is None:
             raise ValueError("the task no longer has a finish function")
         return {name: float(one) for name, one in finish(scoring.totals_of(totals, like)).items()}
@@ -174,30 +172,34 @@ class Identity:
 
     def _plain_model(self, batch_size: int) -> Parts:
         """Like `_model`, without `jax.jit` around loss and score, and with the default batches."""
-        task, changed = self._task, dict[str, Any]()
-        for name in ("loss", "score"):
-            if isinstance(function := getattr(task, name), jax.stages.Wrapped):
-                changed[name] = getattr(function, "__wrapped__", function)
-        is_mean = self.config["strict_task"] and not any(one.is_in_batch for one in task.metrics)
-        if is_mean and task.eval_batch_size != Task.eval_batch_size:
-            changed["eval_batch_size"] = Task.eval_batch_size
-        if changed:
-            config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **changed))
+        task, plain = self._task, self
+        unwrapped: dict[str, Any] = {
+            name: getattr(function, "__wrapped__", function)
+            for name in ("loss", "score")
+            if isinstance(function := getattr(task, name), jax.stages.Wrapped)
+        }
+        if unwrapped:
+            config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **unwrapped))
             plain = Identity(config, self._dataset, self.frozen, batches=self.data.batches)
-            if INCOMPLETE not in (found := plain._model(batch_size)).values():
-                return found
-        return self._model(batch_size)
+        is_mean = self.config["strict_task"] and not any(one.is_in_batch for one in task.metrics)
+        found = plain._model(batch_size, Task.eval_batch_size if is_mean else None)
+        return self._model(batch_size) if INCOMPLETE in found.values() else found
 
-    def _model(self, batch_size: int) -> Parts:
+    def _scored(self, size: int) -> PyTree:
+        """Returns the shapes of a batch to score, of at most so many examples."""
+        return data.batch_shapes(self._dataset.test, min(size, data.number_of(self._dataset.test)))
+
+    def _model(self, batch_size: int, eval_batch_size: int | None = None) -> Parts:
         task, model, key = self._task, self._initial_model, keys.run_key(0)
         batch, is_loss = self.data.batch(batch_size), task.score in (None, task.loss)
         names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
         loss = self._of_task("gradient", *model, batch, key)
-        score = "" if is_loss else self._of_task("score", *model, self._scored)
+        size = eval_batch_size or task.eval_batch_size
+        score = "" if is_loss else self._of_task("score", *model, self._scored(size))
         return {
             "initial model": _joined(self._of_task("init", key), names),
             "loss": _joined(loss, self._of_task("count", batch) if task.count else ""),
-            "score": _joined(score, "replayed" if task.finish else "", task.eval_batch_size),
+            "score": _joined(score, "replayed" if task.finish else "", size),
         }
 
     def _of_optimizer(self) -> Parts:
