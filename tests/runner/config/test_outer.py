@@ -70,7 +70,7 @@ def test_an_extended_run_keeps_its_outer_optimizer(how, tmp_path):
 
 
 @pytest.mark.slow
-def test_each_choice_of_a_table_has_its_own_defaults_and_is_found_again(tmp_path):
+def test_the_choices_of_a_table_need_equal_defaults_and_are_found_again(tmp_path):
     table = {
         "settings": {"epochs": 2, "batch_size": 8},
         "rows": {"DiLoCo": {"protocol": "diloco", "period": [1, 6]}},
@@ -80,7 +80,10 @@ def test_each_choice_of_a_table_has_its_own_defaults_and_is_found_again(tmp_path
         runner.table(table, task=TASK, seeds=1, out=tmp_path, backend="vmap", quiet=True)
         return {path: path.read_text() for path in tmp_path.glob("runs/*/*/seed-*.json")}
 
+    with pytest.raises(ValueError, match=r"0\.9 in DiLoCo with period 1 and 0\.0 in .* period 6"):
+        records()
+    table["rows"]["DiLoCo"]["period"] = [3, 6]
     first = records()
     settings = [json.loads(text)["settings"] for text in first.values()]
-    assert {(one["period"], one["outer_momentum"]) for one in settings} == {(1, 0.9), (6, 0.0)}
+    assert {(one["period"], one["outer_momentum"]) for one in settings} == {(3, 0.0), (6, 0.0)}
     assert records() == first
