@@ -91,6 +91,8 @@ def described(identity: Identity) -> dict[str, Any]:
     found = {"batch_size": size, "parts": identity.parts(size)}
     if identity.is_own:
         found |= {"sketches": identity.data.sketches(), "about": identity.data.description}
+    if identity.scored_within:
+        found["scored_within"] = identity.scored_within
     return found
 
 
@@ -201,6 +203,8 @@ def _of_parts(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes
             is_close = now.data.is_close(name, stored.get("sketches", {}).get(name))
             if is_close is not False:
                 before[name] = parts[name] if is_close else INCOMPLETE
+    if now.scored_within and stored.get("scored_within") not in (None, now.scored_within):
+        before["score"] = "of other batches"
     return differences(start, before, parts, now.is_own and now.data.has_version)
 
 

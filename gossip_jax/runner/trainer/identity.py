@@ -129,6 +129,12 @@ class Identity:
         return {name: float(one) for name, one in finish(scoring.totals_of(totals, like)).items()}
 
     @property
+    def scored_within(self) -> int | None:
+        """The size of the batches within which a score of a user's task is defined, if one is."""
+        is_in_batch = self.is_own and any(one.is_in_batch for one in self._task.metrics)
+        return int(self._task.eval_batch_size) if is_in_batch else None
+
+    @property
     def _task(self) -> Task:
         return self.config.task.own()
 
@@ -181,8 +187,7 @@ class Identity:
         if unwrapped:
             config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **unwrapped))
             plain = Identity(config, self._dataset, self.frozen, batches=self.data.batches)
-        is_mean = self.config["strict_task"] and not any(one.is_in_batch for one in task.metrics)
-        found = plain._model(batch_size, Task.eval_batch_size if is_mean else None)
+        found = plain._model(batch_size, Task.eval_batch_size if self.config["strict_task"] else None)
         return self._model(batch_size) if INCOMPLETE in found.values() else found
 
     def _scored(self, size: int) -> PyTree:
