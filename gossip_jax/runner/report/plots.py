@@ -125,13 +125,13 @@ def plot(
 
 def _timed_alike(rows: Sequence[RowRuns]) -> tuple[Sequence[RowRuns], list[str]]:
     """Returns the runs whose seconds can be compared, and a remark if some have trained in groups."""
+    if not any(one.runs_at_once > 1 for runs in rows for one in runs.records):
+        return rows, []
     alone = [
         dataclasses.replace(runs, records=records)
         for runs in rows
         if (records := tuple(one for one in runs.records if one.runs_at_once == 1))
     ]
-    if not any(one.runs_at_once > 1 for runs in rows for one in runs.records):
-        return rows, []
     if alone:
         return alone, ["Runs that trained in groups are left out, since their seconds are shared"]
     return rows, ["These runs trained in groups, and each has an equal share of its group's seconds"]
@@ -339,10 +339,7 @@ def _series(
     """Connects the points of rows that differ only in x, and adds their published scores."""
     table, series = curves[0].runs.table, list[Series]()
     free = labels.FREQUENCY if setting in ("", "p") else (setting,)
-    # Over bytes, rows are connected by their size if they do not differ in how often they communicate.
-    is_apart = len({labels.kind(one.runs.row, free) for one in curves}) == len(curves)
-    has_sizes = len({one.runs.settings["parameters"] for one in curves} - {None}) > 1
-    if setting == "parameters" or (is_points and not setting and is_apart and has_sizes):
+    if setting == "parameters" or (is_points and not setting and _are_joined_by_size(curves)):
         free = _sizes([one.runs for one in curves])
     coupled = (names for row in table.rows for names in row.coupled if {*names} & {*free})
     free = (*dict.fromkeys(itertools.chain(free, *coupled)),)
@@ -374,6 +371,13 @@ def _series(
             theirs = style._replace(dash=":" * (len(x) > 1), is_hollow=not style.is_hollow)
             series.append(Series(name, x, scores, *theirs, is_points=True))
     return series
+
+
+def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
+    """Returns whether rows have several sizes, and no two differ only in how often they communicate."""
+    if len({one.runs.settings["parameters"] for one in curves} - {None}) < 2:
+        return False
+    return len({labels.kind(one.runs.row, labels.FREQUENCY) for one in curves}) == len(curves)
 
 
 def _sizes(rows: Sequence[RowRuns]) -> tuple[str, ...]:

@@ -28,7 +28,10 @@ _Steps = Callable[[Resolved], int | None]
 def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
     """Raises ValueError if the values that a row tunes would train on different amounts of data."""
     for row in rows:
-        tuned, config = {name for name, values in row.grid if values[1:]}, options.config_of(row)
+        tuned = {name for name, values in row.grid if values[1:]} & {"participation", "batch_size"}
+        if not tuned:
+            continue
+        config = options.config_of(row)
         is_in_steps = config["steps"] is not None and config["total_examples"] is None
         total = config["total_examples"]
         for size in dict(row.grid)["batch_size"] if total and "batch_size" in tuned else ():
@@ -37,7 +40,7 @@ def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
                     f"row {escaping.one_line(row.label)}: a batch_size of {size} would leave out "
                     f"{total % size} of the {total} total_examples: make those a multiple of each value"
                 )
-        if names := tuned & ({"participation", "batch_size"} if is_in_steps else {"participation"}):
+        if names := tuned if is_in_steps else tuned - {"batch_size"}:
             remedy = "expand it instead"
             if (name := max(names)) == "batch_size":
                 remedy = f"give the length as total_examples, without {flag('steps')}; or {remedy}"
