@@ -29,6 +29,11 @@ def at_least_one(owner: str, name: str, value: Any) -> int:
     return number
 
 
+def is_set(number: Any) -> bool:
+    """Returns whether a setting is not 0. A traced one never is 0."""
+    return isinstance(number, Tracer) or bool(number)
+
+
 def period(owner: str, value: Any) -> Any:
     """Like `at_least_one` for a period. A traced integer is returned unchecked, as in `in_range`."""
     if isinstance(value, Tracer) and jnp.issubdtype(value.dtype, jnp.integer):

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax.core import Tracer
 from jaxtyping import Array, Key
 
 from gossip_jax import exchange
@@ -55,7 +54,7 @@ class CompressedOuterState(NamedTuple):
 
 def nesterov(learning_rate: float = 0.7, momentum: float = 0.9) -> optax.GradientTransformation:
     """Returns the outer optimizer of the DiLoCo paper: SGD with Nesterov momentum."""
-    has_momentum = isinstance(momentum, Tracer) or bool(momentum)  # 0 would keep a buffer
+    has_momentum = checks.is_set(momentum)  # 0 would keep a buffer
     return optax.sgd(learning_rate, momentum if has_momentum else None, nesterov=has_momentum)
 
 

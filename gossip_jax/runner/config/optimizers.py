@@ -13,6 +13,7 @@ import optax.contrib
 from jax.core import Tracer
 from jaxtyping import PyTree
 
+from gossip_jax._base.checks import is_set
 from gossip_jax._base.wire import at_least_float32
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
@@ -70,7 +71,7 @@ def make(
     """
     given = _parsed(name, arguments) | traced
     if name == "sgd":  # a momentum of 0 would keep a buffer
-        given = {"momentum": momentum if _is_set(momentum) else None, "nesterov": True} | given
+        given = {"momentum": momentum if is_set(momentum) else None, "nesterov": True} | given
     if stacked and name == "muon":
         given.setdefault("muon_weight_dimension_numbers", functools.partial(jax.tree.map, _as_matrix))
     made = _function(name)(learning_rate, **given)
@@ -85,11 +86,6 @@ def weight_decay(name: str, arguments: Sequence[str]) -> float | None:
     """Returns the weight decay that AdamW is given, if that is a number."""
     value = _parsed(name, arguments).get("weight_decay") if name == "adamw" and arguments else None
     return float(value) if isinstance(value, int | float) else None
-
-
-def _is_set(number: float | jax.Array) -> bool:
-    """Returns whether a setting is not 0. A traced one never is."""
-    return isinstance(number, Tracer) or bool(number)
 
 
 def _as_matrix(leaf: jax.Array) -> optax.contrib.MuonDimensionNumbers | None:
@@ -157,7 +153,7 @@ def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.Gradi
 
     An `optax.MultiSteps` gets its accumulated gradient clipped. The norm is taken in float32 or wider.
     """
-    if not _is_set(clip):
+    if not is_set(clip):
         return optimizer
     steps: Any = getattr(optimizer.update, "__self__", None)
     is_summing = type(steps) is optax.MultiSteps
@@ -222,13 +218,13 @@ def schedule(
     learning_rate: optax.ScalarOrSchedule, warmup: int | jax.Array, decay: Decay | None
 ) -> optax.ScalarOrSchedule:
     """Adds so many steps of linear warm-up, and a decay, to a peak rate or to a schedule."""
-    if not _is_set(warmup) and decay is None:
+    if not is_set(warmup) and decay is None:
         return learning_rate
 
     # optax's schedules take no traced length, and stored runs hold digests of the cosine's program.
     def rate(update: Any) -> Any:
         highest = learning_rate(update) if callable(learning_rate) else learning_rate
-        rising = jnp.minimum((update + 1) / (warmup if _is_set(warmup) else 1), 1.0)
+        rising = jnp.minimum((update + 1) / (warmup if is_set(warmup) else 1), 1.0)
         if decay is None:
             return highest * rising
         start = warmup if decay.start is None else decay.start
