@@ -40,7 +40,7 @@ from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, set_up
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, reported

@@ -219,7 +219,7 @@ def _programs_kept(request, monkeypatch) -> None:
 @pytest.fixture(autouse=True)
 def _nothing_of_earlier_tests() -> None:
     """A test may patch the trainer's own code, which no key of a kept program covers."""
-    from gossip_jax.runner.trainer import traces
+    from gossip_jax.runner.trainer.tracing import traces
 
     traces._results.cache_clear()
 

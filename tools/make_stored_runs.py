@@ -79,7 +79,7 @@ def train(*flags: str) -> None:
 
 def train_until_signal(*flags: str) -> None:
     """Like `train`, with a SIGTERM after exactly `STOPPED_AT` steps."""
-    from gossip_jax.runner.trainer.group import (
+    from gossip_jax.runner.trainer.devices.process_group import (
         Polls,  # new in 0.5.0
         Wish,  # new in 0.5.0
     )

@@ -12,7 +12,7 @@ from gossip_jax import runner
 from gossip_jax.runner import Config, FinishedRun
 from gossip_jax.runner.asynchronous.driver import COUNTERS
 from gossip_jax.runner.config import Resolved, resolve
-from gossip_jax.runner.trainer.program import make_learner
+from gossip_jax.runner.trainer.programs.program import make_learner
 
 _SLOWDOWN = 5
 Method = Literal["synchronous", "asynchronous", "asynchronous-slow", "all-reduce"]

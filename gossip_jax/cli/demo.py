@@ -20,7 +20,7 @@ from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer import loop
-from gossip_jax.runner.trainer.results import Result
+from gossip_jax.runner.trainer.progress.results import Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices

@@ -19,8 +19,8 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.doctor import advice, agreement, timing
 from gossip_jax.runner.storage import provenance
-from gossip_jax.runner.trainer import layout
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import children, memory, numerics, plugins
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.files import brief

@@ -26,7 +26,7 @@ from gossip_jax.runner.storage.recovery import snapshots
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics
 from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices

@@ -19,7 +19,7 @@ from rich.text import Text
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.run_directory import SET_ASIDE, RunDirectory
-from gossip_jax.runner.trainer.results import ACTIVITIES, OF_PROCESSES, EpochMetrics
+from gossip_jax.runner.trainer.progress.results import ACTIVITIES, OF_PROCESSES, EpochMetrics
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.escaping import one_line

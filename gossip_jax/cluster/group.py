@@ -14,7 +14,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from gossip_jax.cluster.heartbeat import HeartbeatClient
 from gossip_jax.cluster.messages import Start, Timeout
 from gossip_jax.cluster.options import ProcessOptions
-from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.snapshots import SnapshotStore
 

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from gossip_jax.cluster.messages import Start
 from gossip_jax.cluster.options import ProcessOptions
-from gossip_jax.runner.trainer.group import ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util.address import Address, listen
 
 _CONNECT_TIMEOUT = 10.0  # seconds, in which TCP tries four times

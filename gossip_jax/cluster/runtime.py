@@ -16,7 +16,7 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.sweep.devices import equal_parts
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.address import Address
 from gossip_jax.runner.util.cli import reported, require_devices

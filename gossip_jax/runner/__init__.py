@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from gossip_jax.runner.tasks.metric import Metric
     from gossip_jax.runner.tasks.task import Stream, Task
     from gossip_jax.runner.trainer.control import Measurement, consensus_control
-    from gossip_jax.runner.trainer.results import EpochMetrics
+    from gossip_jax.runner.trainer.progress.results import EpochMetrics
 
 __all__ = [
     "Config",
@@ -37,7 +37,7 @@ __all__ = [
 _MODULES = {
     "Config": "config",
     "Dataset": "tasks.data",
-    "EpochMetrics": "trainer.results",
+    "EpochMetrics": "trainer.progress.results",
     "FinishedRun": "api",
     "Measurement": "trainer.control",
     "Metric": "tasks.metric",

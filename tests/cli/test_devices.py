@@ -19,7 +19,7 @@ from gossip_jax.cluster import discovery, hardware, rendezvous, transport
 from gossip_jax.cluster.messages import Inventory, Report
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.trainer import capacity, layout
+from gossip_jax.runner.trainer.devices import capacity, layout
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import reported
 from tests.support.commands import ENVIRONMENT, PATIENCE, ROOT

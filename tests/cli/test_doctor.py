@@ -18,8 +18,8 @@ from gossip_jax.cluster.messages import PEER_LOST
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.doctor import advice, agreement, timing
 from gossip_jax.runner.doctor.agreement import Steps
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS
-from gossip_jax.runner.trainer.resident import Rows
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS
+from gossip_jax.runner.trainer.devices.resident import Rows
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.address import free_port
 from gossip_jax.spec import _optimizer

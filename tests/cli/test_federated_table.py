@@ -12,9 +12,9 @@ from gossip_jax._base import keys
 from gossip_jax.cli import table
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.trainer.batches import Batches
-from gossip_jax.runner.trainer.group import Polls
-from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.devices.process_group import Polls
+from gossip_jax.runner.trainer.programs.participation import sampled
 from tests.support import clinics
 
 PERIOD, EPOCH, STEPS, BATCH, RATE = 3, 10, 20, 8, 0.1  # an epoch ends within a period

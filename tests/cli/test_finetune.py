@@ -23,8 +23,8 @@ from gossip_jax.runner.config import portable, resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.storage.migrations.settings import BEFORE_0_9_0
-from gossip_jax.runner.trainer import capacity
-from gossip_jax.runner.trainer.optimizer import local_optimizer
+from gossip_jax.runner.trainer.devices import capacity
+from gossip_jax.runner.trainer.update.optimizer import local_optimizer
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.address import free_port
 from tests.finetune.test_nf4 import NF4

@@ -26,7 +26,7 @@ from gossip_jax.runner.storage.migrations.settings import BEFORE_0_9_0, REQUIRED
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
-from gossip_jax.runner.trainer.state import Epoch
+from gossip_jax.runner.trainer.progress.state import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
 from gossip_jax.runner.util.messages import log, redirected
 from tests.support.commands import stop_train, wait_for

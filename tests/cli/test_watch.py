@@ -10,7 +10,7 @@ from rich.console import Console
 
 from gossip_jax.cli import watch
 from gossip_jax.runner.config import Config, resolve, to_stored
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 
 FUTURE = (2**33, 2**33)  # no time has passed since a file with this date was written
 

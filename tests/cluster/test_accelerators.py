@@ -13,8 +13,8 @@ from gossip_jax.cli import doctor
 from gossip_jax.cluster import discovery, runtime, transport
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.runner.doctor import agreement, timing
-from gossip_jax.runner.trainer import layout
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS
+from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS
 from gossip_jax.runner.util.address import free_port
 from tests.cluster.test_distributed_runs import Run, script
 from tests.support import accelerator

@@ -7,7 +7,7 @@ from gossip_jax import runner
 from gossip_jax.runner.util.spelling import flag
 from tests.cluster.test_distributed_runs import Run, results
 from tests.runner.trainer import test_control as control
-from tests.runner.trainer import test_corrections as corrections
+from tests.runner.trainer.options import test_corrections as corrections
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 

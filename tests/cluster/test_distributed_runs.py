@@ -29,8 +29,8 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images import models
 from gossip_jax.runner.tasks.images.models import MLP
 from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import initial_progress
-from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.address import free_port
 from gossip_jax.runner.util.snapshots import SnapshotStore
 from tests.support import shallow

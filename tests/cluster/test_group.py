@@ -14,7 +14,7 @@ from gossip_jax.cluster import hardware, runtime
 from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
-from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util.address import free_port
 from tests.support.commands import PATIENCE
 

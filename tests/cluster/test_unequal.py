@@ -10,7 +10,7 @@ from gossip_jax import runner
 from gossip_jax.cluster import division, hardware
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
-from gossip_jax.runner.trainer import layout
+from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.address import free_port
 from tests.cluster.test_distributed_runs import Run, results, script

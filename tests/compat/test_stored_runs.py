@@ -15,7 +15,7 @@ from gossip_jax import runner
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.trainer import program
+from gossip_jax.runner.trainer.programs import program
 from gossip_jax.runner.util.position import Position
 from tests.compat.conftest import ARCHIVES
 from tests.support.stored import state_at

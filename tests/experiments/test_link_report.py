@@ -21,7 +21,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from tests.experiments.test_namespaces import needs_namespaces
 from tests.support.fabricated import write_choices, write_run
 

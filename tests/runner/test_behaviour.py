@@ -12,9 +12,9 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Metric, Task
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer import readings
-from gossip_jax.runner.trainer.batches import Batches
-from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.data import read_digests
+from gossip_jax.runner.trainer.data.batches import Batches
 
 pytestmark = pytest.mark.slow
 
@@ -120,10 +120,12 @@ def test_a_stream_that_is_random_only_later_is_not_called_changed():
 
 
 def test_beyond_the_budget_an_even_sample_of_each_worker_is_read_again(monkeypatch):
-    monkeypatch.setattr(readings, "BUDGET", 500)  # the run reads 32 pieces of 32 bytes for each worker
+    monkeypatch.setattr(
+        read_digests, "BUDGET", 500
+    )  # the run reads 32 pieces of 32 bytes for each worker
     train(task_of(Stream()), steps=64)
     run = train(task_of(Stream()), steps=128)
-    sample = [*readings.Reading(*run.record.provenance[-1]["readings"]["1"]).sample()]
+    sample = [*read_digests.Reading(*run.record.provenance[-1]["readings"]["1"]).sample()]
     assert sample == [0, 8, 16, 24]
     train(task_of(edited_at(1, 4 * 23 + 1)), steps=128)
     with pytest.raises(ValueError, match="the training data has changed"):

@@ -19,8 +19,8 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.sweep.sweep import Sweep
 from gossip_jax.runner.tasks import hashing, loading
-from gossip_jax.runner.trainer import readings
-from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.data import read_digests
 
 pytestmark = pytest.mark.slow
 
@@ -223,7 +223,9 @@ def parts_of(text, run, as_objects=False):
     parts = identity.parts(2)
     assert "?" not in parts.values()  # it could not be lowered
     if run == "stream":
-        parts["stream"] = repr([readings.of_whole_run(identity.data.batches, one) for one in range(4)])
+        parts["stream"] = repr(
+            [read_digests.of_whole_run(identity.data.batches, one) for one in range(4)]
+        )
     return parts
 
 

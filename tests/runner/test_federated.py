@@ -13,8 +13,8 @@ from gossip_jax import runner
 from gossip_jax.runner.config import Resolved, resolve
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.tasks import shards
-from gossip_jax.runner.trainer import program
-from gossip_jax.runner.trainer.participation import Cohorts, sampled
+from gossip_jax.runner.trainer.programs import program
+from gossip_jax.runner.trainer.programs.participation import Cohorts, sampled
 from gossip_jax.runner.trainer.steps import workload
 from tests.support.trainer import set_up
 

@@ -15,7 +15,7 @@ from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer import setup as setups
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.steps import workload
 from tests.support.regression import assert_close, configured, set_up, trained
 

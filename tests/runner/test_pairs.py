@@ -20,9 +20,9 @@ from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.trainer import evaluation, setup
-from gossip_jax.runner.trainer.batches import Batches
-from gossip_jax.runner.trainer.group import Polls
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.devices.process_group import Polls
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import pairs

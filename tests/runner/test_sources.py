@@ -18,8 +18,8 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer.batches import Batches
-from gossip_jax.runner.trainer.partition import MOST_VALIDATED
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.data.partition import MOST_VALIDATED
 from tests.support.regression import assert_close, set_up, trained
 from tests.support.skips import import_if_built
 

@@ -12,7 +12,7 @@ from gossip_jax.cli import train as train_command
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop
-from gossip_jax.runner.trainer.group import Wish
+from gossip_jax.runner.trainer.devices.process_group import Wish
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.util.address import free_port
 from tests.runner.test_sources import SETTINGS, Rows, assert_equal_runs, task_of

@@ -9,7 +9,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.table import Row, Table
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 
 PROVENANCE = {
     "from_epoch": 0,

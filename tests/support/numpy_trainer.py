@@ -13,7 +13,7 @@ import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences
-from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.programs.participation import sampled
 from tests.support.pairs import EPOCH, EPOCHS, OWN
 
 W, BATCH, TRAINED = 4, 4, 4

@@ -26,12 +26,13 @@ from gossip_jax.finetune.task import Finetuning
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
-from gossip_jax.runner.trainer import capacity, compiler, layout
-from gossip_jax.runner.trainer.optimizer import as_arguments
-from gossip_jax.runner.trainer.program import Program, traces_of
-from gossip_jax.runner.trainer.resident import Indexed, Rows
-from gossip_jax.runner.trainer.step import FROZEN, Column, Shared, Tally
+from gossip_jax.runner.trainer import compiler
+from gossip_jax.runner.trainer.devices import capacity, layout
+from gossip_jax.runner.trainer.devices.resident import Indexed, Rows
+from gossip_jax.runner.trainer.programs.program import Program, traces_of
 from gossip_jax.runner.trainer.steps.interface import Inputs
+from gossip_jax.runner.trainer.update.optimizer import as_arguments
+from gossip_jax.runner.trainer.update.step import FROZEN, Column, Shared, Tally
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import silent_round
 

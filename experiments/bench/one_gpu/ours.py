@@ -9,7 +9,7 @@ from unittest import mock
 from experiments.bench import processes
 from gossip_jax import cli
 from gossip_jax.runner.run import frontend
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 
 
 class _Intervals:

@@ -26,13 +26,13 @@ from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.capacity import num_bytes
-from gossip_jax.runner.trainer.readings import Reading
-from gossip_jax.runner.trainer.results import COMPUTING
+from gossip_jax.runner.trainer.data.read_digests import Reading
+from gossip_jax.runner.trainer.devices.capacity import num_bytes
+from gossip_jax.runner.trainer.progress.results import COMPUTING
+from gossip_jax.runner.trainer.progress.state import Epoch, EpochLoss, Progress
+from gossip_jax.runner.trainer.progress.timesheet import Work
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
-from gossip_jax.runner.trainer.step import Column
-from gossip_jax.runner.trainer.timesheet import Work
+from gossip_jax.runner.trainer.update.step import Column
 from gossip_jax.runner.util.messages import log
 from gossip_jax.schedules.traffic import Traffic
 

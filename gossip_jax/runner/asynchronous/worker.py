@@ -25,12 +25,12 @@ from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.trainer import readings
-from gossip_jax.runner.trainer.readings import Reading
-from gossip_jax.runner.trainer.results import ACTIVITIES, COMPUTING, DATA, PEERS
+from gossip_jax.runner.trainer.data import read_digests
+from gossip_jax.runner.trainer.data.read_digests import Reading
+from gossip_jax.runner.trainer.progress.results import ACTIVITIES, COMPUTING, DATA, PEERS
+from gossip_jax.runner.trainer.progress.timesheet import UNRECORDED
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.step import FROZEN, Column
-from gossip_jax.runner.trainer.timesheet import UNRECORDED
+from gossip_jax.runner.trainer.update.step import FROZEN, Column
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.files import brief
@@ -74,7 +74,9 @@ class LocalTraining:
         for piece in itertools.count(int(batches.piece_of(steps_done + 1))):
             examples, steps = batches.read_piece(worker, piece), batches.steps_of(piece)
             if self.setup.identity.data.needs_readings:
-                reading = reading.with_piece(batches, piece, readings.sampled(batches, piece, examples))
+                reading = reading.with_piece(
+                    batches, piece, read_digests.sampled(batches, piece, examples)
+                )
             for index in range(max(steps_done + 1 - steps.start, 0), len(steps)):
                 yield data.take(examples, index), reading
 

@@ -16,7 +16,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import loop
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 
 KERNELS = ("matrix product", "convolution")

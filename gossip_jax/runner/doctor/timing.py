@@ -12,7 +12,7 @@ import optax
 from jax import Array
 
 import gossip_jax as gj
-from gossip_jax.runner.trainer.group import ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util.numerics import compute_type
 
 _SMALLEST, _LARGEST = 1 << 8, 1 << 22  # float32 parameters

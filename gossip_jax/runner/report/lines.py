@@ -14,7 +14,7 @@ from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.results import SCORES, Results, RowRuns, flat_settings, grouped, score_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.planned_run import model_path
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 
 _Line = dict[str, Any]

@@ -12,9 +12,11 @@ from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, withou
 from gossip_jax.runner.storage import changes
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
-from gossip_jax.runner.trainer import plan, statistics, usage
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.programs import statistics
+from gossip_jax.runner.trainer.progress.state import Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
-from gossip_jax.runner.trainer.state import Shares
+from gossip_jax.runner.trainer.update import optimizer_needs
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 
@@ -301,7 +303,7 @@ def _unread_examples(setup: Setup) -> str | None:
 def _narrow_parameters(setup: Setup) -> str | None:
     config, step, params = setup.config, setup.program.step, setup.worker_state.params
     if step.usage.accepted_by_wrapper is not None:  # it may keep master weights
-        params = usage.inside_wrapper(config, step.parts(config.traced)[0], params)
+        params = optimizer_needs.inside_wrapper(config, step.parts(config.traced)[0], params)
     if not (narrow := {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}):
         return None
     return (

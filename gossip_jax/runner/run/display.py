@@ -20,9 +20,9 @@ from gossip_jax.runner.config import Resolved, outer
 from gossip_jax.runner.config.own_protocol import OwnSpec
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.trainer.results import Result
+from gossip_jax.runner.trainer.progress.results import Result
+from gossip_jax.runner.trainer.progress.state import Epoch
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.grids import Grid, megabytes, percent
 
@@ -336,7 +336,7 @@ def describe(config: Resolved) -> Iterator[str]:
     yield f"{model}, scored by {task.metric.label}"
     optimizer = "the task's own" if optimizer == OWN else optimizer
     yield with_settings(f"optimizer: {optimizer}", "learning_rate", "momentum")
-    if not isinstance(config.spec, OwnSpec):  # `arguments.describe` shows that
+    if not isinstance(config.spec, OwnSpec):  # `factory_arguments.describe` shows that
         names = "peers", "graph", "p", "period", "alpha", "gain", *outer.settings(config)
         line = with_settings(f"protocol: {config.spec.name}", *names)
         is_plain = [config[name] for name in outer.settings(config)] == [1, 0]

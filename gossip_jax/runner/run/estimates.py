@@ -7,9 +7,9 @@ from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer import plan
-from gossip_jax.runner.trainer.capacity import memory_of, num_bytes
+from gossip_jax.runner.trainer.devices.capacity import memory_of, num_bytes
+from gossip_jax.runner.trainer.progress.state import MEAN_SHARE, bytes_of_mean
 from gossip_jax.runner.trainer.setup import Setup, traffic_of
-from gossip_jax.runner.trainer.state import MEAN_SHARE, bytes_of_mean
 
 _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 

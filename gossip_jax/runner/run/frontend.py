@@ -28,11 +28,13 @@ from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.recovery.source import with_origin
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
 from gossip_jax.runner.tasks.text.corpus import as_text
-from gossip_jax.runner.trainer import arguments, evaluation, layout
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import cache, children, strict_json
 from gossip_jax.runner.util.cli import DoesNotFitError, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import LOCK, lock_directory, make_directory
@@ -207,9 +209,12 @@ def prepare(
         console.quiet = False
     if config.asynchrony.ray is None:
         log.info(layout.describe(setup.program.placement, group))
-    for line in arguments.describe(setup.config):
+    for line in factory_arguments.describe(setup.config):
         log.info(line)
-    for warning in (*(arguments.warnings(setup.config) if is_new else ()), *advice.warnings(setup)):
+    for warning in (
+        *(factory_arguments.warnings(setup.config) if is_new else ()),
+        *advice.warnings(setup),
+    ):
         log.warning(warning)
     # The previous first process may be about to exit, or hang for good.
     if directory.writes and not held.enter_context(lock_directory(out, patience=group.lock_timeout)):

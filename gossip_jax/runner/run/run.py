@@ -21,9 +21,9 @@ from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
 from gossip_jax.runner.trainer import evaluation, loop, run_groups
 from gossip_jax.runner.trainer.loop import Hooks
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.state import Epoch, Progress
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import require_renames
 from gossip_jax.runner.util.interrupts import Interrupts, Stopped

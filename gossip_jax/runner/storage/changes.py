@@ -17,11 +17,12 @@ from gossip_jax.runner.storage.migrations import runs as earlier
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.trainer import readings, totals
+from gossip_jax.runner.trainer.checks import finish_samples
+from gossip_jax.runner.trainer.checks.identity import EXACT, Identity, Parts
 from gossip_jax.runner.trainer.control import Control
-from gossip_jax.runner.trainer.identity import EXACT, Identity, Parts
-from gossip_jax.runner.trainer.lowering import INCOMPLETE
-from gossip_jax.runner.trainer.readings import Reading
+from gossip_jax.runner.trainer.data import read_digests
+from gossip_jax.runner.trainer.data.read_digests import Reading
+from gossip_jax.runner.trainer.tracing.lowering import INCOMPLETE
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
@@ -246,9 +247,13 @@ def _decides_the_same(starts: Sequence[Start], now: Identity, workers: Set[int])
 
 def _finishes_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
     recorded = _latest(starts, "totals")
-    if totals.are_close(recorded, found := totals.asked_again(recorded, now.finish)):
+    if finish_samples.are_close(recorded, found := finish_samples.asked_again(recorded, now.finish)):
         return True
-    return False if totals.are_close(found, totals.asked_again(recorded, now.finish)) else None
+    return (
+        False
+        if finish_samples.are_close(found, finish_samples.asked_again(recorded, now.finish))
+        else None
+    )
 
 
 _REPLAYS: dict[str, _Replay] = {
@@ -271,7 +276,7 @@ def baseline(starts: Sequence[Start], now: Identity) -> dict[str, Any]:
     """Returns the present answers, which replace the recorded ones once changes are accepted."""
     found: dict[str, Any] = {"totals": []} if _latest(starts, "totals") else {}
     with contextlib.suppress(ValueError):  # an edited score has other totals
-        found |= {name: totals.asked_again(_latest(starts, name), now.finish) for name in found}
+        found |= {name: finish_samples.asked_again(_latest(starts, name), now.finish) for name in found}
     with contextlib.suppress(ValueError):
         found |= {"answers": given} if (given := answers(starts, now)) else {}
     return found
@@ -309,7 +314,9 @@ def accepted_later(record: Record, changes: Changes, now: Identity) -> Record:
     note |= baseline(record.provenance, now)
     if now.data.needs_readings:
         workers = range(now.config.training.workers)
-        note["readings"] = {str(one): readings.of_whole_run(now.data.batches, one) for one in workers}
+        note["readings"] = {
+            str(one): read_digests.of_whole_run(now.data.batches, one) for one in workers
+        }
     last = record.provenance[-1] | {_LATER: note | ({"data": now.about} if now.about else {})}
     return dataclasses.replace(record, provenance=[*record.provenance[:-1], last])
 

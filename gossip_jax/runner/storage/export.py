@@ -26,7 +26,7 @@ from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.trainer.group import ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import keywords, ownership, strict_json
 from gossip_jax.runner.util.files import (
     brief,

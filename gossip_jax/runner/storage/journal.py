@@ -22,12 +22,12 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import digest_of
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.trainer import arguments
-from gossip_jax.runner.trainer.exchange_state import ExchangeState
-from gossip_jax.runner.trainer.readings import Reading, Readings
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
+from gossip_jax.runner.trainer.progress.exchange_state import ExchangeState
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
+from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic
@@ -253,7 +253,7 @@ class Journal:
             found = upgrade(notes["settings"]) | changeable
             left = {name: found[name] for name in self.setup.config.left_to_factories}
             records.require_equal(path, portable(found), portable(expected | left))
-            arguments.require_same(self.setup.config, found, path)
+            factory_arguments.require_same(self.setup.config, found, path)
             _ = self.progress(Position(), notes), notes["metrics"], notes["provenance"][-1]
             _ = notes["decisions"], notes["other_bytes"]
         except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
@@ -298,7 +298,7 @@ class Journal:
             entry["accepted_changes"] = accepted
         if (task := setup.config.data.task) and (source := digest_of(task, setup.config.data.task_dir)):
             entry["source"] = source
-        if passed := arguments.of(setup.config):
+        if passed := factory_arguments.of(setup.config):
             entry["arguments"] = passed
         entry["validation_examples"] = number_of(setup.validation)
         if not setup.has_validation:

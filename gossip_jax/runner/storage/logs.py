@@ -11,8 +11,8 @@ from typing import Any
 
 from gossip_jax.runner.config import LogName, names_that_may_change
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.results import OF_PROCESSES, EpochMetrics, Result
-from gossip_jax.runner.trainer.state import Epoch, Progress
+from gossip_jax.runner.trainer.progress.results import OF_PROCESSES, EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.state import Epoch, Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
 from gossip_jax.runner.util.messages import log

@@ -25,8 +25,8 @@ from gossip_jax.runner.storage.checkpoints import (
     Checkpoints,
     DamagedCheckpointError,
 )
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.packing import digest
 from gossip_jax.runner.util.position import Position
 

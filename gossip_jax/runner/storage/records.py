@@ -10,7 +10,7 @@ from typing import Any
 from gossip_jax.runner.storage.migrations.metrics import upgrade_metrics
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import brief, write_atomically
 

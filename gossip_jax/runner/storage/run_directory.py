@@ -21,8 +21,8 @@ from gossip_jax.runner.storage.migrations.runs import upgrade_config, upgrade_re
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.trainer.group import ProcessGroup
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import files, ownership, strict_json
 from gossip_jax.runner.util.files import LOCK, exists, make_directory, reason, write_atomically
 from gossip_jax.runner.util.spelling import either, flag

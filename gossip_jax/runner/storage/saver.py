@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable, Sequence
 
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.group import Wish
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.devices.process_group import Wish
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
 

@@ -8,8 +8,8 @@ import numpy as np
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.trainer import randomness
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.tracing import worker_keys
 
 States = dict[int, WorkerState]
 """The states of this process's workers on the host, by worker."""
@@ -87,8 +87,8 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
         given = leaves.views(states[donor]) if donor in states else None
         if (copy := send(setup, given, setup.rank_of(donor), setup.rank_of(worker))) is not None:
             state = leaves.to_tree(copy, like)
-            own_keys = randomness.derived(randomness.select(state, setup.own_keys), worker)
-            state = randomness.replaced(state, own_keys)
+            own_keys = worker_keys.derived(worker_keys.select(state, setup.own_keys), worker)
+            state = worker_keys.replaced(state, own_keys)
             found[worker] = adopt(state, own[worker], kept) if kept else state
     return found
 

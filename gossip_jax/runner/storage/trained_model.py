@@ -22,8 +22,8 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import custom, registry
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.trainer.identity import Identity
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position

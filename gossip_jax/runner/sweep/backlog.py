@@ -19,7 +19,7 @@ from gossip_jax.runner.sweep.table import Table, digest
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images import published
 from gossip_jax.runner.trainer import run_groups
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util.messages import log, redirected
 

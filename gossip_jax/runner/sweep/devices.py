@@ -13,7 +13,7 @@ from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer.capacity import num_bytes
+from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.runner.util.spelling import flag

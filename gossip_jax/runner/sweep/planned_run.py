@@ -10,7 +10,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.trainer import arguments
+from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.files import exists
 
@@ -74,7 +74,7 @@ class PlannedRun(NamedTuple):
         record = records.read(path)
         expected = expected_settings(self.config, record.settings) | numerics.unusual()
         records.require_equal(path, record.settings, expected)
-        arguments.require_same(self.config, record.settings, path)
+        factory_arguments.require_same(self.config, record.settings, path)
         return record
 
 

@@ -31,7 +31,7 @@ from gossip_jax.runner.storage.migrations.settings import (
 )
 from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, value_of
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.trainer import arguments
+from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import escaping, keywords
 from gossip_jax.runner.util.spelling import flag
 
@@ -407,4 +407,4 @@ def _warnings(config: Resolved, shared: Settings, own: Settings, ignored: set[st
     if names:
         yield f"without an effect in this row: {', '.join(sorted(names))}"
     yield from config.not_passed(config.named - ignored)
-    yield from arguments.warnings(config)
+    yield from factory_arguments.warnings(config)

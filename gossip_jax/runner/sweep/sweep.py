@@ -33,8 +33,8 @@ from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Ended, Expected, Failure, Note, Report, Training
 from gossip_jax.runner.sweep.planned_run import Key, PlannedRun, distinct, model_path
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.trainer import arguments
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.progress.state import Progress
+from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import keywords, ownership
 from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.cli import DoesNotFitError
@@ -269,7 +269,7 @@ class Sweep:
             if len(runs) > 1:
                 log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
             group = Run.of_table([*map(backlog.set_up, runs)], checkpoints)
-            for line in arguments.describe(group.setup.config):
+            for line in factory_arguments.describe(group.setup.config):
                 log.info(line)
             shown = EpochProgress(self._console, label, group.setup, group.step, show)
             watch = Stopwatch("compiling")

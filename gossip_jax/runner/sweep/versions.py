@@ -29,8 +29,8 @@ from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.respelling import respelled
 from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, digest
 from gossip_jax.runner.tasks import registry
-from gossip_jax.runner.trainer.identity import Identity
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 

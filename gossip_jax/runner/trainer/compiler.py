@@ -10,16 +10,17 @@ import gossip_jax as gj
 from gossip_jax._base import axis
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, TrainingConfig
-from gossip_jax.runner.trainer import capacity, evaluation
+from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer.devices import capacity
 from gossip_jax.runner.trainer.feed import Feed, Form
-from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.step import Tally
 from gossip_jax.runner.trainer.steps import compiled, cpu
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.trainer.steps.workload import Workload
-from gossip_jax.runner.trainer.traces import signature
+from gossip_jax.runner.trainer.tracing.traces import signature
+from gossip_jax.runner.trainer.update.step import Tally
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.messages import log

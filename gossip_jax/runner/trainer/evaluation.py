@@ -29,19 +29,12 @@ from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks import data, registry
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.tasks.sources import ReadingStopped
-from gossip_jax.runner.trainer import (
-    capacity,
-    grouping,
-    inspection,
-    layout,
-    measurements,
-    plan,
-    resident,
-)
-from gossip_jax.runner.trainer.results import EpochMetrics, Result, Speed
-from gossip_jax.runner.trainer.scoring import Model
-from gossip_jax.runner.trainer.setup import Setup, count_traffic, init_arguments
-from gossip_jax.runner.trainer.state import (
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.checks import batch_dependence, inspection
+from gossip_jax.runner.trainer.devices import capacity, layout, resident
+from gossip_jax.runner.trainer.programs.scoring import Model
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result, Speed
+from gossip_jax.runner.trainer.progress.state import (
     Epoch,
     EpochLoss,
     MeanReplica,
@@ -49,6 +42,8 @@ from gossip_jax.runner.trainer.state import (
     Scores,
     bytes_of_mean,
 )
+from gossip_jax.runner.trainer.setup import Setup, count_traffic, init_arguments
+from gossip_jax.runner.trainer.update import measurements
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.packing import digest
 from gossip_jax.runner.util.spelling import flag
@@ -309,13 +304,13 @@ def require_means(
     task, examples = config.task.own(), max(setup.validation, setup.test, key=data.number_of)
     is_batched = data.number_of(examples) > task.eval_batch_size > 1
     if is_batched and not inspection.is_loss_declared_score(task):
-        check = grouping.means_among_sums if task.finish else grouping.dependent_scores
+        check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
         found = check(
             setup.program,
             model(),
             examples,
             seed,
-            grouping.share_of(setup.group.rank, setup.group.size),
+            batch_dependence.share_of(setup.group.rank, setup.group.size),
         )
     every = setup.group.barrier("the check of the scores", found)
     if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):

@@ -19,17 +19,19 @@ from jaxtyping import PyTree
 from gossip_jax.runner.tasks import data, sources
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.trainer import capacity, layout, optimizer, plan, resident
-from gossip_jax.runner.trainer.capacity import num_bytes
-from gossip_jax.runner.trainer.participation import sampled
-from gossip_jax.runner.trainer.read_ahead import Key, ReadAhead
-from gossip_jax.runner.trainer.readings import Reading, Readings
-from gossip_jax.runner.trainer.resident import Indexed, Rows
-from gossip_jax.runner.trainer.results import DATA
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.data.read_ahead import Key, ReadAhead
+from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
+from gossip_jax.runner.trainer.devices import capacity, layout, resident
+from gossip_jax.runner.trainer.devices.capacity import num_bytes
+from gossip_jax.runner.trainer.devices.resident import Indexed, Rows
+from gossip_jax.runner.trainer.programs.participation import sampled
+from gossip_jax.runner.trainer.progress.results import DATA
+from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Progress, Shares
-from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared, Traced
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
+from gossip_jax.runner.trainer.update import optimizer
+from gossip_jax.runner.trainer.update.step import FROZEN, WORKERS, Shared, Traced
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.spelling import flag
 

@@ -20,29 +20,22 @@ import numpy as np
 
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
-from gossip_jax.runner.trainer import (
-    balance,
-    corrections,
-    evaluation,
-    exchanges,
-    layout,
-    participation,
-    plan,
-    run_groups,
-    statistics,
-)
+from gossip_jax.runner.trainer import evaluation, plan, run_groups
 from gossip_jax.runner.trainer.compiler import Arguments, Compiler
-from gossip_jax.runner.trainer.exchange_state import InFlight
+from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.devices.process_group import Polls, Wish
 from gossip_jax.runner.trainer.feed import Feed, stack
-from gossip_jax.runner.trainer.group import Polls, Wish
-from gossip_jax.runner.trainer.results import COMPUTING, DATA
+from gossip_jax.runner.trainer.options import balance, corrections, exchanges
+from gossip_jax.runner.trainer.programs import participation, statistics
+from gossip_jax.runner.trainer.progress.exchange_state import InFlight
+from gossip_jax.runner.trainer.progress.results import COMPUTING, DATA
+from gossip_jax.runner.trainer.progress.state import Epoch, EpochLoss, Progress, WorkerLoss
+from gossip_jax.runner.trainer.progress.timesheet import Work
 from gossip_jax.runner.trainer.setup import Setup, infinite
-from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress, WorkerLoss
-from gossip_jax.runner.trainer.step import Column, Tally
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps
 from gossip_jax.runner.trainer.steps.observed import Observed
-from gossip_jax.runner.trainer.timesheet import Work
+from gossip_jax.runner.trainer.update.step import Column, Tally
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic

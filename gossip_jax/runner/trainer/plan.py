@@ -18,10 +18,10 @@ from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config import Resolved, gain
 from gossip_jax.runner.config.schedules import without_one_way_edges
-from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.programs.participation import sampled
+from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
-from gossip_jax.runner.trainer.state import Progress, Shares
-from gossip_jax.runner.trainer.traces import signature
+from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round

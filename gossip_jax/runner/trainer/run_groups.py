@@ -19,13 +19,15 @@ from gossip_jax._base import axis
 from gossip_jax._training import metrics
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import capacity, evaluation, plan, resident, scoring
+from gossip_jax.runner.trainer import evaluation, plan
+from gossip_jax.runner.trainer.devices import capacity, resident
+from gossip_jax.runner.trainer.devices.resident import Rows
 from gossip_jax.runner.trainer.evaluation import Evaluated
-from gossip_jax.runner.trainer.resident import Rows
-from gossip_jax.runner.trainer.scoring import Model, Scored
+from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.programs.scoring import Model, Scored
+from gossip_jax.runner.trainer.progress.state import MeanReplica, Progress, Scores
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import MeanReplica, Progress, Scores
-from gossip_jax.runner.trainer.traces import signature
+from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
 
 _MAY_DIFFER = {

@@ -14,32 +14,25 @@ import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config import Resolved, outer
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
-from gossip_jax.runner.trainer import (
-    capacity,
-    columns,
-    inspection,
-    measurements,
-    optimizer,
-    outer_defaults,
-    randomness,
-    shared_state,
-    statistics,
-    usage,
-)
-from gossip_jax.runner.trainer.batches import Batches
+from gossip_jax.runner.trainer.checks import inspection, used_columns
+from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.control import Control
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.trainer.identity import Identity
-from gossip_jax.runner.trainer.participation import sampled
-from gossip_jax.runner.trainer.program import Program, Programs
-from gossip_jax.runner.trainer.resident import Resident
-from gossip_jax.runner.trainer.state import Bill, Progress, Shares
-from gossip_jax.runner.trainer.step import FROZEN
-from gossip_jax.runner.trainer.timesheet import Timesheet
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.devices import capacity
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.devices.resident import Resident
+from gossip_jax.runner.trainer.programs import statistics
+from gossip_jax.runner.trainer.programs.participation import sampled
+from gossip_jax.runner.trainer.programs.program import Program, Programs
+from gossip_jax.runner.trainer.progress.state import Bill, Progress, Shares
+from gossip_jax.runner.trainer.progress.timesheet import Timesheet
+from gossip_jax.runner.trainer.tracing import worker_keys
+from gossip_jax.runner.trainer.update import measurements, optimizer, optimizer_needs, shared_state
+from gossip_jax.runner.trainer.update.step import FROZEN
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
@@ -200,7 +193,7 @@ def set_up(
     inspection.check_options(config, key)
     programs = programs or Programs(dataset, group)
     batches = programs.batches(config, group.local_workers(settings.workers)[0])
-    config = outer_defaults.with_derived(config, batches.num_steps, group)
+    config = with_derived(config, batches.num_steps, group)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     present = config.of_workers(len(workers))
     program_for = functools.partial(programs, present, batches.updates_per_epoch)
@@ -254,6 +247,17 @@ def set_up(
         capacity.require_fit(state, program.placement, program.frozen, setup.host)
     jax.eval_shape(measurements.reported, setup.worker_state.opt_state)
     return setup
+
+
+def with_derived(config: Resolved, num_steps: int, group: ProcessGroup) -> Resolved:
+    """Returns the settings with the outer optimizer's defaults. All processes must call it."""
+    if not (names := (*outer.open_defaults(config),) or config["derived_defaults"]):
+        return config
+    # A process that joins a run takes the run's values, since the run may have been extended.
+    every = group.barrier("the outer optimizer's defaults", config.select(names))
+    stored = next((values for values in every if None not in values.values()), None)
+    values = stored or outer.derive(config, num_steps)
+    return Resolved.unchecked(config, **values, derived_defaults=names)
 
 
 def _count_examples(batches: Batches, num_workers: int, group: ProcessGroup) -> np.ndarray:
@@ -312,8 +316,8 @@ def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     """Traces a user's functions, and returns the setup with a program that suits them."""
     config, scored = setup.config, (setup.validation, setup.test)
     found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
-    setup.batches.require(columns.used(setup.program, setup.batches.batch, setup.test))
-    used = usage.find(config, setup.updates_per_epoch, found.params, found.loss)
+    setup.batches.require(used_columns.used(setup.program, setup.batches.batch, setup.test))
+    used = optimizer_needs.find(config, setup.updates_per_epoch, found.params, found.loss)
     program = program_for(used, found.values, found.shared)
     return setup._replace(
         program=program,
@@ -338,11 +342,11 @@ def initial_progress(setup: Setup) -> Progress:
     num_workers = setup.config.training.workers
     state = setup.program.init(*init_arguments(setup))
     if setup.own_keys:
-        placement, common = setup.program.placement, randomness.select(state, setup.own_keys)
-        own = placement.map(randomness.initial)(
+        placement, common = setup.program.placement, worker_keys.select(state, setup.own_keys)
+        own = placement.map(worker_keys.initial)(
             common, placement.scatter(np.array(setup.workers, np.int32))
         )
-        state = randomness.replaced(state, own)
+        state = worker_keys.replaced(state, own)
     lost = {worker: 1 for worker in range(num_workers) if worker not in setup.workers}
     shares = Shares.initial(setup.config) if setup.config.communication.balance else None
     return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost, shares=shares)

@@ -16,7 +16,7 @@ from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.asynchronous.timeline import timeline
 from gossip_jax.runner.asynchronous.worker import LocalTraining
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer.readings import Reading
+from gossip_jax.runner.trainer.data.read_digests import Reading
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.runner.asynchronous import line
 from tests.support.commands import PATIENCE, wait_for

@@ -21,8 +21,9 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import names_of
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.trainer import arguments, inspection
-from gossip_jax.runner.trainer.optimizer import make_optimizer
+from gossip_jax.runner.trainer.checks import inspection
+from gossip_jax.runner.trainer.update import factory_arguments
+from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.spelling import flag
 
@@ -130,7 +131,7 @@ def test_a_built_in_factory_loaded_as_an_own_one_gets_each_option_or_names_it(na
     while (found := configured(protocol=own, **settings))[0] is None:
         del settings[next(one for one in settings if f"{flag(one)} must be left out" in found[1])]
     config, _ = found
-    (line,) = arguments.describe(config)
+    (line,) = factory_arguments.describe(config)
     if "compressor" in settings:
         assert f"compressor=random_k({settings.pop('fraction')}" in line
     for option in settings.keys() - {"compressor", "delayed", "graph"}:

@@ -21,8 +21,8 @@ from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks.loading import Sources, syntax
-from gossip_jax.runner.trainer import arguments
-from gossip_jax.runner.trainer.optimizer import make_parts
+from gossip_jax.runner.trainer.update import factory_arguments
+from gossip_jax.runner.trainer.update.optimizer import make_parts
 from gossip_jax.spec import Spec
 from tests.support import own_methods
 
@@ -52,7 +52,7 @@ def half(fraction=0.5):
 
 
 def got(setting="protocol", **settings):
-    return arguments.of(resolve(Config(**settings)))[setting]
+    return factory_arguments.of(resolve(Config(**settings)))[setting]
 
 
 def rows(text):
@@ -82,7 +82,7 @@ def test_a_given_setting_reaches_the_factory_and_no_default_of_ours_does(setting
 def test_a_flag_reaches_the_factory_also_with_our_default_value():
     parsed = Config(protocol=mixing, nesterov=False)
     for flags, right in ((["--p", "1"], "True"), (["--no-nesterov"], "False")):
-        assert arguments.of(resolve(parsed.as_typed(flags)))["protocol"]["nesterov"] == right
+        assert factory_arguments.of(resolve(parsed.as_typed(flags)))["protocol"]["nesterov"] == right
 
 
 @pytest.mark.parametrize("protocol", ["choco", "diloco", "sparse_loco", gj.diloco])
@@ -102,7 +102,7 @@ def test_a_compressor_without_a_default_gets_that_of_the_protocol():
 def test_a_run_of_release_0_6_keeps_what_its_factory_got():
     stored = as_release_0_6_stored(resolve(Config(protocol=f"{HERE}:mixing", period=5)))
     config = resolve(from_stored(stored))
-    assert arguments.of(config)["protocol"]["period"] == "3"
+    assert factory_arguments.of(config)["protocol"]["period"] == "3"
     assert to_stored(config) == stored
 
 
@@ -123,7 +123,7 @@ def test_only_a_numeric_default_keeps_the_runs_learning_rate_from_a_factory(defa
     assert rates[-1] == (0.7 if is_numeric and not warmup else 0.25)
     decided = resolve(config.replace(protocol_args=["learning_rate=0.5"]))
     make_parts(decided.compiled(), decided.traced, 10)
-    assert (rates[-1], [*arguments.warnings(decided)]) == (0.5, [])
+    assert (rates[-1], [*factory_arguments.warnings(decided)]) == (0.5, [])
 
 
 def test_a_factorys_key_follows_the_seed_also_in_init():
@@ -153,7 +153,7 @@ def test_a_protocol_that_acts_between_synchronisations_cannot_claim_to_sample():
 @pytest.mark.parametrize("allows_dropout", [False, True])
 def test_dropout_gets_a_warning_unless_the_spec_allows_it(allows_dropout):
     config = Config(protocol=Spec(factory=mixing, allows_dropout=allows_dropout), drop_rate=0.1)
-    assert ("--drop-rate" in "".join(arguments.warnings(resolve(config)))) != allows_dropout
+    assert ("--drop-rate" in "".join(factory_arguments.warnings(resolve(config)))) != allows_dropout
 
 
 @pytest.mark.slow
@@ -183,7 +183,7 @@ def test_a_row_adds_to_the_shared_arguments_and_names_what_it_does_not_get():
         C = { protocol = "choco", compressor = "HERE:half", bits = 2 }
     """
     own, plain, compressed = rows(text)
-    assert [arguments.of(own.at(one).config)["protocol"] for one in own.choices] == [
+    assert [factory_arguments.of(own.at(one).config)["protocol"] for one in own.choices] == [
         {"rate": rate, "period": "10", "momentum": "0.5"} for rate in ("0.5", "1.0")
     ]
     common = "without an effect in any row: width"

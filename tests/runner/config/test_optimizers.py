@@ -15,9 +15,9 @@ import gossip_jax as gj
 from gossip_jax.runner.config import Config, optimizers, resolve, typed
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.trainer.optimizer import make_optimizer
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from gossip_jax.schedules.rounds import silent_round
 from tests.support.trainer import set_up
 

@@ -7,8 +7,8 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner.config import Config, resolve, to_stored
 from gossip_jax.runner.storage.migrations.settings import kept_defaults, upgrade
-from gossip_jax.runner.trainer.group import ProcessGroup
-from gossip_jax.runner.trainer.outer_defaults import with_derived
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
+from gossip_jax.runner.trainer.setup import with_derived
 from tests.support.regression import TASK, configured, set_up
 
 OUTER = ("outer_momentum", "outer_learning_rate")

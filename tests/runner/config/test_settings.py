@@ -30,7 +30,7 @@ from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.schedules import traffic
 from gossip_jax.spec import Spec, communication_period, moving_rate
 from tests.support.cases import drawn, pairs, run, values
@@ -122,7 +122,9 @@ def test_every_option_of_a_protocol_is_a_setting_of_the_same_type_and_default(sp
     config = resolve(Config(protocol=spec.name))
     for option in spec.options:
         assert option.name in names_of("protocol")
-        if option.name != "gain":  # which is derived; see tests/runner/trainer/test_corrections.py
+        if (
+            option.name != "gain"
+        ):  # which is derived; see tests/runner/trainer/options/test_corrections.py
             assert config.protocol_options[option.name] == option.default_for(config.training.workers)
         for value in typing.get_args(option.kind) or [option.kind(1)]:
             assert typed(option.name, value) == value

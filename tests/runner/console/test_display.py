@@ -14,7 +14,7 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.run import display as console
 from gossip_jax.runner.run.display import EpochProgress
 from gossip_jax.runner.trainer import evaluation
-from gossip_jax.runner.trainer.state import Epoch
+from gossip_jax.runner.trainer.progress.state import Epoch
 
 
 class Clock:

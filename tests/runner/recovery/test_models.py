@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossip_jax.runner.storage.recovery import agreement
-from gossip_jax.runner.trainer.group import ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from tests.support.commands import PATIENCE
 
 WEIGHTS = np.random.default_rng(0).normal(size=(300, 200)).astype(np.float32)
@@ -61,7 +61,7 @@ def test_the_first_array_that_differs_is_named_in_all_processes(ours, theirs, wo
 
 
 def test_rounding_is_no_difference_however_many_messages_it_takes(monkeypatch):
-    monkeypatch.setattr("gossip_jax.runner.trainer.group._CHARACTERS", 32)
+    monkeypatch.setattr("gossip_jax.runner.trainer.devices.process_group._CHARACTERS", 32)
     same = [jax.random.key(0), np.zeros((0, 2)), 1.5]
     both = (with_last(one, -np.inf) for one in (WEIGHTS, np.nextafter(WEIGHTS, 9)))
     assert errors(*([one, *same] for one in both)) == {None}

@@ -29,12 +29,13 @@ from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.states import adopt
 from gossip_jax.runner.tasks.images.datasets import load
-from gossip_jax.runner.trainer import loop, program
+from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.loop import Loop
-from gossip_jax.runner.trainer.optimizer import make_optimizer
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs import program
+from gossip_jax.runner.trainer.programs.program import Programs
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.spec._delayed import InFlight
 from tests.support.stored import state_at

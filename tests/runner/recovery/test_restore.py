@@ -12,8 +12,8 @@ from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
-from gossip_jax.runner.trainer.exchange_state import InFlight
-from gossip_jax.runner.trainer.state import EpochLoss, Shares
+from gossip_jax.runner.trainer.progress.exchange_state import InFlight
+from gossip_jax.runner.trainer.progress.state import EpochLoss, Shares
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from tests.support.trainer import set_up

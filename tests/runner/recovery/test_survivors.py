@@ -15,7 +15,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.schedules import make_graph
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.setup import count_traffic, initial_progress
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import initiated

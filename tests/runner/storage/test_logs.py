@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from gossip_jax.runner.storage import logs
-from gossip_jax.runner.trainer.results import ACTIVITIES, EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.results import ACTIVITIES, EpochMetrics, Result
 
 RUN = ("--width", "8", "--epochs", "3", "--backend", "vmap", "--checkpoint-every", "1")
 TAGS = {

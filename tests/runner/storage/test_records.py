@@ -14,7 +14,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 from tests.support.fabricated import accuracy_of
 
 NAN = float("nan")

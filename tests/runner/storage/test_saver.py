@@ -11,7 +11,7 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.util.position import Position
 from tests.support.commands import PATIENCE

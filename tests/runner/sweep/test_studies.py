@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 from gossip_jax import cli, runner
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer.checks.identity import Identity
 from tests.support.regression import TASK, error
 
 slow = pytest.mark.slow

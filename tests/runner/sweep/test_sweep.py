@@ -30,10 +30,10 @@ from gossip_jax.runner.sweep.planned_run import PlannedRun, distinct
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.programs.program import Programs
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.progress.state import Epoch, Progress
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from tests.support.commands import wait_for
 from tests.support.fabricated import write_run

@@ -13,9 +13,10 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.trainer import accumulation, scoring
-from gossip_jax.runner.trainer.program import make_learner
+from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.programs.program import make_learner
 from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.runner.trainer.update import accumulation
 from tests.runner.test_own_task import SMALL, trained_params
 from tests.support import regression
 from tests.support.trainer import set_up

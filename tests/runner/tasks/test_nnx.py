@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 from gossip_jax import runner
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer.checks.identity import Identity
 from tests.support.commands import ROOT
 from tests.support.regression import set_up
 

@@ -15,9 +15,9 @@ from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks.images import datasets, models
 from gossip_jax.runner.trainer import evaluation
-from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.programs.program import Programs
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import Progress
 from tests.support.trainer import set_up as set_up_run
 
 

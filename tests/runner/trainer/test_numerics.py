@@ -19,7 +19,7 @@ from gossip_jax._training import training
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
-from gossip_jax.runner.trainer.results import Result
+from gossip_jax.runner.trainer.progress.results import Result
 from gossip_jax.runner.util import numerics
 from tests.library.test_peer_schedules import GOLDEN_PAIRING, GOLDEN_UNIFORM, GOLDEN_WEIGHTED, WEIGHTS
 from tests.support.fabricated import accuracy_of

@@ -24,10 +24,10 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.classification import classification
 from gossip_jax.runner.tasks.images.models import MLP
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.optimizer import make_optimizer
-from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.programs.program import Programs
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from tests.support.fabricated import accuracy_of
 from tests.support.trainer import set_up, shards_of
 

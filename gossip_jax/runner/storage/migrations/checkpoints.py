@@ -17,9 +17,9 @@ from gossip_jax.protocols.corrected_gossip import is_correction
 from gossip_jax.runner.config.gain import GAIN_TIMES_LAG
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer import plan
-from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
+from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Scheduled
+from gossip_jax.runner.trainer.progress.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.util.files import utf8_path
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic

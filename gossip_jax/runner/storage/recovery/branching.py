@@ -21,9 +21,10 @@ from gossip_jax.runner.storage.leaves import Arrays
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS
 from gossip_jax.runner.storage.recovery import agreement, optimizer_state
 from gossip_jax.runner.storage.recovery.source import Source
-from gossip_jax.runner.trainer import layout, randomness
+from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.tracing import worker_keys
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
@@ -78,8 +79,8 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
         arrays |= {name: stored[worker][old].astype(arrays[name].dtype) for name, old in names.items()}
         state = leaves.to_tree(arrays, setup.worker_state)
         continued = {*names, *_of_model(sample)} if worker in keepers else set[str]()
-        copied = randomness.select(state, setup.own_keys - continued)
-        started[worker] = randomness.replaced(state, randomness.derived(copied, worker))
+        copied = worker_keys.select(state, setup.own_keys - continued)
+        started[worker] = worker_keys.replaced(state, worker_keys.derived(copied, worker))
     note = {
         "folder": source.folder,
         "replicas": "own" if keeps_replicas else "mean",

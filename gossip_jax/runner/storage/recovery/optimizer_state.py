@@ -19,11 +19,11 @@ from jax.tree_util import keystr
 from jaxtyping import PyTree
 
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.trainer import optimizer, usage
-from gossip_jax.runner.trainer.optimizer import Optimizer, nodes_of
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.step import Apart, Trained
-from gossip_jax.runner.trainer.traces import Trace
+from gossip_jax.runner.trainer.tracing.traces import Trace
+from gossip_jax.runner.trainer.update import optimizer, optimizer_needs
+from gossip_jax.runner.trainer.update.optimizer import Optimizer, nodes_of
+from gossip_jax.runner.trainer.update.step import Apart, Trained
 from gossip_jax.schedules.rounds import silent_round
 
 # Their counts do more than correct a bias, but they hold no learning rate.
@@ -56,7 +56,7 @@ def divided(setup: Setup) -> Divided:
 
     def made(value: Array) -> Optimizer:
         arguments = step.config, setup.config.traced, step.updates_per_epoch, None, step.usage
-        return optimizer.make_optimizer(*arguments, usage.stand_ins(value), _alone)
+        return optimizer.make_optimizer(*arguments, optimizer_needs.stand_ins(value), _alone)
 
     def update(value: Array, count: Array, params: PyTree, grads: PyTree, state: PyTree) -> PyTree:
         return made(value).update(grads, state, params, round=silent_round(1, count))

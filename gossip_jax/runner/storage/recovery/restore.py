@@ -18,9 +18,9 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.recovery import agreement, branching, extension, history, snapshots
 from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
-from gossip_jax.runner.trainer import corrections
+from gossip_jax.runner.trainer.options import corrections
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position

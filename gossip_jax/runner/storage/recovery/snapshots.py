@@ -12,7 +12,7 @@ from typing import Any
 from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position

@@ -28,10 +28,10 @@ from gossip_jax.runner.storage.recovery.history import Part
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer.data_identity import OF_THE_ORDER
-from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.trainer.identity import Identity
-from gossip_jax.runner.trainer.order import has_epochs
+from gossip_jax.runner.trainer.checks.data_identity import OF_THE_ORDER
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.data.order import has_epochs
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import brief, exists, sync, write_atomically
 from gossip_jax.runner.util.messages import log

@@ -17,12 +17,12 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
 from gossip_jax._training.workers import Mapped
-from gossip_jax.runner.trainer.accumulation import Gradient, wide_dtype
-from gossip_jax.runner.trainer.capacity import Memory, on_device
-from gossip_jax.runner.trainer.resident import Indexed
-from gossip_jax.runner.trainer.step import OVER_RUNS, Shared, Step, Tally
+from gossip_jax.runner.trainer.devices.capacity import Memory, on_device
+from gossip_jax.runner.trainer.devices.resident import Indexed
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
-from gossip_jax.runner.trainer.traces import Keep
+from gossip_jax.runner.trainer.tracing.traces import Keep
+from gossip_jax.runner.trainer.update.accumulation import Gradient, wide_dtype
+from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.util import awake, xla
 
 

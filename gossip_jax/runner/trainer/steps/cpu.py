@@ -13,10 +13,10 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.trainer.accumulation import Gradient
-from gossip_jax.runner.trainer.step import OVER_RUNS, Shared, Tally, trained_params
 from gossip_jax.runner.trainer.steps.compiled import Split
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
+from gossip_jax.runner.trainer.update.accumulation import Gradient
+from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Tally, trained_params
 
 _LEAST_BYTES = 2**20  # of a gradient's memory; smaller ones may wait in the queue together
 

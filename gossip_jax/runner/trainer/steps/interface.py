@@ -6,9 +6,9 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.trainer import exchange_state
-from gossip_jax.runner.trainer.state import Shares
-from gossip_jax.runner.trainer.step import Shared, Tally
+from gossip_jax.runner.trainer.progress import exchange_state
+from gossip_jax.runner.trainer.progress.state import Shares
+from gossip_jax.runner.trainer.update.step import Shared, Tally
 
 
 class Carry(NamedTuple):

@@ -19,10 +19,10 @@ import jax
 from jax import Array
 
 from gossip_jax._base import axis
-from gossip_jax.runner.trainer.results import COMPUTING
+from gossip_jax.runner.trainer.progress.results import COMPUTING
+from gossip_jax.runner.trainer.progress.timesheet import Timesheet
 from gossip_jax.runner.trainer.steps.compiled import Compiled, Split
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Wrapper
-from gossip_jax.runner.trainer.timesheet import Timesheet
 from gossip_jax.runner.util import awake
 
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from gossip_jax.runner.trainer.traces import equations
+from gossip_jax.runner.trainer.tracing.traces import equations
 
 _LIGHT_OPERATIONS = 2**24  # of one worker's forward pass: its step takes about a millisecond on a core
 _LIGHT_STATE = 2**22  # bytes that a conditional can copy in negligible time

@@ -1,0 +1,123 @@
+"""Finds scores that would come out wrong when the results of several batches are combined.
+
+Without `finish`, a score must be a mean over examples; with it, a sum. A metric that `is_in_batch` is
+exempt.
+
+If two batches exchange half of their examples, the total of a mean stays the same. One of the two holds
+copies of a single example, since F1 or a root would differ too little between two random batches. Each
+example keeps its row and the compiled program, so only the last reductions round differently.
+"""
+
+from collections.abc import Iterable
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.programs.program import Program
+from gossip_jax.runner.trainer.programs.scoring import Model
+
+_SAMPLED_BATCHES = 8  # spread over the set, which may be ordered by class
+_COPIED = range(4)  # the rows of the sample
+_NEGLIGIBLE = 1e-4  # relative; a smaller difference needs no estimate of the rounding
+_MARGIN = 2  # on that estimate
+
+
+def share_of(rank: int, num_processes: int) -> range:
+    """Returns the rows that one process copies, if several divide a check."""
+    return _COPIED[rank % len(_COPIED) :: num_processes]
+
+
+def dependent_scores(
+    program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
+) -> list[str]:
+    """Returns the names of the scores that depend on the grouping of several batches of examples."""
+    sample, last_size = _sample(program, examples, seed)
+    rows = np.arange(data.number_of(sample))
+    copies, is_first_half = (
+        [np.full_like(rows, row) for row in _within(copied, len(rows))],
+        rows < len(rows) // 2,
+    )
+    mixed = [np.where(side, rows, one) for side in (is_first_half, ~is_first_half) for one in copies]
+    fewer = [one[:last_size] for one in copies if last_size < len(rows)]
+    batches = [data.take(sample, one) for one in (rows, *copies, *mixed, *fewer)]
+    sums, count = program.scorer.of_each(model, batches), len(copies)
+    is_dependent = np.zeros(sums.shape[1] - 1, bool)
+    for row in range(count):
+        four = [0, *range(1 + row, 1 + 3 * count, count)]
+        roundings = (program.scorer.rounding(model, batches[index])[:-1] for index in four)
+        is_dependent |= _changes_by_exchange(sums[four, :-1], roundings)
+    if fewer:
+        means = sums[:, :-1] / np.where(sums[:, -1:], sums[:, -1:], 1)
+        is_dependent |= _is_sum(means[1 : 1 + count], means[-count:], last_size / len(rows))
+    metrics = scoring.recorded(program.scorer.metrics, _shapes_of_score(program, sample))
+    names = (one.name for one, found in zip(metrics, is_dependent, strict=True) if found)
+    return [name for name in names if name not in _in_batch(program)]
+
+
+def means_among_sums(
+    program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
+) -> list[str]:
+    """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
+    if _in_batch(program):  # it is unknown from which of the sums `finish` computes those
+        return []
+    sample, last_size = _sample(program, examples, seed)
+    size = data.number_of(sample)
+    fewer = last_size if last_size <= 0.9 * size else size // 2  # the first needs no further program
+    copies = (np.full(count, row) for count in (size, fewer) for row in _within(copied, size))
+    full, part = np.split(program.scorer.of_each(model, [data.take(sample, one) for one in copies]), 2)
+    is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
+    is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
+    by_path = jax.tree.leaves_with_path(scoring.totals_of(is_mean, _shapes_of_score(program, sample)))
+    return [f"score{jax.tree_util.keystr(path)}" for path, found in by_path if found.any()]
+
+
+def _in_batch(program: Program) -> set[str]:
+    return {one.name for one in program.step.config.task.own().metrics if one.is_in_batch}
+
+
+def _within(rows: range, size: int) -> set[int]:
+    return {row % size for row in rows}
+
+
+def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]:
+    """Returns a full batch of random examples, and the size of the last batch of the set."""
+    batches = scoring.batches_of(program.learner(program.frozen), examples)
+    spread = np.unique(np.linspace(0, len(batches) - 1, _SAMPLED_BATCHES).astype(int))
+    read = (data.read(batches[index]) for index in spread)
+    pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *read)
+    chosen = np.random.default_rng(seed).permutation(data.number_of(pool))[: data.number_of(batches[0])]
+    return data.take(pool, chosen), data.number_of(batches[-1])
+
+
+def _shapes_of_score(program: Program, batch: PyTree) -> PyTree:
+    return program.trace("score", *program.initial_model.result, batch).result
+
+
+def _changes_by_exchange(totals: np.ndarray, roundings: Iterable[np.ndarray]) -> np.ndarray:
+    """Returns whether each score's total changes if two batches exchange halves.
+
+    Args:
+      totals: [4, scores], of the sample, the copies, and the two batches after the exchange.
+      roundings: a bound on the error of each of those rows. It is read only if a total has changed.
+    """
+    with np.errstate(invalid="ignore"):
+        change = np.abs(totals[0] + totals[1] - totals[2] - totals[3])
+    differs = change > _NEGLIGIBLE * np.abs(totals).sum(axis=0)
+    if differs.any():
+        differs &= change > _MARGIN * sum(roundings)
+    # A mean that is finite on the sample is not 0 / 0 on some of its examples. It may overflow.
+    return differs | (np.isfinite(totals[0]) & np.isnan(totals[1:]).any(axis=0))
+
+
+def _is_sum(full: np.ndarray, part: np.ndarray, fraction: float) -> np.ndarray:
+    """Returns whether each score of some copies shrinks in proportion, given a fraction of the copies.
+
+    Another batch size needs another program, which may round each example differently. So a mere
+    difference would prove nothing.
+    """
+    is_proportional = np.isclose(part / fraction, full, rtol=_NEGLIGIBLE, atol=0).all(axis=0)
+    is_equal = np.isclose(part, full, rtol=100 * _NEGLIGIBLE, atol=0).all(axis=0)
+    return np.asarray(is_proportional & ~is_equal)

@@ -1,0 +1,209 @@
+"""The part of a run's identity that concerns a user's data and frozen parameters."""
+
+import functools
+import json
+from collections.abc import Callable, Hashable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import PyTree
+
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.tasks import custom, data, hashing, sketches
+from gossip_jax.runner.tasks.data import Dataset, LazyExamples
+from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.trainer.data import read_digests
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.data.read_digests import Reading
+from gossip_jax.runner.trainer.tracing.lowering import INCOMPLETE
+
+FROZEN = "frozen parameters"
+
+OF_THE_ORDER = (
+    *("seed", "workers", "batch_size", "steps", "eval_every", "shuffle_intervals", "asynchronous"),
+    *("shards", "dirichlet_alpha", "train_examples", "validation_examples", "origin"),
+)
+"""The settings that decide what each worker reads, and which examples are held out."""
+
+
+class DataIdentity:
+    """Digests arrays whole, and a source or a stream by what is read from it. See `Identity`.
+
+    Attributes:
+      has_version: whether the user vouches for all that cannot be compared, by `Dataset.about`.
+      needs_readings: whether the run records what it reads, and is compared by reading that again.
+    """
+
+    def __init__(
+        self,
+        config: Resolved,
+        dataset: Dataset,
+        frozen: Callable[[], PyTree],
+        known: dict[Hashable, Any],
+        batches: Batches | None,
+    ):
+        self._config, self._dataset, self._frozen, self._known = config, dataset, frozen, known
+        self._batches, self._order = batches, (*config.select(OF_THE_ORDER).values(),)
+        # A built-in task has its own checksum, and so may a user.
+        self._has_checksum = not isinstance(dataset.about.get("sha256"), custom.Checksum)
+        self.has_version = self._has_checksum or "version" in dataset.about
+        self.needs_readings = isinstance(dataset.train, Stream | LazyExamples) and not self.has_version
+
+    @property
+    def batches(self) -> Batches:
+        """The run's batches. To compare arrays, they are not needed."""
+        self._batches = self._batches or Batches(self._config, self._dataset)
+        return self._batches
+
+    @property
+    def description(self) -> str | None:
+        """The digest of `Dataset.about`, or None if that has a checksum of its own."""
+        described = {name: one for name, one in self._dataset.about.items() if name != "sha256"}
+        return None if self._has_checksum else hashing.of_text(json.dumps(described, sort_keys=True))
+
+    def batch(self, size: int) -> PyTree:
+        """Returns the shapes of a training batch."""
+        if isinstance(self._dataset.train, Stream):
+            return data.batch_shapes(self._once("batch", lambda: self.batches.batch, self._order), size)
+        return data.batch_shapes(data.without_strings(self._dataset.train), size)
+
+    def parts(self) -> dict[str, str]:
+        """Returns the exact digest of each part."""
+        found = {name: self._digest(name) for name in self._sets}
+        train, shards = self._dataset.train, self._config.data.shards
+        if isinstance(train, Stream) and not self._has_checksum:
+            found["stream"] = "described" if self.has_version else self._as_read("read")
+        elif isinstance(train, LazyExamples) and not self._has_checksum:
+            found["training data"] = self._as_read(_shapes_of(train))
+            if train.redraws and self.has_version:  # no reading would show that
+                found["training data"] += " in passes"
+        elif shards != "iid" and not isinstance(train, Stream | LazyExamples):
+            found["shards"] = self._once("shards", self._classes, shards == "by_group")
+        return found
+
+    def sketches(self) -> dict[str, str]:
+        """Returns the sketches of the parts that rounding can change, as they are stored."""
+        names = (name for name, arrays in self._sets.items() if self._has_floats(arrays))
+        return {name: sketches.to_text(self._sketch(name)) for name in names}
+
+    def is_close(self, name: str, stored: str | None) -> bool | None:
+        """Returns whether a part whose digest differs has only other rounding than a stored sketch.
+
+        Returns None if the part is a source that differs between two readings.
+        """
+        if name not in self._sets:
+            return False
+        if stored is not None and sketches.are_close(sketches.from_text(stored), self._sketch(name)):
+            return True
+        if not isinstance(self._sets[name], LazyExamples) or self.has_version:
+            return False
+        return False if sketches.are_close(self._sketch(name), self._sketch_anew(name)) else None
+
+    def has_read(self, worker: int, reading: Reading) -> bool | None:
+        """Returns whether a worker would read the same again, or None if two readings differ.
+
+        Raises:
+          ValueError: the source or the stream fails.
+        """
+
+        def read() -> Sketch:
+            return read_digests.read_again(self.batches, worker, reading.sample())
+
+        def compare() -> bool | None:
+            if sketches.are_close(now := read(), reading.sketch):
+                return True
+            return False if sketches.are_close(now, read()) else None
+
+        return self._once("reading", compare, self._order, worker, reading)
+
+    def first_batches(self) -> str:
+        """Digests the first batch of each worker, if the run is compared by what it reads."""
+
+        def digest() -> str:
+            workers = range(self._config.training.workers if self.batches.is_repeatable else 0)
+            return hashing.of_arrays([self.batches.read(worker, np.ones(1, int)) for worker in workers])
+
+        return self._once("first batches", digest, self._order) if self.needs_readings else ""
+
+    @functools.cached_property
+    def _sets(self) -> dict[str, PyTree]:
+        """The parts that are digested before the run. The validation data may be None."""
+        dataset, found = self._dataset, dict[str, PyTree]({"validation data": None})
+        if not self._has_checksum:
+            found = {"validation data": dataset.validation, "test data": dataset.test}
+            is_source = isinstance(dataset.train, LazyExamples)
+            if not isinstance(dataset.train, Stream | LazyExamples):
+                found["training data"] = data.without_strings(dataset.train)
+            elif dataset.validation is None and is_source and not self.has_version:
+                found["validation data"] = self._once(
+                    "held out", lambda: self.batches.validation, self._order
+                )
+        return found | ({} if self._config.task.own().frozen is None else {FROZEN: self._frozen()})
+
+    def _digest(self, name: str) -> str:
+        examples = self._sets[name]
+        if not isinstance(examples, LazyExamples):
+            digest = self._once(name, lambda: hashing.of_arrays(examples))
+        elif self.has_version:
+            digest = _shapes_of(examples)
+        elif examples.is_repeatable:
+            digest = hashing.of_arrays(self._sketch(name).view(np.uint8))
+        else:
+            return INCOMPLETE
+        if name != "validation data":
+            return digest
+        return hashing.of_text(self._held_out if self._has_checksum else [digest, self._held_out])
+
+    @property
+    def _held_out(self) -> list[object]:
+        return [self._dataset.num_validation, self._dataset.scores_initial]
+
+    def _has_floats(self, examples: PyTree) -> bool:
+        if isinstance(examples, LazyExamples):
+            return examples.is_repeatable and not self.has_version and self._has_floats(examples.sample)
+        dtypes = (
+            jnp.result_type(leaf) if isinstance(leaf, jax.Array) else np.asarray(leaf).dtype
+            for leaf in jax.tree.leaves(examples)
+        )
+        return any(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes)
+
+    def _sketch(self, name: str) -> Sketch:
+        is_of_seed = name == "validation data" and self._dataset.validation is None
+        key = self._order if is_of_seed else None
+        return self._once(f"sketch of {name}", lambda: self._sketch_anew(name), key)
+
+    def _sketch_anew(self, name: str) -> Sketch:
+        examples = self._sets[name]
+        is_source = isinstance(examples, LazyExamples)
+        found = read_digests.of_held_out(examples) if is_source else sketches.of(examples)
+        return found + sketches.of(None, self._held_out) if name == "validation data" else found
+
+    def _as_read(self, digest: str) -> str:
+        """Returns the digest of the training data, apart from what the steps read."""
+        is_random = self.needs_readings and not self._once("is repeatable", self._is_repeatable)
+        return INCOMPLETE if is_random else digest
+
+    def _is_repeatable(self) -> bool:
+        train = self._dataset.train
+        return self.batches.is_repeatable if isinstance(train, Stream) else data.is_repeatable(train)
+
+    def _classes(self) -> str:
+        task = self._config.task
+        classify = task.groups if self._config.data.shards == "by_group" else task.labels
+        found = classify and classify(self._dataset.train)
+        if found is None:
+            return INCOMPLETE
+        return hashing.of_arrays(np.unique(found, return_inverse=True)[1])
+
+    def _once[T](self, name: str, make: Callable[[], T], *key: Hashable) -> T:
+        if (known := (name, self._config.source, *key)) not in self._known:
+            self._known[known] = make()
+        return self._known[known]
+
+
+def _shapes_of(examples: LazyExamples) -> str:
+    shapes = jax.tree.leaves(data.batch_shapes(examples, len(examples)))
+    return hashing.of_text([(one.dtype.name, one.shape) for one in shapes])

@@ -1,0 +1,223 @@
+"""Traces a user's task and the protocol before anything is written, for their errors and needs."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax._base import keys
+from gossip_jax.runner.config import Resolved, own
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.nnx import LossAsScore
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.programs.program import Program
+from gossip_jax.runner.trainer.tracing import worker_keys
+from gossip_jax.runner.trainer.tracing.loss_analysis import Effects, TracedLoss
+from gossip_jax.runner.trainer.tracing.traces import Trace, signature
+from gossip_jax.runner.trainer.update import optimizer
+from gossip_jax.runner.util import retracing
+from gossip_jax.runner.util.spelling import flag
+from gossip_jax.schedules.rounds import silent_round
+
+_passed = set[object]()  # the built-in protocols that have taken a step, with options and rounds
+
+
+class Findings(NamedTuple):
+    """What tracing tells about a task."""
+
+    params: PyTree  # their shapes
+    loss: jax.ShapeDtypeStruct
+    values: tuple[str, ...]  # the names of the loss's further values, sorted
+    sums: PyTree  # the shapes of the result of `score`
+    streams: frozenset[str]  # the paths in the model's state of the keys from which the loss draws
+    shared: tuple[int, ...]  # see `Step`
+    warnings: tuple[str, ...]
+
+
+def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
+    """Traces the task's functions for the shapes of a step's batch, and of the scored batches.
+
+    Raises:
+      ValueError: a function fails, or the scores would not be those of the exported model.
+    """
+    task, learner = config.task.own(), program.learner(program.frozen)
+    model = program.initial_model.result
+    with user_code("the gradient of the task's loss function"):
+        gradient = program.gradient(batch)
+    (loss, (_, values)), _ = gradient.result
+    scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
+    shapes = (data.batch_shapes(one, data.number_of(one)) for one in scored)
+    by_shape = {signature(one): one for one in shapes}
+    scores = [program.trace("score", *model, one).result for one in by_shape.values()]
+    sums = scores[0]
+    if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
+        raise ValueError(
+            "the task has a finish function, so its score function must return sums over a batch, "
+            "whose shapes do not depend on the number of examples"
+            if task.finish
+            else "the task's score function must return the same names for batches of any size"
+        )
+    if learner.finish is not None:  # for its errors
+        learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums))
+    first = len(jax.tree.leaves((program.frozen, model[0])))
+    traced, listed = TracedLoss(gradient, first), {metric.name for metric in task.metrics}
+    streams = traced.effects(()).streams if worker_keys.paths_of_keys(model[1]) else frozenset[str]()
+    shared = traced.drifting(streams) if _shares_state(config, program) else ()
+    if shared and config["share_statistics"] is None:
+        path = jax.tree_util.keystr(jax.tree.leaves_with_path(model[1])[shared[0]][0])
+        raise ValueError(
+            f"the task's loss reads state{path}, which depends on a worker's batch. Give "
+            f"{flag('share_statistics', True)} to average such state with the gradients, as a bias "
+            f"that balances experts needs; or {flag('share_statistics', False)} if it belongs to the "
+            f"worker's own examples, as a recurrent carry does"
+        )
+    warnings = list[str]()
+    if is_loss_default_score(task):
+        if isinstance(task.score, LossAsScore):
+            arguments = program.frozen, *model, next(iter(by_shape.values())), keys.run_key(0)
+            traced = TracedLoss(_in_evaluation_mode(task.score, *arguments), first)
+        warnings += _as_score(config, traced.effects(listed))
+    if config["optimizer"] == OWN and (task.stacked or task.outputs_first):
+        warnings.append(
+            "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
+            "only to a named one, as in Task(defaults={'optimizer': 'lamb'})"
+        )
+    return Findings(model[0], loss, (*sorted(values),), sums, streams, shared, (*warnings,))
+
+
+def is_loss_default_score(task: Task) -> bool:
+    """Returns whether the loss is scored because the user gave no score."""
+    return task.score is None or (isinstance(task.score, LossAsScore) and not task.score.is_declared)
+
+
+def is_loss_declared_score(task: Task) -> bool:
+    """Returns whether the user gave `score=loss`, and so accepts the loss as it is."""
+    return task.score == task.loss or (isinstance(task.score, LossAsScore) and task.score.is_declared)
+
+
+def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
+    """Returns the paths of the keys in a worker's state that must differ between workers."""
+    state, step = program.worker_state, program.step
+    found = {f".model_state{path}" for path in streams}
+    # Behind an all-reduce, other noise would make the replicas differ.
+    if (
+        paths := worker_keys.paths_of_keys(state.opt_state)
+    ) and not step.config.spec.averages_gradients:
+        init = step.parts(optimizer.placeholders(step.config))[1].join(optax.identity()).init
+        bound = jax.make_jaxpr(init, axis_env=[("workers", step.config["workers"])], return_shape=True)
+        with retracing.anew():
+            shared = worker_keys.paths_of_keys(bound(step.exchanged(state.params))[1])
+        # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
+        tails = tuple(path.partition("]")[2] or path for path in shared)
+        found |= {f".opt_state{path}" for path in paths if not path.endswith(tails)}
+    return frozenset(found)
+
+
+def _shares_state(config: Resolved, program: Program) -> bool:
+    """Returns whether the state that training reads may be averaged wherever the gradients are."""
+    is_wanted = config["strict_task"] and config["share_statistics"] is not False
+    return is_wanted and program.step.averages_until > 0 and config["workers"] > 1
+
+
+def _in_evaluation_mode(score: LossAsScore, *arguments: PyTree) -> Trace:
+    """Traces the loss of an NNX model as it is scored, in the form that `TracedLoss` takes."""
+
+    def loss(frozen: PyTree, params: PyTree, state: PyTree, batch: PyTree, key: Array) -> PyTree:
+        value, state, values = score.loss(params, batch, state, frozen, key)
+        return (value, (state, values)), None
+
+    return Trace(loss, *arguments)
+
+
+def _as_score(config: Resolved, effects: Effects) -> list[str]:
+    """Refuses a random or stateful loss as the score. An earlier release's run gets a warning."""
+    if effects.collects_statistics:
+        does = "collects statistics that it does not use, as batch norm does in training"
+    elif effects.is_random:
+        does = "draws random numbers, as dropout does in training"
+    elif effects.changes_state:
+        does = "changes state that it reads"
+    else:
+        return []
+    if config.task.own().score is not None:
+        does += ", even after model.eval()"
+    text = (
+        f"the task has no score, and its loss {does}: give it score=, a function that runs the model "
+        f"in evaluation mode, or score=loss if the loss is the right score as it is"
+    )
+    if config["strict_task"]:
+        raise ValueError(text)
+    return [text]
+
+
+def own_flags(config: Resolved) -> str:
+    """Returns the flags that put a user's code into the protocol; empty if there are none."""
+    return " ".join(
+        flag(one, config[one]) for one in ("protocol", "compressor") if own.is_own(config[one])
+    )
+
+
+def check_options(config: Resolved, key: Array) -> None:
+    """Raises ValueError if the protocol refuses its options or its rounds."""
+    round = jax.eval_shape(config.draw, key, 1)
+    config.spec.check(round, **config.protocol_options)  # in the program, α is traced
+    if own_flags(config):
+        return
+    config.spec.build(**config.protocol_options)  # which checks the ranges of all options
+    traced = config.spec.name, repr(config.select(config.spec.compiled)), signature(round)
+    if traced not in _passed:
+        _trace_protocol(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
+        _passed.add(traced)
+
+
+def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
+    """Traces a user's code for the shapes of one worker's parameters. Raises ValueError if it fails."""
+    what, drawn = own_flags(config), silent_round(config.training.workers, 1)
+    drawn = jax.jit(config.draw)(key, 1) if config.spec.needs_schedule else drawn
+    rounds = [drawn, drawn.replace(num_routes=range(1))] if config.spec.needs_schedule else [drawn]
+    for round in rounds if 0 in rounds[0].num_routes else rounds[:1]:
+        try:
+            with user_code("it"):
+                before, after = _trace_protocol(config, params, round)
+        except ValueError as error:
+            raise ValueError(f"{what} cannot take a step: {error}") from error
+        if signature(before) != signature(after):
+            raise ValueError(
+                f"{what}: update must return (updates, state) with the structure and the shapes that "
+                f"it got, and the same dtypes in the state"
+            )
+    stacked = jax.tree.map(lambda leaf: np.asarray(leaf)[None], rounds[0])
+    config.spec.count(stacked, params, **config.protocol_options)
+    if config.exchanges_apart:
+        protocol = config.spec.build(**config.protocol_options)
+        weights = config["worker_weights"]
+        is_weighted = weights == "examples" or (weights == "steps" and config["balance"])
+        if protocol.place != "after" or (is_weighted and not protocol.allows_weights):
+            raise ValueError(
+                f"{what}: can_overlap needs a protocol that goes after the optimizer, and "
+                f"{flag('worker_weights', 'equal')}, unless it is one of the library's"
+            )
+
+
+@retracing.anew()
+def _trace_protocol(config: Resolved, params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
+    """Returns the shapes of the parameters and the state, before and after a step."""
+    protocol = config.spec.join(optax.identity(), **optimizer.offered(config, lambda step: 1.0, None))
+
+    def step(params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
+        state = protocol.init(params)
+        updates, new_state = protocol.update(params, state, params, round=round)
+        return (params, state), (optax.apply_updates(params, updates), new_state)
+
+    stacked = jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct((round.num_workers, *leaf.shape), leaf.dtype), params
+    )
+    return jax.eval_shape(jax.vmap(step, in_axes=(0, None), axis_name="workers"), stacked, round)

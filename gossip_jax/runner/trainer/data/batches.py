@@ -1,0 +1,182 @@
+"""The batches of one seed on the host, whether the data is arrays, an indexed source or a stream."""
+
+import dataclasses
+import functools
+import math
+from typing import Any
+
+import jax
+import numpy as np
+from jax.tree_util import KeyPath
+from jaxtyping import PyTree
+
+from gossip_jax._base import keys
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.origin import Cursor
+from gossip_jax.runner.tasks import data, hashing, sketches, sources
+from gossip_jax.runner.tasks.data import Dataset, LazyExamples
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.shards import sizes_of
+from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.trainer.data.order import Order
+from gossip_jax.runner.trainer.data.partition import missing_validation, partition
+from gossip_jax.runner.trainer.devices.capacity import num_bytes
+
+# Runs store digests of their pieces, so a change to these makes their data count as changed.
+_PIECE_BYTES = 2**20  # unless a single step has more
+_STEPS_OF_STREAM, _STEPS_OF_SOURCE = 64, 8  # at most; a call of a stream may open a file
+
+
+class Batches:
+    """Reads each worker's batches. Steps are the worker's own, and count from 1.
+
+    A source or a stream is read in **pieces** of consecutive steps, which count from 0. The pieces
+    divide each epoch evenly, and depend neither on the devices nor on where the run pauses.
+
+    Attributes:
+      train: the training set: arrays, `LazyExamples` or a `Stream`.
+      shards: `shards[worker]` indexes the training set; None for a stream.
+      order: the order within the shards.
+      batch: the shapes of one worker's first batch.
+      missing_validation: see the function of that name.
+    """
+
+    def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
+        """Divides the data. `worker` is one whose stream this process can read. Raises ValueError."""
+        if cursor := config.cursor:  # the run's own seed would give another split and order
+            held_out = config["validation_examples"] or cursor.validation_examples
+            config = Resolved.unchecked(config, seed=cursor.seed, validation_examples=held_out)
+        self.settings, self._worker = config.training, worker
+        self._steps_before = cursor.steps if cursor else 0
+        key = keys.run_key(self.settings.seed)
+        parts = partition(config, dataset, key)
+        self.shards, self.validation, self.label_counts = parts[:3]
+        if cursor and cursor.resized:
+            self.shards, self.label_counts = _dealt(config, dataset, *cursor.resized), None
+        self.updates_per_epoch, self.warnings = parts.updates_per_epoch, parts.warnings
+        self._dataset, self._used = dataset, set[KeyPath]()
+        self.missing_validation = missing_validation(dataset)
+        self.is_streamed = isinstance(dataset.train, Stream)
+        self.is_in_memory = not (self.is_streamed or isinstance(dataset.train, LazyExamples))
+        self.train: Any = dataset.train if self.is_streamed else data.without_strings(dataset.train)
+        sizes = None if self.shards is None else sizes_of(self.shards)
+        self.order = Order(config, key, sizes, self.updates_per_epoch)
+        if self.is_streamed:
+            self._first = self._call(worker, range(1, 2))
+        examples = data.take(self._first, 0) if self.is_streamed else self.train
+        self.batch = data.batch_shapes(examples, self.settings.local_batch)
+
+    @property
+    def num_steps(self) -> int:
+        """The length of the run."""
+        return self.settings.steps or self.settings.epochs * self.updates_per_epoch
+
+    @functools.cached_property
+    def is_repeatable(self) -> bool:
+        """Whether a second reading gives the same. Random augmentation and one-pass streams do not."""
+        if not self.is_streamed:
+            return data.is_repeatable(self.train)
+        return _are_equal(self._first, self._call(self._worker, range(1, 2)))
+
+    def require(self, used: set[KeyPath]) -> None:
+        """Raises ValueError, now or when they are read, unless JAX can hold the task's columns."""
+        self._used = used
+        for name in ("train", "validation", "test"):
+            if isinstance(examples := getattr(self._dataset, name), LazyExamples):
+                examples.require(used)
+            elif isinstance(examples, Stream):
+                sources.require_32_bits(self._first, used, "the task's stream", range(1, 2), "step")
+            elif examples is not None:
+                indices = range(data.number_of(examples))
+                sources.require_32_bits(examples, used, f"the {name} set", indices)
+
+    def read(self, worker: int, steps: np.ndarray) -> PyTree:
+        """Returns arrays [steps, B, ...], for ascending steps of one epoch.
+
+        Raises:
+          ValueError: the task's source or stream failed.
+        """
+        if self.is_streamed and not self.settings.shuffle_intervals:
+            return self._call(worker, range(int(steps[0]), int(steps[-1]) + 1))
+        passes, places = self.order.visits(worker, steps)
+        if self.shards is None:
+            epoch = self._call(worker, self.order.steps_of(self.order.epoch_of(steps[0])))
+            return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[places], epoch)
+        indices = self.shards[worker][places] + (0 if self.is_in_memory else passes * len(self.train))
+        examples = data.read(data.take(self.train, indices.ravel()))
+        return jax.tree.map(lambda leaf: leaf.reshape(*places.shape, *leaf.shape[1:]), examples)
+
+    def read_piece(self, worker: int, piece: int) -> PyTree:
+        """Like `read`, for the steps of a piece."""
+        return self.read(worker, np.array(self.steps_of(piece)))
+
+    def sketch(self, piece: int, batches: PyTree) -> sketches.Sketch:
+        """Returns the sketch of a piece's batches."""
+        return sketches.of(batches, self.steps_of(piece).start)
+
+    def piece_of(self, steps: np.ndarray | int) -> np.ndarray:
+        """Returns the piece that holds each step."""
+        epochs, within = np.divmod(np.asarray(steps, np.int64) - 1, self.order.interval)
+        return epochs * self._pieces_per_epoch + within * self._pieces_per_epoch // self.order.interval
+
+    def steps_of(self, piece: int) -> range:
+        """Returns the steps of a piece."""
+        (epoch, index), count = divmod(piece, self._pieces_per_epoch), self._pieces_per_epoch
+        start, stop = (-(-one * self.order.interval // count) for one in (index, index + 1))
+        return self.order.steps_of(epoch + 1)[start:stop]
+
+    @property
+    def piece_bytes(self) -> int:
+        """The size of one worker's piece."""
+        return num_bytes(self.batch) * len(self.steps_of(0))
+
+    @functools.cached_property
+    def _pieces_per_epoch(self) -> int:
+        most = _STEPS_OF_STREAM if self.is_streamed else _STEPS_OF_SOURCE
+        length = min(max(_PIECE_BYTES // max(num_bytes(self.batch), 1), 1), most)
+        count = math.ceil(self.order.interval / length)
+        if count > 1 and self.is_streamed and self._needs_whole_epochs(max(length, 2)):
+            return 1
+        return count
+
+    def _needs_whole_epochs(self, length: int) -> bool:
+        """Returns whether the stream's batches depend on how the steps are divided into calls.
+
+        A stream may seed a generator with the first step of a call, or pad to its longest example.
+        """
+        if self.settings.shuffle_intervals or not self.is_repeatable:
+            return self.settings.shuffle_intervals
+        steps = self.order.steps_of(1)[:length]
+        together = self._call(self._worker, steps)
+        first, last = (data.take(together, one) for one in (slice(1), slice(-1, None)))
+        return not (
+            _are_equal(first, self._first) and _are_equal(last, self._call(self._worker, steps[-1:]))
+        )
+
+    def _call(self, worker: int, steps: range) -> PyTree:
+        settings, shape = self.settings, (len(steps), self.settings.local_batch)
+        with user_code("the task's stream"):
+            first = self._steps_before + steps.start
+            batches = self.train.batches(worker, settings.workers, first, *shape, settings.seed)
+            batches = jax.tree.map(np.array, batches)  # copies, since a stream may reuse its buffers
+        for leaf in jax.tree.leaves(batches):
+            if leaf.shape[:2] != shape:
+                raise ValueError(
+                    f"the task's stream must return arrays [num_steps, batch_size, ...], here "
+                    f"{shape}; got {leaf.shape}"
+                )
+        sources.require_32_bits(batches, self._used, "the task's stream", steps, "step")
+        return batches
+
+
+def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> np.ndarray:
+    """Returns the shards with which a run continues the order of another number of workers."""
+    origin = dataclasses.replace(config["origin"], cursor=cursor)
+    earlier = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)
+    before = Batches(earlier, dataset)
+    assert before.shards is not None
+    return before.order.dealt(before.shards, config.training.workers)
+
+
+def _are_equal(one: PyTree, other: PyTree) -> bool:
+    return hashing.of_arrays(one) == hashing.of_arrays(other)

@@ -1,0 +1,152 @@
+"""Reads a source or a stream a few blocks ahead of the steps, and digests what the steps have used.
+
+It reads in pieces: a piece is one worker's batches for some consecutive steps. The digests let a
+resumed run find out whether its data has changed.
+
+The user's code may be bound to the thread that created it, as a database connection is. So the calling
+thread reads, and the steps run in a new thread.
+"""
+
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from jaxtyping import PyTree
+
+from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.tasks.sources import ReadingStopped
+from gossip_jax.runner.trainer.data import read_digests
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
+from gossip_jax.runner.util import xla
+
+
+class Key(NamedTuple):
+    """Identifies a piece. `Batches.piece_of` numbers a worker's pieces."""
+
+    seed: int  # the index of the run among those that train together
+    worker: int
+    piece: int
+
+
+class _Piece(NamedTuple):
+    batches: PyTree = None
+    sketch: Sketch | None = None
+    error: ValueError | None = None  # of reading; it is raised only if a step needs this piece
+
+
+class ReadAhead:
+    """Holds the pieces that the next steps need.
+
+    Args:
+      batches: the data of each run.
+      is_digested: whether to record what the workers read.
+
+    Attributes:
+      readings: each run's digests, up to the steps that `advance` was last given.
+    """
+
+    def __init__(self, batches: Sequence[Batches], is_digested: bool):
+        self._batches, self._is_digested = batches, is_digested
+        self.readings: list[Readings] = [{} for _ in batches]
+        self._pieces: dict[Key, _Piece] = {}
+        self._wanted: list[Key] = []  # still to be read ahead; the next one is the last
+        self._needed: list[Key] = []  # a thread is waiting for these, so they are read first
+        self._changed, self._is_serving = threading.Condition(), False
+        self._reader = threading.current_thread()
+
+    def advance(self, steps_done: Mapping[int, int], wanted: Iterable[Key]) -> None:
+        """Adds the pieces that the steps have begun to the digests, and sets what to read next.
+
+        Args:
+          steps_done: the number of steps that each worker has taken.
+          wanted: the pieces of the next steps, in order. All other pieces are freed.
+        """
+        with self._changed:
+            for key in sorted(self._pieces) if self._is_digested else ():
+                (seed, worker, number), piece = key, self._pieces[key]
+                batches, before = self._batches[seed], self.readings[seed]
+                if piece.error is None and batches.steps_of(number).start <= steps_done[worker]:
+                    reading = before.get(worker, Reading()).with_piece(batches, number, piece.sketch)
+                    self.readings[seed] = {**before, worker: reading}
+            wanted = [*wanted]
+            self._pieces = {key: self._pieces[key] for key in wanted if key in self._pieces}
+            self._wanted = [key for key in reversed(wanted) if key not in self._pieces]
+            self._changed.notify_all()
+
+    def get(self, key: Key) -> PyTree:
+        """Returns the batches of a piece, and waits for them if necessary.
+
+        Raises:
+          ValueError: the task's source or stream failed.
+          ReadingStopped: the piece will not be read.
+        """
+        if threading.current_thread() is self._reader:
+            self._read(key)
+        with self._changed:
+            while key not in self._pieces:
+                if not self._is_serving:
+                    raise ReadingStopped
+                self._needed.append(key)
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: key not in self._needed or not self._is_serving)
+            piece = self._pieces[key]
+        if piece.error is not None:
+            raise piece.error
+        return piece.batches
+
+    def serve[T](
+        self, take_steps: Callable[[], T], stopped: threading.Event, must_stop: Callable[[], bool]
+    ) -> T:
+        """Calls `take_steps` in a new thread, reads until it has ended, and returns its result.
+
+        Args:
+          take_steps: runs the steps, which call `get`.
+          stopped: is set when the steps are about to end. An error in this thread sets it too.
+          must_stop: returns whether a stop was requested. After that, or once `stopped` is set, only
+            the pieces that the steps are waiting for are read.
+        """
+        self._is_serving = True
+        with ThreadPoolExecutor(1) as thread:
+            steps = thread.submit(xla.as_here(take_steps))
+            steps.add_done_callback(lambda _: self._stop_serving())
+            try:
+                while key := self._next(lambda: stopped.is_set() or must_stop()):
+                    self._read(key)
+            except ReadingStopped:  # the steps end when they need a further piece, if not before
+                self._stop_serving()
+            except BaseException:
+                stopped.set()
+                self._stop_serving()
+                raise
+            return steps.result()
+
+    def _stop_serving(self) -> None:
+        with self._changed:
+            self._is_serving, self._needed = False, []
+            self._changed.notify_all()
+
+    def _next(self, is_stopping: Callable[[], bool]) -> Key | None:
+        """Waits for a piece to read. Returns None when the steps have ended."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: not self._is_serving or self._needed or (self._wanted and not is_stopping())
+            )
+            if not self._is_serving:
+                return None
+            return self._needed[0] if self._needed else self._wanted.pop()
+
+    def _read(self, key: Key) -> None:
+        if (piece := self._pieces.get(key)) is None:
+            batches = self._batches[key.seed]
+            try:
+                found = batches.read_piece(key.worker, key.piece)
+                sketch = read_digests.sampled(batches, key.piece, found) if self._is_digested else None
+                piece = _Piece(found, sketch)
+            except ValueError as error:
+                piece = _Piece(error=error)
+        with self._changed:
+            self._pieces[key] = piece
+            self._needed = [one for one in self._needed if one != key]
+            self._changed.notify_all()

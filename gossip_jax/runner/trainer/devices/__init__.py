@@ -1,0 +1,1 @@
+"""Knows the processes, their devices and their memory."""

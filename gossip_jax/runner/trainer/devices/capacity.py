@@ -1,0 +1,327 @@
+"""Refuses a run that cannot fit in memory: first by its shapes, then by the compiler's figure."""
+
+import contextlib
+import math
+import os
+import zlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import jax
+from jaxtyping import PyTree
+from rich.filesize import decimal
+
+import gossip_jax as gj
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
+from gossip_jax.runner.util import memory, xla
+from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.spelling import flag
+
+_FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
+_LARGEST_FRACTION = 0.95  # the driver and NCCL need the rest
+
+
+class Memory(NamedTuple):
+    """The bytes that training needs on one device."""
+
+    held: int  # weights, optimizer state and data
+    temporary: int  # activations and gradients
+
+
+class Host(NamedTuple):
+    """A process's host memory, and what it held on its accelerators before the run."""
+
+    needed: int = 0  # beside what its devices hold, even if these are CPUs
+    share: float = math.inf  # of limits that it has in common with other processes
+    on_device: int = 0  # the result of `in_use`
+
+    @property
+    def available(self) -> float:
+        """The bytes that the process may use."""
+        return min(memory.host_limit(), self.share)
+
+
+class Evaluation(NamedTuple):
+    """What scoring needs on one device, beside the `held` of training."""
+
+    models: int  # bytes of the mean replica, and of the copy that is scored
+    activations: int  # bytes, for one batch
+    examples: int  # in that batch
+
+
+class Exchange(NamedTuple):
+    """The bytes that exchanges apart from the steps add to a device's `Memory`, and to the host's."""
+
+    held: int  # the protocol's state, and a correction
+    running: int = 0  # the temporary memory of an exchange
+    on_host: int = 0  # of an exchange on CPUs, beside an accelerator
+
+    def added_to(self, steps: Memory, overlaps: bool) -> Memory:
+        """Returns what a device needs for both."""
+        at_end = self.held if overlaps else 0  # the last exchange works on a copy, after the steps
+        return Memory(steps.held + self.held, max(steps.temporary, at_end) + self.running)
+
+
+UNSHARED = Host()
+
+
+def host_share(group: ProcessGroup, num_workers: int) -> float:
+    """Divides a machine's limits among its processes, by their workers. All processes must call it."""
+    if group.size == 1:
+        return math.inf
+    limits = {"": memory.physical()} | memory.cgroup_limits()
+    address, counts = group.hosts[group.processes[group.rank]], group.worker_counts(num_workers)
+    own = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
+    every = [*zip(group.barrier("the limits of memory", [*own]), counts, strict=True)]
+    return min(
+        limit * counts[group.rank] / sum(count for keys, count in every if key in keys)
+        for key, limit in own.items()
+    )
+
+
+def states_on_host(config: Resolved, group: ProcessGroup) -> int:
+    """Returns how many workers' states this process copies, for its snapshot and its checkpoints."""
+    if group.snapshots is None and config.output.checkpoint_every == 0:
+        return 0
+    if group.is_first and config.output.checkpoints == "gathered":
+        return config.training.workers
+    return group.worker_counts(config.training.workers)[group.rank]
+
+
+@contextlib.contextmanager
+def with_task_remedy(task: str | None, frozen: PyTree) -> Iterator[None]:
+    """Adds the task's own way to save memory to a refusal."""
+    try:
+        yield
+    except DoesNotFitError as error:
+        if remedy := registry.memory_remedy(task, frozen):
+            raise DoesNotFitError(f"{error}; or use {remedy}") from error
+        raise
+
+
+def require_fit(
+    state: WorkerState, placement: gj.Placement, frozen: Any = None, host: Host = UNSHARED
+) -> None:
+    """Raises ValueError if states, gradients and frozen parameters alone exceed the available memory.
+
+    This needs no compilation, and comes before anything is allocated.
+
+    Args:
+      state: shapes of the state of all workers.
+      placement: where they run.
+      frozen: the frozen parameters, of which each group of workers holds one copy.
+      host: this process's host memory.
+    """
+    size = num_bytes(state) + num_bytes(state.params) + len(placement.devices) * num_bytes(frozen)
+    _require_room("parameters, gradients and optimizer state", size, placement, host)
+
+
+def require_frozen_fit(frozen: PyTree, placement: gj.Placement, host: Host = UNSHARED) -> None:
+    """Raises ValueError if frozen parameters, which are still on the host, do not fit the devices."""
+    size = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(frozen))  # some may be numbers
+    host = host._replace(on_device=in_use(placement, frozen))
+    _require_room("the frozen parameters", len(placement.devices) * size, placement, host)
+
+
+def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UNSHARED) -> None:
+    sharing, copied, available = _room(placement, host)
+    if (needed := size // _num_devices(placement) * sharing + copied) > available:
+        copy = f", of which {decimal(copied)} for the copy that is saved" * bool(copied)
+        raise DoesNotFitError(
+            f"out of memory: {what} need {decimal(needed)}{copy}, and {decimal(int(available))} are "
+            f"available{_where(placement, host)}; use {_smaller_state(placement)}"
+        )
+
+
+def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
+    """Returns how many devices share a memory, what else it holds, and its size.
+
+    Raises:
+      ValueError: the devices are accelerators, and the host's own memory is too small.
+    """
+    sharing, available = memory_of(placement)
+    if placement.devices[0].platform == "cpu":
+        return sharing, host.needed, host.available
+    if host.needed > host.available:
+        raise DoesNotFitError(
+            f"out of memory: copies of the workers' state need {decimal(host.needed)} on the host, and "
+            f"{decimal(int(host.available))} are available{_on_host(host)}; use a smaller model, or "
+            f"fewer workers on this machine, such as with {flag('devices_per_worker')}"
+        )
+    return sharing, 0, max(available - host.on_device, 0)
+
+
+def free(placement: gj.Placement, host: Host, used: float) -> float:
+    """Returns the bytes that a device has left beside `used` ones; infinity if it reports no limit."""
+    sharing, copied, available = _room(placement, host)
+    return (available - copied) / sharing - used
+
+
+def _where(placement: gj.Placement, host: Host) -> str:
+    if placement.devices[0].platform == "cpu":
+        return _on_host(host)
+    is_much = host.on_device > 0.01 * memory_of(placement)[1]
+    return (
+        " on a device" + f", beside {decimal(host.on_device)} of this process's other arrays" * is_much
+    )
+
+
+def _on_host(host: Host) -> str:
+    """Says why a process has less memory than its machine."""
+    text = " to this one of the machine's processes" * (host.share < memory.host_limit())
+    if memory.host_limit() < memory.physical():
+        text += " under the job's limit (raise SLURM's --mem, the container's limit, or systemd's "
+        text += "MemoryMax and MemoryHigh)"
+    return text
+
+
+def require_steps_fit(
+    needed: Memory, state: WorkerState, placement: gj.Placement, config: Resolved, host: Host = UNSHARED
+) -> None:
+    """Raises ValueError, naming the flag to change, if the compiler's figure exceeds the memory.
+
+    Args:
+      needed: that figure, for programs that have not run yet.
+      state: the state of all workers that they take, or its shapes.
+      placement: where they run.
+      config: the settings that they were compiled with.
+      host: this process's host memory.
+    """
+    sharing, copied, available = _room(placement, host)
+    held, temporary = sharing * needed.held + copied, sharing * needed.temporary
+    if held + temporary <= available:
+        return
+    settings = config.training
+    # Micro-batches shrink the activations, but not the gradients, their sum or an exchange's buffers.
+    fixed = 3 * sharing * num_bytes(state.params) / _num_devices(placement)
+    activations = max(temporary - fixed, 0) * settings.accumulate
+    examples = settings.local_batch // settings.devices_per_worker
+    counts = _micro_batches(config)
+    count = next((one for one in counts if held + fixed + activations / one <= available), None)
+    if count:
+        remedy = f"use {flag('accumulate', count)}, which keeps the batch size"
+    else:
+        remedy = _smaller_state(placement)
+        if config.communication.overlap:
+            remedy = f"{flag('overlap', 0)}, {remedy}"
+        remedy = f"use {remedy}"
+        if examples > settings.accumulate and activations:
+            remedy = f"{flag('accumulate', examples)} is not enough: also {remedy}"
+    raise DoesNotFitError(
+        f"out of memory: training needs {decimal(held + temporary)}, of which {decimal(temporary)} for "
+        f"activations and gradients, and {decimal(int(available))} are available"
+        f"{_where(placement, host)}; {remedy}"
+    )
+
+
+def require_evaluation_fit(
+    held: int, needed: Evaluation, placement: gj.Placement, config: Resolved, host: Host = UNSHARED
+) -> None:
+    """Like `require_steps_fit`, for an evaluation while each device holds `held` bytes."""
+    sharing, copied, available = _room(placement, host)
+    fixed, activations = sharing * (held + needed.models) + copied, sharing * needed.activations
+    if fixed + activations <= available:
+        return
+    examples = int(needed.examples * (available - fixed) / activations) if activations else 0
+    if examples > 0 and config.data.task is not None:
+        remedy = f"Task(eval_batch_size={examples})"
+    else:
+        remedy = _smaller_state(placement)
+    raise DoesNotFitError(
+        f"out of memory: evaluation needs {decimal(fixed + activations)}, of which "
+        f"{decimal(activations)} for the activations of {needed.examples:,} example(s), and "
+        f"{decimal(int(available))} are available{_where(placement, host)}; use {remedy}"
+    )
+
+
+def num_bytes(tree: Any) -> int:
+    """Returns the size of a pytree of arrays or shapes."""
+    return sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))
+
+
+def on_device(tree: PyTree) -> int:
+    """Returns the bytes of placed arrays, or of their shapes, on each device."""
+    return sum(
+        math.prod(leaf.sharding.shard_shape(leaf.shape)) * leaf.dtype.itemsize
+        for leaf in jax.tree.leaves(tree)
+    )
+
+
+def _num_devices(placement: gj.Placement) -> int:
+    return len(placement.devices) if placement.mesh is None else placement.mesh.size
+
+
+def _local_devices(placement: gj.Placement) -> list[Any]:
+    return [device for device in placement.devices if device.process_index == jax.process_index()]
+
+
+def num_sharing(placement: gj.Placement) -> int:
+    """Returns how many of this process's devices share a memory."""
+    local = _local_devices(placement)
+    if local[0].platform != "cpu":
+        return 1
+    return _num_devices(placement) * len(local) // len(placement.devices)
+
+
+def memory_of(placement: gj.Placement) -> tuple[int, float]:
+    """Returns how many of this process's devices share a memory, and its size in bytes."""
+    local = _local_devices(placement)
+    if local[0].platform == "cpu":
+        return num_sharing(placement), memory.host_limit()
+    # An allocator whose pool grows on demand reports a limit of 0.
+    limit = min((device.memory_stats() or {}).get("bytes_limit") or math.inf for device in local)
+    is_whole = local[0].platform == "gpu" and not os.environ.keys() & _FRACTION_VARIABLES
+    return 1, limit * _LARGEST_FRACTION if is_whole else limit
+
+
+def in_use(placement: gj.Placement, frozen: PyTree) -> int:
+    """Returns the most bytes that other arrays take on a device, before a run has made its state."""
+    used = max((one.memory_stats() or {}).get("bytes_in_use", 0) for one in _local_devices(placement))
+    return max(
+        used - on_device([one for one in jax.tree.leaves(frozen) if isinstance(one, jax.Array)]), 0
+    )
+
+
+@contextlib.contextmanager
+def refusal_of_compiler(what: str, remedy: str) -> Iterator[None]:
+    """A TPU's compiler gives no figure for a program that is too large, but fails."""
+    try:
+        yield
+    except jax.errors.JaxRuntimeError as error:
+        if not xla.is_out_of_memory(error):
+            raise
+        reason = str(error).partition("\n")[0]
+        raise DoesNotFitError(f"out of memory: {what} does not fit ({reason}); use {remedy}") from error
+
+
+def smaller_step(config: Resolved, placement: gj.Placement) -> str:
+    """Names what would make a step need less memory, if the compiler has not said how much."""
+    count = next(_micro_batches(config), None)
+    return f"{flag('accumulate', count)} or more, or " * bool(count) + _smaller_state(placement)
+
+
+def _micro_batches(config: Resolved) -> Iterator[int]:
+    """Yields the possible values of `--accumulate` above the present one."""
+    settings = config.training
+    examples = settings.local_batch // settings.devices_per_worker
+    return (count for count in range(settings.accumulate + 1, examples + 1) if examples % count == 0)
+
+
+def _smaller_state(placement: gj.Placement) -> str:
+    """Names what would leave less state in one memory."""
+    if placement.devices[0].platform == "cpu" and jax.process_count() > 1:
+        return (
+            f"fewer workers on this machine, a smaller model, or an {flag('optimizer')} with less state"
+        )
+    if placement.devices[0].platform == "cpu" or placement.workers_per_device > 1:
+        return f"a smaller model or fewer {flag('workers')}"
+    sharded_over = _num_devices(placement) // len(placement.devices)
+    if 2 * sharded_over <= jax.local_device_count():
+        return (
+            f"a smaller model or {flag('devices_per_worker', 2 * sharded_over)}, with "
+            f"{flag('workers', 'auto')}"
+        )
+    return "a smaller model"

@@ -1,0 +1,264 @@
+"""Which devices a run has, how its workers lie on them, and which of them are this process's.
+
+With several devices a worker, its parameters, optimizer state, frozen weights and batch are sharded
+over them (FSDP). XLA inserts the all-gathers and reductions. Each device exchanges only its own shard.
+"""
+
+import collections
+import dataclasses
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax import Array
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax._training.workers import Mapped
+from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.util.spelling import flag
+
+
+def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:
+    """Returns the devices of each process."""
+    devices = group.sort_devices(jax.devices(platform))
+    return [[*own] for _, own in itertools.groupby(devices, lambda device: device.process_index)]
+
+
+def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> list[Any]:
+    """Returns the most devices that hold each process's count of workers, equally many on each.
+
+    Raises:
+      ValueError: a process has too few devices for that.
+    """
+    pairs, common = [*zip(by_rank, counts, strict=True)], math.gcd(*counts)
+    for each in range(1, common + 1):
+        if common % each == 0 and all(count <= each * len(own) for own, count in pairs):
+            return [device for own, count in pairs for device in own[: count // each]]
+    raise ValueError(
+        "all devices must hold equally many workers, but the processes have "
+        f"{', '.join(map(str, counts))} workers on {', '.join(str(len(own)) for own in by_rank)} "
+        f"devices: give other {flag('workers_per_process')}"
+    )
+
+
+def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> str:
+    """Returns a line such as "devices: 4 x NVIDIA L4; 8 workers, 2 on each device"."""
+    devices, groups = jax.devices(), len(placement.devices)
+    used = groups if placement.mesh is None else placement.mesh.size
+    workers = f"{placement.num_workers} worker{'s' * (placement.num_workers > 1)}"
+    if used == 1:
+        workers += " on it" if len(devices) == 1 else " on one device"
+    elif used == groups:
+        workers += f", {placement.workers_per_device} on each device"
+    else:
+        workers += f", each sharded over {used // groups} devices"
+    line = f"devices: {name_devices(devices, group)}; {workers}"
+    if len({*(counts := group.worker_counts(placement.num_workers))}) > 1:
+        line += f" ({' + '.join(map(str, counts))} by process)"
+    if used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
+        line += f"; {len(devices) - used} idle (see {flag('workers', 'auto')})"
+    return line
+
+
+def name_devices(devices: Sequence[Any], group: ProcessGroup) -> str:
+    """Returns the number of devices of each kind, and of their processes if there are several."""
+    kinds = collections.Counter(
+        group.device_kinds[one.id] if group.device_kinds else one.device_kind for one in devices
+    )
+    processes = len({device.process_index for device in devices})
+    named = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
+    return named if processes == 1 else f"{named} in {processes} processes"
+
+
+def placement_of_process(placement: gj.Placement) -> gj.Placement:
+    """Returns the placement of this process's workers alone."""
+    if placement.mesh is None or not placement.has_several_processes:
+        return placement
+    mesh = placement.mesh
+    own = [device.process_index == device.client.process_index() for device in placement.devices]
+    devices = tuple(device for device, is_own in zip(placement.devices, own, strict=True) if is_own)
+    return dataclasses.replace(
+        placement,
+        num_workers=len(devices) * placement.workers_per_device,
+        devices=devices,
+        mesh=Mesh(mesh.devices[own], mesh.axis_names, axis_types=mesh.axis_types),
+    )
+
+
+def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool = True) -> Any:
+    """Returns this process's shards of placed arrays as arrays of another placement, without a copy.
+
+    One placement is the `placement_of_process` of the other. Stacked arrays then have the rows of the
+    target's workers, and shared ones keep their shape.
+    """
+    mesh = target.mesh
+    if mesh is None or source is target:
+        return tree
+
+    def moved(leaf: jax.Array) -> jax.Array:
+        assert isinstance(leaf.sharding, NamedSharding)
+        spec, shape = leaf.sharding.spec, leaf.shape
+        if is_stacked:
+            shape = target.num_workers, *shape[1:]
+            spec = PartitionSpec(target.mesh_axis, *spec[1:])  # JAX may drop an axis of one device
+            if not leaf.size:  # JAX replicates empty results
+                return target.scatter(np.empty(shape, leaf.dtype))
+        shards = [shard.data for shard in leaf.addressable_shards]
+        return jax.make_array_from_single_device_arrays(shape, NamedSharding(mesh, spec), shards)
+
+    return jax.tree.map(moved, tree)
+
+
+def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
+    """Returns where exchanges can run during the steps: on the fewest CPU devices of each process.
+
+    An accelerator runs its programs in order, and so do several CPU devices.
+    """
+    if group.size == 1:
+        return placement
+    counts, cpus = group.worker_counts(placement.num_workers), devices_by_rank(group, "cpu")
+    fewest = [count // math.gcd(*counts) for count in counts]
+    devices = [device for own, count in zip(cpus, fewest, strict=True) for device in own[:count]]
+    if len(devices) < sum(fewest):
+        return placement
+    on_cpu = gj.place(placement.num_workers, devices=devices)
+    return placement if on_cpu.mesh == placement.mesh else on_cpu
+
+
+def move(tree: PyTree, source: gj.Placement, target: gj.Placement, keep: bool = False) -> PyTree:
+    """Moves this process's rows to other devices through the host, or with `keep`, copies them."""
+    if source is target:
+        return tree
+    here, there = map(placement_of_process, (source, target))
+
+    def moved(leaf: jax.Array) -> jax.Array:
+        rows = np.array(here.gather(view(leaf, source, here)))
+        if not keep:
+            leaf.delete()
+        return view(there.scatter(rows), there, target)
+
+    return jax.tree.map(moved, tree)
+
+
+def release(tree: PyTree) -> None:
+    """Frees the memory of arrays, whoever still refers to them."""
+    for leaf in jax.tree.leaves(tree):
+        leaf.delete()
+
+
+FSDP_AXIS = "fsdp"
+
+
+class ShardedPlacement(gj.Placement):
+    """A placement on a mesh [workers, fsdp] that shards every matrix along its largest axis."""
+
+    mesh: Mesh  # pyright: ignore[reportIncompatibleVariableOverride, reportGeneralTypeIssues]
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        in_axes: int | Sequence[int | None] | None = 0,
+        donate_argnums: int | Sequence[int] = (),
+    ) -> Mapped:
+        """As `Placement.map`, with results that are sharded as `scatter` shards them."""
+
+        def constrained(leaf: Any) -> Array:
+            return jax.lax.with_sharding_constraint(leaf, self._spec(np.shape(leaf)))
+
+        return super().map(
+            lambda *arguments: jax.tree.map(constrained, function(*arguments)), in_axes, donate_argnums
+        )
+
+    def scatter(self, tree: Any) -> Any:
+        """Shards each worker's row of stacked values over that worker's devices."""
+
+        def put(leaf: Any) -> Array:
+            return self._put(leaf, PartitionSpec(self.mesh_axis, *self._spec(np.shape(leaf)[1:])))
+
+        return jax.tree.map(put, tree)
+
+    def shard(self, tree: Any) -> Any:
+        """Gives every worker the same values, sharded over its devices."""
+        return jax.tree.map(lambda leaf: self._put(leaf, self._spec(np.shape(leaf))), tree)
+
+    def share(self, tree: Any) -> Any:
+        """As `Placement.share`, but results of `shard` stay sharded."""
+
+        def put(leaf: Any) -> Any:
+            sharding = NamedSharding(self.mesh, self._spec(np.shape(leaf)))
+            is_sharded = getattr(leaf, "sharding", None) == sharding
+            return leaf if is_sharded else gj.Placement.share(self, leaf)
+
+        return jax.tree.map(put, tree)
+
+    def gather(self, tree: Any) -> Any:
+        """Returns the values of all workers on the host, with their shards joined."""
+        return gj.Placement(**vars(self)).gather(tree)
+
+    def local_view(self, tree: Any) -> Any:
+        """Returns results of `shard` on the devices of this process's first worker, without a copy."""
+        row = next(row for row in self.mesh.devices if row[0].process_index == jax.process_index())
+        mesh = Mesh(row, (FSDP_AXIS,), axis_types=(AxisType.Auto,))
+
+        def view(leaf: Array) -> Array:
+            shards: Any = {shard.device: shard.data for shard in leaf.addressable_shards}
+            sharding = NamedSharding(mesh, self._spec(leaf.shape))
+            return jax.make_array_from_single_device_arrays(
+                leaf.shape, sharding, [*map(shards.get, row)]
+            )
+
+        return jax.tree.map(view, tree)
+
+    def _spec(self, shape: Sequence[int]) -> PartitionSpec:
+        """Vectors, and arrays without a divisible axis, are replicated."""
+        divisible = [axis for axis, size in enumerate(shape) if size % self.mesh.shape[FSDP_AXIS] == 0]
+        if len(shape) < 2 or not divisible:
+            return PartitionSpec()
+        return PartitionSpec(*[None] * max(divisible, key=lambda axis: shape[axis]), FSDP_AXIS)
+
+
+def place_sharded(
+    num_workers: int, devices_per_worker: int, group: ProcessGroup = SINGLE_PROCESS
+) -> ShardedPlacement:
+    """Gives each worker devices of one process; raises ValueError if there are too few."""
+    counts, devices = group.worker_counts(num_workers), []
+    for process, local, count in zip(group.hosts or [0], devices_by_rank(group), counts, strict=True):
+        if len(local) < (needed := count * devices_per_worker):
+            remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" * (local[0].platform == "cpu")
+            raise ValueError(
+                f"{flag('devices_per_worker', devices_per_worker)} needs {needed} devices in process "
+                f"{process}, which has {len(local)}{remedy}"
+            )
+        devices += local[:needed]
+    grid = np.array(devices).reshape(num_workers, devices_per_worker)
+    mesh = Mesh(grid, ("workers", FSDP_AXIS), axis_types=(AxisType.Auto,) * 2)
+    return ShardedPlacement(**vars(gj.place(num_workers, mesh=mesh)))
+
+
+def for_all_workers(placement: gj.Placement, tree: Any) -> Any:
+    """Places one replica's worth of values for every worker, sharded if the placement allows it."""
+    return placement.shard(tree) if isinstance(placement, ShardedPlacement) else placement.share(tree)
+
+
+def on_local_worker(placement: gj.Placement, tree: Any) -> Any:
+    """Returns values on the device or devices of this process's first worker."""
+    placed = for_all_workers(placement, tree)
+    if isinstance(placement, ShardedPlacement):
+        return placement.local_view(placed)
+    return jax.tree.map(lambda leaf: leaf.addressable_data(0), placed)
+
+
+def data_parallel(placement: gj.Placement, learner: Learner) -> Learner:
+    """Returns the same task with a step's batch divided among a worker's devices, if it has several."""
+
+    def divided(params: PyTree, state: PyTree, batch: PyTree, key: Array) -> tuple[PyTree, PyTree]:
+        batch = jax.lax.with_sharding_constraint(batch, PartitionSpec(FSDP_AXIS))
+        return learner.gradient(params, state, batch, key)
+
+    return learner._replace(backward=divided) if isinstance(placement, ShardedPlacement) else learner

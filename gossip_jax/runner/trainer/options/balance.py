@@ -1,0 +1,162 @@
+"""`--balance`: sets the workers' shares by their speeds, and says why processes wait."""
+
+from collections.abc import Sequence
+
+import jax
+import numpy as np
+
+from gossip_jax.runner.trainer.devices.process_group import Polls, Timing
+from gossip_jax.runner.trainer.feed import Feed
+from gossip_jax.runner.trainer.progress.state import Shares, full_share
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.runner.util.messages import log
+from gossip_jax.runner.util.spelling import flag
+
+_SECONDS_BEFORE_SHARES, _SECONDS_BEFORE_ADVICE = 0.25, 10.0  # for which speeds are measured
+_TOLERANCE = 0.08  # by which a speed may be off, before the shares change
+
+
+class Balancer:
+    """Acts on the measured speeds. It decides alike in all processes.
+
+    Attributes:
+      may_advise: whether it may still say why processes wait, for which exchanges must be timed.
+    """
+
+    def __init__(self, setup: Setup, is_replay: bool = False):
+        self._setup, self._is_replay = setup, is_replay
+        self.may_advise = setup.group.size > 1 and setup.config.spec.can_overlap and not is_replay
+        self.may_advise &= setup.config.communication.participation == 1  # or some wait by design
+
+    def follow(
+        self, shares: Shares | None, step: int, active: np.ndarray, polls: Polls
+    ) -> Shares | None:
+        """Returns the shares after a step if they change, given the IDs of the workers that train."""
+        setup = self._setup
+        if shares is not None and not self._is_replay:
+            timings = polls.timings if polls.seconds >= _SECONDS_BEFORE_SHARES else []
+            wanted = np.array(
+                setup.config["shares"] or _measured(setup, shares.latest, active, timings)
+            )
+            # If the fastest workers are lost or isolated, the next take every step.
+            wanted = np.minimum(wanted, wanted[active].max()).tolist()
+            if wanted != shares.latest.tolist():
+                log.info(
+                    f"from step {step + 1}, the workers take these of every {max(wanted)} steps: "
+                    f"{flag('shares')} {' '.join(map(str, wanted))}"
+                )
+                return shares.changed(step, wanted)
+        is_advice_due = self.may_advise and polls.seconds >= _SECONDS_BEFORE_ADVICE
+        if is_advice_due and (advice := why_waiting(setup, polls.timings)):
+            self.may_advise = False
+            log.info(advice)
+        return None
+
+
+class Balancing(Wrapper):
+    """Follows the speeds before the first step, and after each poll."""
+
+    def __init__(self, inner: Steps, balancer: Balancer, polls: Polls, feed: Feed):
+        super().__init__(inner)
+        self._balancer, self._polls, self._feed = balancer, polls, feed
+        self._next_poll: float | None = None
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        if self._next_poll != self._polls.next:
+            self._next_poll, active = self._polls.next, self._feed.plans[0].active
+            if shares := self._balancer.follow(carry.shares, carry.step, active, self._polls):
+                carry = carry._replace(shares=shares)
+                block = self._feed.next(carry)
+        return self._inner.take(carry, block, limit)
+
+
+class Timed(Wrapper):
+    """Tells the polls which steps this process takes at its own speed."""
+
+    def __init__(self, inner: Steps, balancer: Balancer, polls: Polls):
+        super().__init__(inner)
+        self._balancer, self._polls = balancer, polls
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        communicates = block.communicates[carry.step - block.steps.start :]
+        if self._balancer.may_advise and (is_other := communicates != communicates[0]).any():
+            limit = min(limit, carry.step + int(is_other.argmax()))
+        if self._balancer.may_advise and communicates[0]:
+            jax.block_until_ready(carry.state)
+            with self._polls.waiting():
+                after = self._inner.take(carry, block, limit)
+                jax.block_until_ready(after.state)
+            return after
+        after = self._inner.take(carry, block, limit)
+        if block.has_work(carry.step, after.step).any():
+            self._polls.count(after.step - carry.step)
+        return after
+
+
+class Skipping(Wrapper):
+    """Launches no step in which this process's workers neither train nor communicate."""
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        has_work = block.has_work(carry.step, limit)
+        if has_work[0]:
+            return self._inner.take(carry, block, limit)
+        idle = int(has_work.argmax()) if has_work.any() else len(has_work)
+        return carry._replace(step=carry.step + idle)
+
+
+def _measured(
+    setup: Setup, shares: np.ndarray, active: np.ndarray, timings: Sequence[Timing]
+) -> np.ndarray:
+    """Returns the shares of all W workers, with new ones for the active if any of those is off."""
+    if not timings or not (speeds := _speeds([timings[setup.rank_of(one)] for one in active])):
+        return shares
+    full = full_share(setup.config)
+    ideal = np.array(speeds) / max(speeds) * full
+    # With a margin, and rounded down, since one step too many keeps all others waiting.
+    low, best, high = (
+        np.maximum(ideal * (1.01 - margin * _TOLERANCE), 1).astype(int) for margin in (2, 1, 0)
+    )
+    is_fast = ideal * (1 + _TOLERANCE) >= full
+    best, high = (np.where(is_fast, full, one) for one in (best, high))
+    shares, own = shares.copy(), shares[active]
+    if ((own < low) | (own > high)).any() or own.max() < full:
+        shares[active] = best
+    return shares
+
+
+def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:
+    """If the fastest process mostly waits, says for what, and names the flag that helps."""
+    if not (speeds := _speeds(timings)):
+        return None
+    settings, pace = setup.config.communication, max(one.seconds / one.steps for one in timings)
+    # With --balance, the slowest process may have been waited for before the shares followed it.
+    busy = max(one.busy_seconds / one.steps for one in timings) if settings.balance else 1 / max(speeds)
+    if (waiting := 1 - busy / pace) <= 0.5:
+        return None
+    for_slowest = 0 if settings.balance else (1 / min(speeds) - 1 / max(speeds)) / pace
+    causes = []
+    if for_slowest > waiting / 3:
+        slowest = [*setup.group.hosts][speeds.index(min(speeds))]
+        ratio = max(speeds) / min(speeds)
+        causes.append(
+            f"for process {slowest}, which is {ratio:.1f} times slower ({flag('balance', True)} helps)"
+        )
+    if for_slowest < waiting * 2 / 3:
+        remedy = (
+            (f"a longer {flag('overlap')} or {flag('period')}")
+            if settings.overlap
+            else f"{flag('overlap')} STEPS"
+        )
+        causes.append(f"for the network ({remedy} helps)")
+    return f"warning: the fastest process waits {waiting:.0%} of the time, {' and '.join(causes)}"
+
+
+def _speeds(timings: Sequence[Timing]) -> list[float]:
+    """Returns the steps a second that each process would take alone; empty if one is unknown."""
+    if not all(one.busy_steps > 0 and one.busy_seconds > 0 for one in timings):
+        return []
+    return [one.busy_steps / one.busy_seconds for one in timings]

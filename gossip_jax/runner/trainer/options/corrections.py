@@ -1,0 +1,47 @@
+"""Restores the zero sum of corrected gossip's corrections when the set of workers changes."""
+
+import math
+
+import jax
+import numpy as np
+
+from gossip_jax.protocols.corrected_gossip import centre, is_correction
+from gossip_jax.runner.trainer.options import exchanges
+from gossip_jax.runner.trainer.progress.state import Progress, bytes_of_mean
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.tracing.traces import compiled_once
+from gossip_jax.runner.trainer.update.optimizer import nodes_of
+
+
+def next_departure(setup: Setup, progress: Progress) -> float:
+    """Returns the next step after which a run with corrections isolates a worker, or else infinity."""
+    later = [
+        since - 1 for since in progress.isolated.values() if since - 1 > setup.steps_done(progress)
+    ]
+    return min(later) if later and nodes_of(progress.state.opt_state, is_correction) else math.inf
+
+
+def after_departure(setup: Setup, progress: Progress) -> Progress:
+    """Returns the run `centred` if a worker is lost or isolated from its next step on."""
+    step = setup.steps_done(progress)
+    return centred(setup, progress) if step and step + 1 in progress.isolated.values() else progress
+
+
+def centred(setup: Setup, progress: Progress) -> Progress:
+    """Centres any corrections among the workers of the next step. All processes must call it."""
+    if not (shapes := nodes_of(setup.worker_state.opt_state, is_correction)):
+        return progress
+    # An exchange that is under way belongs to the earlier workers, and would change the sum again.
+    progress = exchanges.ended(setup, progress)._replace(before_end=None)
+    place, step = setup.program.placement, setup.steps_done(progress) + 1
+    is_active = np.array([progress.isolated.get(worker, math.inf) > step for worker in setup.workers])
+    arguments = place.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
+    program = compiled_once(setup.program.keep, "centre", place.map(centre), *arguments)
+    found = iter(place.scatter(jax.block_until_ready(program(*arguments))))
+    if setup.group.spans_hosts:
+        sent = setup.worker_state._replace(params=shapes, model_state={})
+        setup.bill.add(bytes_of_mean(sent, len(setup.workers), setup.group.size))
+    state = jax.tree.map(
+        lambda node: next(found) if is_correction(node) else node, progress.state, is_leaf=is_correction
+    )
+    return progress._replace(state=state)

@@ -1,0 +1,286 @@
+"""Runs the exchanges of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from typing import NamedTuple, override
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jaxtyping import PyTree
+from optax import Params
+
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.devices import capacity, layout
+from gossip_jax.runner.trainer.plan import Plan
+from gossip_jax.runner.trainer.programs.statistics import Averager
+from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Scheduled
+from gossip_jax.runner.trainer.progress.state import Progress, Shares
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.runner.trainer.update.step import FROZEN, Apart, Traced
+from gossip_jax.runner.util import awake, xla
+
+Waiting = Callable[[], AbstractContextManager[None]]
+"""Times what depends on other processes."""
+
+
+class Replicas(NamedTuple):
+    """The stacked values that both the steps and the exchanges need."""
+
+    params: Params
+    drift: PyTree  # the protocol's state if it corrects every step, as corrected gossip does; else None
+
+
+class Exchanges:
+    """Holds the protocol's state from one pause to the next, and runs one exchange at a time.
+
+    Attributes:
+      ran: the steps whose exchanges it has run.
+      memory: what they need.
+    """
+
+    def __init__(
+        self, setup: Setup, plan: Plan, replicas: Replicas, apart: Apart, shares: Shares | None
+    ):
+        """Takes the results of `split`, and compiles what is new. `apart` is donated."""
+        self._setup, self._program, self._plan = setup, setup.program, plan
+        self._delay, placement = setup.config["overlap"], setup.program.placement
+        self._place = layout.beside(placement, setup.group) if self._delay else placement
+        held = capacity.on_device(apart)
+        self._state = layout.move(apart.state, placement, self._place)
+        self._correction = apart.correction
+        self._flight: Future[Params] | None = None
+        self._copy_into = setup.program.jit(_copy_into, donate_argnums=0, keep_unused=True)
+        self._add = setup.program.jit(optax.apply_updates, donate_argnums=0)
+        self.ran: list[int] = []
+        self._key = self._place.share(setup.key)
+        shared = self._shared(plan.first_step, shares, is_at_once=False)
+        if (signature := jax.tree.structure(shared)) not in self._program.exchanges:
+            self._program.exchanges[signature] = self._compile(replicas.params, shared)
+        self._exchange = self._program.exchanges[signature]
+        self.memory = self._memory(held)
+        if replicas.drift is not None and "learn" not in self._program.exchanges:
+            learn = placement.map(self._program.step.learn, (0, 0, 0, None, None), donate_argnums=0)
+            arguments = self._learning(replicas.drift, replicas.params, plan.first_step, None)
+            self._program.exchanges["learn"] = learn.lower(*arguments).compile()
+
+    def start(self, params: Params, step: int, shares: Shares | None) -> None:
+        """Exchanges a snapshot of the stacked parameters after a step, in the background."""
+        snapshot = jax.block_until_ready(self._copy_into(self._correction, params))
+        thread = ThreadPoolExecutor(1)
+        self._flight = thread.submit(xla.as_here(self._run), snapshot, step, shares, is_at_once=False)
+        thread.shutdown(wait=False)
+
+    def apply(self, replicas: Replicas, flight: InFlight, step: int, shares: Shares | None) -> Replicas:
+        """Waits for that exchange, and adds its correction after a step. The replicas are donated."""
+        weights = self._weights(shares, flight.due - self._delay)
+        return self._pulled(replicas, self._arrived(), step, weights)
+
+    def run(self, replicas: Replicas, step: int, shares: Shares | None) -> Replicas:
+        """Exchanges the parameters at once. The replicas are donated."""
+        if replicas.drift is None:
+            params = self._run(replicas.params, step, shares, is_at_once=True)
+            return Replicas(self._program.placement.scatter(params), None)
+        pull = self._run(self._program.jit(_copy)(replicas.params), step, shares, is_at_once=False)
+        return self._pulled(replicas, pull, step, self._weights(shares, step))
+
+    def close(self) -> Apart:
+        """Waits for the exchange in flight, and returns the protocol's part of the state."""
+        correction = self._arrived()
+        return Apart(layout.move(self._state, self._place, self._program.placement), correction)
+
+    def _pulled(
+        self, replicas: Replicas, pull: Params, step: int, weights: np.ndarray | None
+    ) -> Replicas:
+        params, drift = replicas
+        if drift is not None:
+            drift = self._program.exchanges["learn"](*self._learning(drift, pull, step, weights))
+        return self._program.placement.scatter(Replicas(self._add(params, pull), drift))
+
+    def _learning(
+        self, drift: PyTree, pull: Params, step: int, weights: np.ndarray | None
+    ) -> tuple[PyTree, ...]:
+        """Returns the arguments of `Step.learn`."""
+        placement = self._program.placement
+        weights = np.ones(placement.num_workers, np.float32) if weights is None else weights
+        own = placement.scatter((drift, pull, weights / weights.mean()))
+        return *own, *placement.share((np.int32(step), self._settings(step)))
+
+    def _memory(self, held: int) -> capacity.Exchange:
+        if (sizes := self._exchange.memory_analysis()) is None:
+            return capacity.Exchange(held)
+        running = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+        if self._place is self._program.placement:
+            return capacity.Exchange(held, running)
+        count = len(layout.placement_of_process(self._place).devices)
+        return capacity.Exchange(held, 0, count * (sizes.argument_size_in_bytes + running))
+
+    def _arrived(self) -> Params:
+        """Waits for the correction."""
+        if self._flight is not None:
+            self._correction, self._flight = self._flight.result(), None
+        return self._correction
+
+    def _run(self, snapshot: Params, step: int, shares: Shares | None, is_at_once: bool) -> Params:
+        own = layout.move(snapshot, self._program.placement, self._place), self._state
+        arguments = (*self._place.scatter(own), *self._shared(step, shares, is_at_once))
+        result, self._state = jax.block_until_ready(self._exchange(*jax.block_until_ready(arguments)))
+        self.ran.append(step)
+        self._setup.trim()
+        return layout.move(result, self._place, self._program.placement)
+
+    def _shared(self, step: int, shares: Shares | None, is_at_once: bool) -> tuple[PyTree, ...]:
+        round = self._plan.rounds_at(step)
+        if 0 in round.num_routes and not round.is_silent:
+            round = round.replace(num_routes=round.num_routes[1:])
+        given = round, self._weights(shares, step), np.bool_(is_at_once)
+        return *self._place.share(given), self._key, self._place.share(self._settings(step))
+
+    def _weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
+        weights = self._setup.weights(shares, step)
+        return None if weights is None else weights[[*self._setup.workers]]
+
+    def _settings(self, step: int) -> Traced:
+        """Returns the traced settings at a step."""
+        traced = {name: value for name, value in self._setup.traced.items() if name != FROZEN}
+        index = step - self._plan.first_step
+        return traced | {name: values[index] for name, values in self._plan.varying.items()}
+
+    def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
+        if self._delay:  # ahead of the steps, or --balance would take the time for their speed
+            self._copy_into.lower(self._correction, params).compile()
+            self._add.lower(params, self._correction).compile()
+        place = self._place
+        own = place.scatter(
+            (layout.move(params, self._program.placement, place, keep=True), self._state)
+        )
+        mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
+        platform = place.devices[0].platform
+        options = xla.compiler_options(platform) | xla.least_memory(platform)
+        return mapped.lower(*own, *shared).compile(compiler_options=options)
+
+
+class Exchanging(Wrapper):
+    """Runs the exchanges between or beside the steps, which are then all silent.
+
+    The carry lacks the protocol's state until `close`, except for `Replicas.drift`.
+    """
+
+    def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, exchanges: Exchanges):
+        super().__init__(inner)
+        self._program, self._plan = setup.program, plan
+        self._waiting, self._exchanges = waiting, exchanges
+        self._delay = setup.config.communication.overlap
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        program, planned, exchange = self._program, self._plan, carry.exchange
+        if isinstance(exchange, Scheduled):  # its round may be silent by now, if workers were lost
+            exchange = (
+                InFlight(carry.step + self._delay) if planned.communicates_at(carry.step) else None
+            )
+            if exchange:
+                self._exchanges.start(program.of_all(carry.state.params), carry.step, carry.shares)
+        change = planned.next_round(carry.step)
+        change = min(change, exchange.due) if exchange else change
+        silent = block._replace(communicates=np.zeros_like(block.communicates))
+        carry = self._inner.take(carry._replace(exchange=exchange), silent, min(limit, change))
+        if carry.step < change:
+            return carry
+        params, (local, drift), model_state = jax.block_until_ready(carry.state)
+        replicas = program.of_all(Replicas(params, drift))
+        communicates = planned.communicates_at(change)
+        with self._waiting():
+            # With several exchanges in flight, replicas diverge.
+            if exchange and (communicates or change == exchange.due):
+                replicas = self._exchanges.apply(replicas, exchange, change, carry.shares)
+                exchange = None
+            if communicates and self._delay:
+                exchange = Scheduled(change)
+            elif communicates:
+                replicas = self._exchanges.run(replicas, change, carry.shares)
+        params, drift = program.for_steps(replicas)
+        return carry._replace(state=WorkerState(params, (local, drift), model_state), exchange=exchange)
+
+    @override
+    def close(self, carry: Carry) -> Carry:
+        carry = super().close(carry)
+        replicas = Replicas(carry.state.params, carry.state.opt_state[1])
+        state = _joined(carry.state, replicas, self._program.for_steps(self._exchanges.close()))
+        return carry._replace(state=state, exchanged=(*self._exchanges.ran,))
+
+
+class Sharing(Wrapper):
+    """Averages the model states after each step at which the protocol acts."""
+
+    def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, averager: Averager):
+        super().__init__(inner)
+        self._setup, self._plan, self._waiting, self._averager = setup, plan, waiting, averager
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        setup, program = self._setup, self._setup.program
+        carry = self._inner.take(carry, block, min(limit, self._plan.next_round(carry.step)))
+        if not self._plan.communicates_at(carry.step):
+            return carry
+        weights = setup.participant_weights(carry.shares, carry.step)[[*setup.workers]]
+        stacked = program.of_all(jax.block_until_ready(carry.state.model_state))
+        with self._waiting():
+            mean = program.for_steps(self._averager(stacked, weights))
+        return carry._replace(state=carry.state._replace(model_state=mean))
+
+
+def split(setup: Setup, state: WorkerState) -> tuple[Replicas, Apart]:
+    """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds."""
+    apart = state.opt_state[1]
+    if setup.program.step.correcting is None:
+        return Replicas(state.params, None), apart
+    return Replicas(state.params, apart.state), apart._replace(state=None)
+
+
+def _joined(state: WorkerState, replicas: Replicas, apart: Apart) -> WorkerState:
+    """Inverts `split`."""
+    apart = apart if replicas.drift is None else apart._replace(state=replicas.drift)
+    return state._replace(params=replicas.params, opt_state=(state.opt_state[0], apart))
+
+
+def ended(setup: Setup, progress: Progress) -> Progress:
+    """Returns a run as it is if no step follows, with `progress` intact as its `before_end`.
+
+    All processes must call it.
+    """
+    if progress.exchange is None:
+        return progress
+    (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
+    (replicas, apart), scatter = split(setup, progress.state), setup.program.placement.scatter
+    replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, apart.state)))
+    exchanges = Exchanges(
+        setup, planned, replicas, apart._replace(state=protocol_state), progress.shares
+    )
+    setup.group.barrier("the last exchange")
+    began = awake.seconds()
+    if isinstance(progress.exchange, InFlight):
+        replicas = exchanges.apply(replicas, progress.exchange, step, progress.shares)
+    elif planned.communicates_at(step):
+        replicas = exchanges.run(replicas, step, progress.shares)
+    progress = progress._replace(
+        mean=None, scores=None, seconds=progress.seconds + awake.seconds() - began
+    )
+    return progress._replace(
+        state=_joined(progress.state, replicas, apart),
+        traffic=progress.traffic + plan.sent(setup, planned, exchanges.ran),
+        exchange=None,
+        before_end=progress,
+    )
+
+
+def _copy(tree: PyTree) -> PyTree:
+    return jax.tree.map(jnp.copy, tree)
+
+
+def _copy_into(buffers: PyTree, params: PyTree) -> PyTree:
+    return jax.tree.map(jnp.copy, params)

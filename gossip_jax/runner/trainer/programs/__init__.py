@@ -1,0 +1,1 @@
+"""Owns the compiled functions of a run."""

@@ -1,0 +1,320 @@
+"""The compiled functions of a run. Runs that differ only in traced settings or seed share them."""
+
+import functools
+import weakref
+import zlib
+from collections.abc import Hashable
+from typing import Any
+
+import jax
+from jax import Array
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax._base import keys
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.config import Resolved, TrainingConfig, own
+from gossip_jax.runner.config.config import FIELDS
+from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.tasks.data import Dataset, batch_shapes, number_of
+from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.trainer import control
+from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.devices import capacity, layout
+from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.programs.participation import Cohorts
+from gossip_jax.runner.trainer.programs.scoring import Model, Scorer
+from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.runner.trainer.steps.compiled import Compiled
+from gossip_jax.runner.trainer.tracing.traces import (
+    Trace,
+    Traces,
+    Unique,
+    compiled_once,
+    keeper,
+    signature,
+)
+from gossip_jax.runner.trainer.update import measurements
+from gossip_jax.runner.trainer.update.optimizer import GRADIENTS_ONLY, Usage, as_arguments, placeholders
+from gossip_jax.runner.trainer.update.step import FROZEN, Step
+from gossip_jax.runner.util import retracing, xla
+
+_SMALL_MODEL = 2**18  # bytes, which even unoptimised code initialises in milliseconds
+
+
+class Programs:
+    """Builds and caches the programs of one dataset."""
+
+    def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
+        self._dataset, self._group = dataset, group
+        self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
+        self._programs: dict[tuple[Hashable, ...], Program] = {}  # the key begins with the settings
+        self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
+        self._batches = weakref.WeakKeyDictionary[Batches, object]()  # with the settings that they read
+
+    def __call__(
+        self,
+        config: Resolved,
+        updates_per_epoch: int,
+        usage: Usage = GRADIENTS_ONLY,
+        values: tuple[str, ...] = (),
+        shared: tuple[int, ...] = (),
+    ) -> Program:
+        """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
+        # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
+        # A program built without that code would be cached for later calls under the wrong key.
+        without_code = usage._replace(code=bool(usage.code))
+        key = config.compiled(), updates_per_epoch, without_code, values, shared
+        if key not in self._programs:
+            placement = _place(config.training, self._group)
+            where = config.source, placement.devices, placement.mesh
+            if where not in self._frozen:
+                host = capacity.Host(share=capacity.host_share(self._group, placement.num_workers))
+                frozen = config.task.frozen(memory_limit=int(host.available))
+                with capacity.with_task_remedy(config.data.task, frozen):
+                    capacity.require_frozen_fit(frozen, placement, host)
+                self._frozen[where] = layout.for_all_workers(placement, frozen)
+            is_uniform = _is_uniform(config, placement, self._group)
+            traces, frozen = traces_of(config, self._dataset, self.digests), self._frozen[where]
+            keeps = config.output.cache
+            self._programs[key] = Program(
+                *key[:2], traces, placement, frozen, is_uniform, usage, values, shared, keeps
+            )
+        return self._programs[key]
+
+    def batches(self, config: Resolved, worker: int) -> Batches:
+        """Returns a run's batches. Runs that exist at once share them, if they read the same arrays."""
+        key = config.data, config.training, config.asynchrony
+        if (batches := next((one for one, of in self._batches.items() if of == key), None)) is None:
+            batches = Batches(config, self._dataset, worker)
+            self._batches |= {batches: key} if batches.is_in_memory else {}
+        return batches
+
+    def drop(self, config: Resolved) -> None:
+        """Forgets the programs for these settings, and frozen parameters that no other one reads."""
+        compiled = config.compiled()
+        self._programs = {key: one for key, one in self._programs.items() if key[0] != compiled}
+        read = {id(program.frozen) for program in self._programs.values()}
+        self._frozen = {where: one for where, one in self._frozen.items() if id(one) in read}
+
+
+class Program:
+    """The functions of a run, placed on devices. Each is compiled when it is first needed."""
+
+    def __init__(
+        self,
+        compiled: Resolved,
+        updates_per_epoch: int,
+        traces: Traces,
+        placement: gj.Placement,
+        frozen: Any = None,
+        is_uniform: bool = True,
+        usage: Usage = GRADIENTS_ONLY,
+        values: tuple[str, ...] = (),
+        shared: tuple[int, ...] = (),
+        keeps: bool = False,
+    ):
+        """Builds the functions.
+
+        Args:
+          compiled: the result of `Resolved.compiled`.
+          updates_per_epoch: the length of an epoch, for the learning-rate schedule.
+          traces: the traces of the task's functions.
+          placement: where the workers run.
+          frozen: the task's frozen parameters, on every device. They are always passed as an argument:
+            as constants, they would be copied into each compiled program.
+          is_uniform: whether all processes compile the same gradient.
+          usage: what the task's optimizer needs beside gradients.
+          values: the names of the further values that the loss returns.
+          shared: the leaves of the model state that are averaged with the gradients.
+          keeps: whether later runs of this process may use what is compiled here.
+        """
+        self._config, self.is_uniform = compiled, is_uniform
+        self.placement, self.frozen = placement, frozen
+        self.local = layout.placement_of_process(placement)
+        # With --balance or --participation, each process runs its steps on its local devices.
+        share = compiled.communication.participation
+        self.stepping = self.local if compiled.communication.balance or share < 1 else placement
+        self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
+        self.cohorts = Cohorts(self.stepping, share)
+        self.traces, self.learner = traces, traces.learner
+        self.keep = keeper(placement, for_process=keeps and traces.is_portable)
+
+        def learner(frozen: PyTree) -> Learner:  # a method's cycle would keep arrays alive
+            return layout.data_parallel(placement, traces.learner(frozen))
+
+        self.step = Step(compiled, learner, updates_per_epoch, usage, values, shared)
+        # A user's protocol has no complete trace, so its programs are never reused. The cache key
+        # leaves out the task object, which would keep its data alive.
+        is_own = own.is_own(compiled["protocol"]) or compiled.has_own_compressor
+        settings = compiled.select(name for name in FIELDS if name != "task_object")
+        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values, shared)
+        self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
+        self.sketch = placement.map(control.sketch, in_axes=(0, None))
+        self._infinite: measurements.Infinite | None = None
+        self._workloads: dict[Hashable, workload.Workload] = {}
+        self.steps: dict[Hashable, Compiled] = {}  # the steps that `Compiler` has compiled
+        self.too_large: set[Hashable] = set()  # the ways to launch them that did not fit in memory
+        self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # compiled by `Exchanges`
+        self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # of the latest check
+
+    def trace(self, name: str, *arguments: PyTree) -> Trace:
+        """Returns the cached trace of a task's function for the shapes of these arguments."""
+        return self.traces(name, self.frozen, *arguments)
+
+    @functools.cached_property
+    def initial_model(self) -> Trace:
+        """The trace of the task's `init`."""
+        return self.trace("init", keys.run_key(0))
+
+    def gradient(self, batch: PyTree) -> Trace:
+        """Returns the trace of the task's loss and its gradient, on one micro-batch of a step."""
+        part = batch_shapes(batch, number_of(batch) // self._config.training.accumulate)
+        return self.trace("gradient", *self.initial_model.result, part, keys.run_key(0))
+
+    def code_of_steps(self, batch: PyTree) -> Hashable:
+        """Returns a cache key for all that is compiled into the steps on batches like this one."""
+        sizes = number_of(batch), number_of(batch) // self._config.training.accumulate
+        counts = (self.trace("count", batch_shapes(batch, size)).code for size in sizes)
+        return self._code, self.gradient(batch).code, *counts
+
+    def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
+        """Returns the stacked initial state of all workers."""
+        model = self.init_model(key, traced)
+        init = compiled_once(self.keep, ("state", self._code), self._init, *model, traced)
+        return init(*model, traced)
+
+    def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
+        """Returns the stacked initial parameters and model state, without the optimizer's state."""
+        trace, learner = self.initial_model, self.learner
+
+        def init(constants: list[Array] | None, frozen: PyTree, key: Array) -> Model:
+            if constants is None:
+                return learner(frozen).init(key)
+            return trace(frozen, key, constants=constants)
+
+        # This program has no optimizer, so that it serves all protocols. Pretrained weights are
+        # arguments, since a program that holds them takes long to compile.
+        constants = self.placement.share(trace.constants) if self.traces.is_portable else None
+        arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
+        options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
+        return compiled_once(self.keep, ("model", trace.code), mapped, *arguments, options=options)(
+            *arguments
+        )
+
+    @functools.cached_property
+    def scorer(self) -> Scorer:
+        """Scores replicas on this process's devices."""
+        frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
+        model, metrics = self.initial_model.result, self._config.task.metrics
+        return Scorer(self.local, self.traces, frozen, model, metrics, self.keep)
+
+    def to_local(self, tree: Any) -> Any:
+        """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
+        return layout.view(tree, self.placement, self.local)
+
+    def from_local(self, tree: Any) -> Any:
+        """Returns this process's rows as stacked arrays of all workers. Inverts `to_local`."""
+        return layout.view(tree, self.local, self.placement)
+
+    def for_steps(self, tree: PyTree) -> PyTree:
+        """Returns stacked arrays as the steps take them: as arrays of the placement `stepping`."""
+        return layout.view(tree, self.placement, self.stepping)
+
+    def of_all(self, tree: PyTree) -> PyTree:
+        """Returns the steps' arrays as stacked arrays of all workers. Inverts `for_steps`."""
+        return layout.view(tree, self.stepping, self.placement)
+
+    @functools.cached_property
+    def measured(self) -> tuple[str, ...]:
+        """The recorded names of what each step measures beside the loss."""
+        norms = jax.eval_shape(self.step.gradient_norms, self.worker_state.params)
+        return *(f"training_{name}" for name in self.step.values), *sorted(norms)
+
+    def infinite(self, key: Array, traced: dict[str, Any]) -> measurements.Infinite:
+        """Finds the infinities that `init` returns, once. All processes must call it."""
+
+        @retracing.anew()
+        def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
+            model = self.learner(traced.get(FROZEN)).init(key)
+            return measurements.infinities(self.step.init(*model, traced))
+
+        if self._infinite is None:
+            found = self.placement.map(of_worker, in_axes=(None, None))(key, traced)
+            self._infinite = measurements.Infinite.of(self.local.gather(self.to_local(found)))
+        return self._infinite
+
+    @functools.cached_property
+    def worker_state(self) -> WorkerState:
+        """The shapes and dtypes of one worker's state."""
+        traced = as_arguments(placeholders(self._config))
+        traced |= {} if self.frozen is None else {FROZEN: self.frozen}
+        count, model = self.placement.num_workers, self.initial_model.result
+
+        def of_worker() -> WorkerState:
+            stacked = jax.tree.map(lambda leaf: leaf.update(shape=(count, *leaf.shape)), model)
+            state = jax.eval_shape(self._init, *stacked, traced)
+            return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
+
+        return self.keep(("shapes", self._code, signature(model)), of_worker)
+
+    def workload(self, batch: PyTree) -> "workload.Workload":
+        """Classifies a worker's step on batches like this one."""
+        if (shapes := signature(batch)) not in self._workloads:
+            state, parts = self.worker_state, self._config.training.accumulate
+            if self._config.exchanges_apart:
+                state = state._replace(opt_state=state.opt_state[0])
+            forward, _ = self.gradient(batch).part((True, False))
+            self._workloads[shapes] = workload.of(forward, capacity.num_bytes(state), parts)
+        return self._workloads[shapes]
+
+    @property
+    def temporary_bytes(self) -> int:
+        """The temporary memory of the latest check, summed over the devices that share a memory."""
+        return capacity.num_sharing(self.local) * self.memory[0].temporary if self.memory else 0
+
+    @property
+    def local_frozen(self) -> Any:
+        """The frozen parameters on the devices of this process's first worker."""
+        return layout.on_local_worker(self.placement, self.frozen)
+
+
+def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) -> Traces:
+    """Returns the traces of a run's task, and caches them in `known`, which belongs to its dataset."""
+    if (key := ("traces", config.source, *config.select(config.task.options).values())) not in known:
+        if config.data.task is None:  # it has no frozen parameters, and must not keep the dataset
+            learner = make_learner(config, dataset)
+            known[key] = Traces(lambda frozen: learner)
+        else:
+            is_own = not registry.is_built_in(config.data.task)
+            known[key] = Traces(functools.partial(make_learner, config, None), is_portable=is_own)
+    return known[key]
+
+
+def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) -> Learner:
+    """Returns the functions of a run's task. A task with frozen parameters does not read `dataset`."""
+    options = config.select(config.task.options)
+    return config.task.make(dataset, **options, **({} if frozen is None else {"frozen": frozen}))
+
+
+def _is_uniform(config: Resolved, placement: gj.Placement, group: ProcessGroup) -> bool:
+    """Returns whether all processes compile the same gradient, which their devices may change."""
+    if group.size == 1:
+        return True
+    limit = None if jax.default_backend() == "cpu" else capacity.memory_of(placement)[1]
+    choices = repr((config.training.accumulate, config.data.task_args, limit))
+    every = group.barrier("the kind of step", zlib.crc32(choices.encode()))
+    return len({*every}) == len({*group.device_kinds.values()}) == 1
+
+
+def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
+    """Places the workers. The commands themselves say if devices stay idle."""
+    num_workers, backend = settings.workers, settings.backend
+    if settings.devices_per_worker > 1:
+        return layout.place_sharded(num_workers, settings.devices_per_worker, group)
+    devices = None
+    if jax.process_count() == 1:
+        devices = jax.devices()[:num_workers]
+    elif group.size > 1:
+        devices = layout.choose_devices(layout.devices_by_rank(group), group.worker_counts(num_workers))
+    return gj.place(num_workers, backend, devices=devices)

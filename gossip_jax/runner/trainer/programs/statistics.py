@@ -1,0 +1,84 @@
+"""`--share-statistics`: averages the workers' model states, in a program of its own.
+
+A protocol sees only the parameters. This mean follows each of its synchronisations at once, also with
+`--overlap`, since a correction that is added later could make a variance negative.
+"""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jaxtyping import Float32, PyTree
+
+import gossip_jax as gj
+from gossip_jax import exchange
+from gossip_jax._base import axis
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.trainer.programs.program import Program
+from gossip_jax.runner.trainer.tracing.traces import compiled_once
+from gossip_jax.runner.trainer.update import shared_state
+from gossip_jax.runner.util.spelling import flag
+from gossip_jax.schedules import traffic
+from gossip_jax.spec._protocol import Turns
+
+_NO_WEIGHT = 1e-20  # a device whose workers all rest divides by their weights
+
+
+def check(config: Resolved, turns: Turns | None) -> None:
+    """Raises ValueError unless all workers of a run synchronise at the steps `turns`."""
+    if turns is None or config.spec.needs_schedule:
+        raise ValueError(
+            f"train: {flag('share_statistics', True)} needs a protocol that synchronises all workers "
+            f"periodically, such as local_sgd or diloco; got {config.spec.name}"
+        )
+    if config.skips_steps or config["on_nan"] in ("isolate", "restart"):
+        raise ValueError(
+            f"train: {flag('share_statistics', True)} needs all workers: leave out "
+            f"{flag('drop_rate')}, {flag('pace')} and {flag('on_nan')}"
+        )
+
+
+def count_traffic(turns: Turns, rounds: gj.Round, model_state: PyTree) -> traffic.Traffic:
+    """Counts the bytes for one worker's model state. They belong to the protocol's exchanges."""
+    return shared_state.count_traffic(rounds, np.asarray(turns.is_due(rounds)), _shared(model_state))
+
+
+class Averager:
+    """Gives all workers the weighted mean of their floating-point arrays.
+
+    Of counters and flags, they get the largest. Random keys stay as they are.
+    """
+
+    def __init__(self, program: Program, stacked: PyTree):
+        """Compiles for model states like these, if that is new."""
+        self._place = place = program.placement
+        arguments = place.scatter(_shared(stacked)), place.share(np.ones(place.num_workers, np.float32))
+        self._mean = compiled_once(program.keep, "statistics", place.map(_mean, (0, None)), *arguments)
+
+    def __call__(self, stacked: PyTree, weights: Float32[np.ndarray, " W"]) -> PyTree:
+        """Returns the new model states. Workers with a weight of 0 only receive."""
+        arguments = self._place.scatter(_shared(stacked)), self._place.share(weights)
+        means = jax.block_until_ready(self._place.scatter(self._mean(*arguments)))
+        return shared_state.replaced(stacked, means)
+
+
+def has_any(model_state: PyTree) -> bool:
+    """Returns whether a model state holds anything that would be shared."""
+    return bool(_shared(model_state))
+
+
+def _shared(model_state: PyTree) -> dict[int, Array]:
+    """Returns the arrays that are sent, by their index among the leaves."""
+    return {
+        index: leaf
+        for index, leaf in enumerate(jax.tree.leaves(model_state))
+        if leaf.size and not jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+    }
+
+
+def _mean(leaves: dict[int, Array], weights: Array) -> dict[int, Array]:
+    positive = jnp.maximum(weights, _NO_WEIGHT)
+    mean = functools.partial(exchange.mean, axis_name="workers", weights=positive)
+    return shared_state.combined(leaves, weights[axis.bound("workers").worker()] > 0, mean)

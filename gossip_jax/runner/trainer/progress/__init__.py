@@ -1,0 +1,1 @@
+"""Holds what a run has done: its state, its metrics and its times."""

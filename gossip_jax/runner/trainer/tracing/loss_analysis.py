@@ -1,0 +1,134 @@
+"""Finds from the trace of a loss whether it is random, and how it uses the model's state."""
+
+from collections.abc import Container
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jaxtyping import PyTree
+
+from gossip_jax.runner.trainer.tracing import worker_keys
+from gossip_jax.runner.trainer.tracing.traces import Trace, equations
+
+_DRAWS = {"random_bits", "random_gamma", "rng_bit_generator", "rng_uniform"}
+_COPIES = {"copy", "stop_gradient"}
+_BODIES = ("jaxpr", "call_jaxpr", "body_jaxpr")  # parameters of `jit`, `checkpoint`, loops and the like
+
+
+class Effects(NamedTuple):
+    """What a loss does beside computing its value.
+
+    Attributes:
+      changes_state: whether it changes state that its value reads.
+      collects_statistics: whether it changes floating-point state that its value does not read.
+      is_random: whether its value depends on random numbers.
+      streams: the paths in the model's state of the keys from which it draws.
+    """
+
+    changes_state: bool
+    collects_statistics: bool
+    is_random: bool
+    streams: frozenset[str]
+
+
+class TracedLoss:
+    """Examines the trace of a loss.
+
+    Args:
+      trace: takes (frozen, params, state, batch, key), and returns ((loss, (state, values)), grads).
+      first: the index of the state's first leaf among the leaves of the arguments.
+    """
+
+    def __init__(self, trace: Trace, first: int):
+        self._trace, self._first = trace, first
+        (_, (state, self._values)), _ = trace.result
+        self._leaves, self._structure = jax.tree.flatten_with_path(state)
+        origins = _origins(trace.jaxpr)[1 : 1 + len(self._leaves)] if self._leaves else []
+        self._changed = {index for index, one in enumerate(origins) if one != first + index}
+
+    def effects(self, scored: Container[str]) -> Effects:
+        """Returns the effects. The further values named in `scored` count as part of the value."""
+        code, is_read = self._part(loss=True, values={name: name in scored for name in self._values})
+        used = {equation.primitive.name for equation, _ in equations(code)}
+        changed = [(self._leaves[index][1].dtype, is_read[index]) for index in self._changed]
+        # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.
+        has_counter = any(jnp.issubdtype(dtype, jnp.integer) for dtype, _ in changed)
+        streams = {
+            jax.tree_util.keystr(path)
+            for index, (path, leaf) in enumerate(self._leaves)
+            if worker_keys.is_typed_key(leaf)
+            or (worker_keys.may_be_key(leaf) and "random_wrap" in used)
+            if index in self._changed or has_counter
+        }
+        return Effects(
+            changes_state=any(read for _, read in changed),
+            collects_statistics=any(
+                jnp.issubdtype(dtype, jnp.floating) and not read for dtype, read in changed
+            ),
+            is_random=is_read[-1] or bool(used & _DRAWS),
+            streams=frozenset(streams),
+        )
+
+    def drifting(self, streams: Container[str]) -> tuple[int, ...]:
+        """Returns the leaves of the state that affect training and differ between equal replicas.
+
+        Such a leaf is computed from a worker's batch or random numbers, directly or through other
+        leaves. The keys in `streams` must differ, and are left out.
+        """
+        if not self._changed:
+            return ()
+        count = len(self._leaves)
+        paths = [jax.tree_util.keystr(path) for path, _ in self._leaves]
+        keys = {index for index, path in enumerate(paths) if path in streams}
+        # By leaf: the arguments from which its new value is computed. The batch and the key come last.
+        sources = dict[int, set[int]]()
+        reached = _indices(self._part(loss=True, grads=True)[1])
+        while pending := (reached & self._changed) - keys - sources.keys():
+            for index in pending:
+                state = self._structure.unflatten(other == index for other in range(count))
+                sources[index] = _indices(self._part(state=state)[1])
+                reached |= sources[index]
+        differing = keys | {index for index in reached if index >= count}
+        while more := {index for index in sources.keys() - differing if sources[index] & differing}:
+            differing |= more
+        return (*sorted(differing & sources.keys()),)
+
+    def _part(
+        self, loss: bool = False, state: PyTree = False, values: PyTree = False, grads: bool = False
+    ) -> tuple[Jaxpr, list[bool]]:
+        """Returns the code for some results, and which arguments it reads, from the state on."""
+        code, is_read = self._trace.part(((loss, (state, values)), grads))
+        return code, is_read[self._first :]
+
+
+def _indices(flags: list[bool]) -> set[int]:
+    return {index for index, flag in enumerate(flags) if flag}
+
+
+def _origins(jaxpr: Jaxpr) -> list[int | None]:
+    """Returns, for each result, the index of the argument that it repeats; None if it is computed.
+
+    Transformations such as `nnx.remat` return every variable, also those that have not changed.
+    """
+    known: dict[Var, int | None] = {variable: index for index, variable in enumerate(jaxpr.invars)}
+
+    def origin(variable: Var | Literal) -> int | None:
+        return None if isinstance(variable, Literal) else known.get(variable)
+
+    for equation in jaxpr.eqns:
+        for result, place in zip(equation.outvars, _repeated(equation), strict=False):
+            known[result] = None if place is None else origin(equation.invars[place])
+    return [*map(origin, jaxpr.outvars)]
+
+
+def _repeated(equation: JaxprEqn) -> list[int | None]:
+    """Like `_origins`, for one equation. The list is empty if all results are computed."""
+    if equation.primitive.name in _COPIES:
+        return [0]
+    params, by_body = equation.params, []
+    for body in params.get("branches") or [params[name] for name in _BODIES if name in params]:
+        jaxpr = getattr(body, "jaxpr", body)
+        skipped = len(equation.invars) - len(jaxpr.invars)  # such as the index of a branch
+        by_body.append([None if one is None else skipped + one for one in _origins(jaxpr)])
+    return [places[0] if len({*places}) == 1 else None for places in zip(*by_body, strict=True)]

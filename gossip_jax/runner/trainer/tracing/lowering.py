@@ -1,0 +1,142 @@
+"""Digests JAX code by the program that it is lowered to, whatever its names and its source text.
+
+Every host lowers for a CPU, so that all get the same digest. Before that, logging is removed, and other
+callbacks and code for accelerators are replaced by code that any host can lower for a CPU.
+"""
+
+import functools
+import re
+from collections.abc import Callable, Sequence, Set
+from typing import Any
+
+import jax
+import xxhash
+from jax.extend.core import Jaxpr, JaxprEqn
+
+from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.trainer.tracing.traces import Trace, equations, kept, shape_of, without_dead_code
+
+INCOMPLETE = "?"
+"""Begins a digest that does not cover all that a function computes."""
+
+_FUNCTION = re.compile(r"\n  func\.func \w+ ")
+_SYMBOL = re.compile(r'@(?:"[^"]*"|[\w.$-]+)')
+_CALLBACK = re.compile(r"custom_call @\w*python\w*callback")
+_PLATFORMS = frozenset({"cpu", "cuda", "rocm", "tpu"})
+_CUDNN = ("dot_product_attention", "scaled_matmul")  # the beginnings of the names of its primitives
+
+
+def digest_program(trace: Callable[[], Trace]) -> str:
+    """Returns the digest of a traced function.
+
+    The digest begins with `INCOMPLETE` if the result depends on a callback, and then covers only the
+    JAX code around the callback. It is just `INCOMPLETE` if the function cannot be traced or lowered.
+    """
+    try:
+        traced = trace()
+        return kept(("digest", traced.code), functools.partial(_digest, traced))
+    except Exception:  # training reports a user's error, and any primitive may lack a lowering for CPUs
+        return INCOMPLETE
+
+
+def _digest(traced: Trace) -> str:
+    logging = {
+        effect for one, _ in equations(traced.jaxpr) if _is_callback(one) for effect in one.effects
+    }
+    # Without their effects, the callbacks whose results are not used are dead code.
+    traced = traced.with_jaxpr(_rewritten(traced.jaxpr, lambda one: one, logging))
+    live = [one for one, _ in equations(traced.jaxpr)]
+    staged: Any = traced.with_jaxpr(_rewritten(traced.jaxpr, _for_cpu)).staged()
+    lowered = staged.lower(lowering_platforms=("cpu",))
+    text = lowered.compiler_ir().operation.get_asm()
+    # Those of inner functions are arguments too. No public name gives their values.
+    constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
+    program = hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
+    choices = [one.params["platforms"] for one in live if _chooses_platform(one)]
+    digest = hashing.of_text([program, choices or ""])  # stored runs hold digests of this form
+    # A library's own primitive may become a callback only when it is lowered.
+    calls_python = any(map(_is_callback, live)) or _CALLBACK.search(text)
+    return INCOMPLETE + digest if calls_python else digest
+
+
+def _is_callback(equation: JaxprEqn) -> bool:
+    return "callback" in equation.params or equation.primitive.name == "debug_print"
+
+
+def _chooses_platform(equation: JaxprEqn) -> bool:
+    """Returns whether an equation computes the index of the branch in `lax.platform_dependent`."""
+    return equation.primitive.name == "platform_index" and _names_devices(equation.params["platforms"])
+
+
+def _names_devices(branches: Sequence[Sequence[str] | None]) -> bool:
+    """Returns whether branches are for kinds of devices. One of `jnp.diagonal` is only for kernels."""
+    return any(_PLATFORMS.intersection(platforms or ()) for platforms in branches)
+
+
+def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
+    """Returns an equation whose lowering for a CPU shows all that any device would compute."""
+    name, params = equation.primitive.name, dict(equation.params)
+    if _chooses_platform(equation):
+        return equation.replace(params={"platforms": (None,)})
+    if name == "cond" and _names_devices(params.pop("branches_platforms", None) or ()):
+        return equation.replace(params=params)  # an ordinary conditional keeps all its branches
+    if name == "pallas_call" and params["interpret"] is not True:
+        return equation.replace(params=params | {"interpret": True})
+    if name.startswith(_CUDNN):
+        return _opaque(equation, f"{name}_{hashing.of_text(sorted(params.items()))}")
+    return _opaque(equation, name) if _is_callback(equation) else equation
+
+
+def _opaque(equation: JaxprEqn, name: str) -> JaxprEqn:
+    """Returns a call to an external function of this name, with the same arguments and results."""
+    call = jax.ffi.ffi_call(name, [shape_of(one.aval) for one in equation.outvars])
+    (made,) = jax.make_jaxpr(call)(*(shape_of(one.aval) for one in equation.invars)).eqns
+    return equation.replace(primitive=made.primitive, params=made.params)
+
+
+def _rewritten(
+    jaxpr: Jaxpr, rewrite: Callable[[JaxprEqn], JaxprEqn], dropped: Set[Any] = frozenset()
+) -> Jaxpr:
+    """Rewrites all equations, nested ones too, and removes the `dropped` effects.
+
+    A nested jaxpr that changes loses its dead code. An unchanged jaxpr is returned itself.
+    """
+
+    def of_parameter(value: Any) -> Any:
+        if type(value) is tuple:
+            new = (*map(of_parameter, value),)
+            return value if _are_same(new, value) else new
+        if isinstance(value, Jaxpr) and (new := _rewritten(value, rewrite, dropped)) is not value:
+            live, constants = without_dead_code(new, value.consts)
+            return live.with_consts(constants)
+        return value
+
+    def of_equation(equation: JaxprEqn) -> JaxprEqn:
+        old = (*equation.params.values(),)
+        if (new := of_parameter(old)) is not old or equation.effects & dropped:
+            params = dict(zip(equation.params, new, strict=True))
+            equation = equation.replace(params=params, effects=equation.effects - dropped)
+        return rewrite(equation)
+
+    if _are_same(rewritten := [*map(of_equation, jaxpr.eqns)], jaxpr.eqns):
+        return jaxpr
+    return jaxpr.replace(eqns=rewritten, effects=jaxpr.effects - dropped)
+
+
+def _are_same(first: Sequence[object], second: Sequence[object]) -> bool:
+    return all(one is other for one, other in zip(first, second, strict=True))
+
+
+def _of_main(text: str) -> str:
+    """Digests the main function, with the digest of each that it calls in place of its name."""
+    named = (one.removesuffix("\n}\n").partition("(") for one in _FUNCTION.split(text)[1:])
+    bodies = {name: body for name, _, body in named}
+
+    @functools.cache
+    def of(name: str) -> str:
+        if name not in bodies:
+            return name
+        body = _SYMBOL.sub(lambda symbol: of(symbol[0]), bodies[name])
+        return xxhash.xxh3_64_hexdigest(body.encode())
+
+    return of("@main")

@@ -1,0 +1,90 @@
+"""Estimates how far rounding can move the results of a traced function.
+
+A result's own size does not tell that: a difference of two means is as inexact as those means. So the
+errors are carried through sums, products and quotients, as in a running error analysis (Higham,
+Accuracy and Stability of Numerical Algorithms). Any other operation starts them anew.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple, cast
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.typing import ArrayLike
+from jaxtyping import PyTree
+
+from gossip_jax.runner.trainer.tracing.traces import Trace
+
+_LEAST = 1e-4  # relative error of one operation; a long sum in float32 may reach that
+_ADDING = {"add", "add_any", "sub", "neg", "abs", "max", "min", "convert_element_type", "copy"}
+_LINEAR = {"reduce_sum", "broadcast_in_dim", "reshape", "squeeze", "slice", "transpose", "concatenate"}
+
+
+class _Inexact(NamedTuple):
+    """A value, and a bound on its absolute error in float32."""
+
+    value: Array
+    error: Array
+
+
+def errors(trace: Trace, *arguments: PyTree) -> PyTree:
+    """Returns a bound on the absolute rounding error of each result of `trace(*arguments)`."""
+    inputs = [*map(_exact, (*trace.constants, *jax.tree.leaves(arguments)))]
+    found = [one.error for one in _evaluate(trace.jaxpr, inputs)]
+    return jax.tree.unflatten(jax.tree.structure(trace.result), found)
+
+
+def _exact(value: ArrayLike) -> _Inexact:
+    return _Inexact(cast(Array, value), jnp.zeros(jnp.shape(value), jnp.float32))
+
+
+def _evaluate(jaxpr: Jaxpr, inputs: Sequence[_Inexact]) -> list[_Inexact]:
+    """Evaluates a jaxpr, given its constants and then its arguments."""
+    known = dict(zip((*jaxpr.constvars, *jaxpr.invars), inputs, strict=True))
+
+    def read(variable: Var | Literal) -> _Inexact:
+        return _exact(variable.val) if isinstance(variable, Literal) else known[variable]
+
+    for equation in jaxpr.eqns:
+        operands = [*map(read, equation.invars)]
+        if equation.primitive.name in ("jit", "remat2"):
+            body = equation.params["jaxpr"]
+            constants = [*map(_exact, getattr(body, "consts", ()))]
+            results = _evaluate(getattr(body, "jaxpr", body), constants + operands)
+        else:
+            values = _apply(equation, *(one.value for one in operands))
+            results = [_Inexact(value, _error(equation, operands, value)) for value in values]
+        known.update(zip(equation.outvars, results, strict=True))
+    return [*map(read, jaxpr.outvars)]
+
+
+def _apply(equation: JaxprEqn, *operands: Array) -> list[Array]:
+    primitive = equation.primitive
+    with equation.ctx.manager:
+        found = primitive.bind(*operands, **primitive.get_bind_params(equation.params))
+    return found if primitive.multiple_results else [found]
+
+
+def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array:
+    """Returns the operation's own error, and what it passes on from its operands."""
+    if not jnp.issubdtype(dtype := jax.typeof(result).dtype, jnp.floating):
+        return _exact(result).error
+    name, passed = equation.primitive.name, [one.error for one in operands]
+    error = max(float(jnp.finfo(dtype).eps) / 2, _LEAST) * _size(result)
+    if name in _ADDING:
+        return error + sum(passed)
+    if name in _LINEAR:
+        return jnp.maximum(error, *_apply(equation, *passed))
+    if name == "select_n":
+        return _apply(equation, operands[0].value, *passed[1:])[0]
+    if name == "mul":
+        return error + passed[0] * _size(operands[1].value) + passed[1] * _size(operands[0].value)
+    if name == "div":
+        return error + (passed[0] + passed[1] * _size(result)) / _size(operands[1].value)
+    return error
+
+
+def _size(value: Array) -> Array:
+    return jnp.abs(jnp.asarray(value, jnp.float32))

@@ -1,0 +1,1 @@
+"""Forms one worker's step from the gradient, the optimizer and the protocol."""

@@ -1,0 +1,103 @@
+"""What the factories of a user's protocol and compressor get: shown, recorded and compared."""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.compression import Compressor
+from gossip_jax.runner.config import Resolved, own, resolve, typed
+from gossip_jax.runner.config.own_protocol import OwnSpec, states_dropout
+from gossip_jax.runner.trainer.update.optimizer import learning_rate, offered
+from gossip_jax.runner.util.spelling import flag
+
+
+class _Named(str):
+    """Stands for a value that has no short text."""
+
+
+def of(config: Resolved) -> dict[str, dict[str, str]]:
+    """Returns each argument of a user's factories as text, by setting. This imports them."""
+    found: dict[str, dict[str, object]] = {}
+    if isinstance(spec := config.spec, OwnSpec):
+        options = offered(config, learning_rate(config, 1.0, 1), None)
+        options["key"] = _Named("the run's key")
+        if options.get("learning_rate"):
+            options["learning_rate"] = _Named("the run's schedule")
+        if config.varies("alpha"):
+            options["alpha"] = _Named("each step's α")
+        theirs, arguments = spec.arguments(**options)
+        found["protocol"] = own.defaults_of(theirs.make or theirs.factory) | arguments
+    if config.has_own_compressor:
+        function, arguments = own.compressor_call(
+            config["compressor"], config["task_dir"], *config.sizes
+        )
+        found["compressor"] = own.defaults_of(function) | arguments
+    return {
+        setting: {name: _text(value) for name, value in arguments.items()}
+        for setting, arguments in found.items()
+    }
+
+
+def describe(config: Resolved) -> Iterator[str]:
+    """Yields a line for each of a user's factories."""
+    for setting, arguments in of(config).items():
+        line = f"{setting} {config[setting]}({_listed(arguments)})"
+        if setting == "protocol" and config.spec.needs_schedule:
+            names = [name for name in ("peers", "graph", "routes", "p", "period") if config[name]]
+            flags = (f"{flag(name)} {config[name]}" for name in names if name not in config.unused)
+            line += f", on the rounds of {' '.join(flags)}"
+        yield line
+
+
+def warnings(config: Resolved) -> Iterator[str]:
+    """Yields a warning wherever a user's factory may not get what the user means."""
+    if config.has_own_compressor:
+        given, _ = config.sizes
+        named = {name for arguments in of(config).values() for name in arguments}
+        if ignored := ", ".join(flag(name) for name in given if name not in named):
+            yield f"without an effect, since {config['compressor']} has no such argument: {ignored}"
+    if not isinstance(spec := config.spec, OwnSpec):
+        return
+    theirs, name = spec.source.load()[0], config["protocol"]
+    if (config.skips_steps or config["on_nan"] in ("isolate", "restart")) and not states_dropout(
+        theirs
+    ):
+        yield (
+            f"workers may drop out in this run ({flag('drop_rate')}, {flag('pace')}, "
+            f"{flag('on_nan')}), and the Spec of {name} does not say that it is correct then: give it "
+            "allows_dropout=True, or needs_all=True"
+        )
+
+
+def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> None:
+    """Raises ValueError if a user's factories got other arguments in a stored run with these settings.
+
+    This compares what `Resolved.left_to_factories` leaves open.
+    """
+    stored = {name: typed(name, settings[name]) for name in config.left_to_factories}
+    if stored == config.select(stored):
+        return
+    there, here = of(resolve(config.replace(**stored))), of(config)
+    for setting in here:
+        if there.get(setting) != here[setting]:
+            raise ValueError(
+                f"{path} belongs to a run in which {config[setting]} got other arguments: "
+                f"({_listed(there.get(setting, {}))}) there, ({_listed(here[setting])}) here. Use "
+                f"another directory, or move it elsewhere to have it run again"
+            )
+
+
+def _listed(arguments: Mapping[str, str]) -> str:
+    return ", ".join(f"{name}={text}" for name, text in arguments.items())
+
+
+def _text(value: object) -> str:
+    """Returns a short text without a memory address."""
+    if isinstance(value, _Named):
+        return str(value)
+    if isinstance(value, Compressor):
+        return value.name
+    text = repr(value)
+    if " at 0x" in text or "\n" in text or len(text) > 80:
+        return f"<{getattr(value, '__name__', type(value).__name__)}>"
+    return text

@@ -1,0 +1,135 @@
+"""What a run measures of a worker beside its scores: its layers, its protocol's values, its health."""
+
+import functools
+from collections.abc import Mapping
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax._base import axis
+from gossip_jax._base._mesh import on_own_mesh
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.tasks import checks
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.trainer.update.optimizer import nodes_of
+from gossip_jax.runner.util import xla
+
+
+@jax.tree_util.register_static
+class Infinite(frozenset[str]):
+    """The paths of the arrays in a `WorkerState` that may hold infinities. NaN is a fault anywhere."""
+
+    @classmethod
+    def of(cls, has_infinity: WorkerState) -> Infinite:
+        """Takes the result of `infinities` for the initial state."""
+        names = {name for name, found in _leaves(has_infinity) if np.any(found)}
+        if any(name.startswith(".params") for name in names):  # protocols keep copies of them
+            names |= {name for name, _ in _leaves(has_infinity) if name.startswith(".opt_state")}
+        return cls(names)
+
+
+def infinities(state: WorkerState) -> WorkerState:
+    """Returns whether each array holds an infinity."""
+    return jax.tree.map(lambda leaf: jnp.isinf(leaf).any() if _is_float(leaf) else None, state)
+
+
+def is_healthy(state: WorkerState, infinite: Infinite) -> Array:
+    """Returns whether a worker's state has no NaN, and infinities only where they belong."""
+    found = [
+        ~jnp.isnan(leaf).any() if name in infinite else jnp.isfinite(leaf).all()
+        for name, leaf in _leaves(state)
+        if _is_float(leaf)
+    ]
+    return jnp.stack(found).all()
+
+
+def healthy_workers(
+    local: gj.Placement, stacked: WorkerState, infinite: Infinite, jit: xla.Jits
+) -> np.ndarray:
+    """Returns `is_healthy` for each of this process's workers."""
+    if not axis.is_on_cpu():
+        return np.asarray(on_own_mesh(jit(_are_healthy))(stacked, infinite))
+    found = np.ones(local.num_workers, bool)  # NumPy reads the same memory, and compiles nothing
+    for name, leaf in _leaves(stacked):
+        if _is_float(leaf):
+            rows = local.gather(leaf)
+            found &= [
+                not np.isnan(row).any() if name in infinite else np.isfinite(row).all() for row in rows
+            ]
+    return found
+
+
+def _are_healthy(stacked: WorkerState, infinite: Infinite) -> Array:
+    return jax.vmap(is_healthy, (0, None))(stacked, infinite)
+
+
+def _is_float(leaf: Array) -> bool:
+    return jnp.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def _leaves(tree: PyTree) -> list[tuple[str, Array]]:
+    return [(jax.tree_util.keystr(path), leaf) for path, leaf in jax.tree.leaves_with_path(tree)]
+
+
+def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Array]:
+    """Returns each array by its path, as in "Dense_0/kernel". A `stacked` one is cut on `axis`."""
+    paths, found = jax.tree.leaves_with_path(tree), dict[str, Array]()
+    for (path, leaf), mark in zip(paths, jax.tree.leaves(stacked) or [False] * len(paths), strict=True):
+        name = jax.tree_util.keystr(path, simple=True, separator="/") or "params"
+        if mark:
+            found |= {f"{name}/{index}": one for index, one in enumerate(jnp.unstack(leaf, axis=axis))}
+        else:
+            found[name] = leaf
+    return found
+
+
+def gradient_norms(grads: PyTree, stacked: PyTree) -> dict[str, Array]:
+    """Returns the Euclidean norm of a gradient and of each of its layers, by their recorded names."""
+    squares = {
+        f"gradient_norm/{name}": jnp.sum(jnp.abs(layer).astype(jnp.float32) ** 2)
+        for name, layer in layers_by_name(grads, stacked).items()
+    }
+    squares["gradient_norm"] = jnp.stack([*squares.values()]).sum()
+    return {name: jnp.sqrt(squares[name]) for name in sorted(squares)}
+
+
+def reporting(opt_state: PyTree, method: str = "report") -> list[PyTree]:
+    """Returns the parts of an optimizer's state whose class has this method."""
+    return nodes_of(opt_state, lambda node: callable(getattr(type(node), method, None)))
+
+
+def reported(opt_state: PyTree) -> dict[str, Array]:
+    """Returns one worker's values by their recorded names, or raises ValueError."""
+    found = dict[str, Array]()
+    for node in reporting(opt_state):
+        with user_code(what := f"{type(node).__name__}.report"):
+            values = node.report()
+        if not (isinstance(values, Mapping) and all(map(checks.is_scalar, values.values()))):
+            raise ValueError(f"{what} must return a dict of scalars")
+        named = {f"protocol_{name}": jnp.asarray(one, jnp.float32) for name, one in values.items()}
+        if twice := sorted(named.keys() & found.keys()):
+            raise ValueError(f"{what}: another part of the state reports {twice[0]} too")
+        found |= named
+    return found
+
+
+def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
+    """Returns [workers, 2]: the exchanges and bytes so far, by the method `sent` of stacked states."""
+    found = []
+    for part in parts:
+        with user_code(what := f"{type(part).__name__}.sent"):
+            rows = range(len(jax.tree.leaves(part)[0]))
+            found.append([jax.tree.map(functools.partial(_wide_row, row), part).sent() for row in rows])
+        if not all(np.shape(one) == (2,) for one in found[-1]):
+            raise ValueError(f"{what} must return two numbers: the exchanges and the bytes so far")
+    return np.array(found, float).sum(axis=0)
+
+
+def _wide_row(row: int, leaf: Array) -> object:
+    """A counter becomes a Python number, so that multiplying it by a size cannot overflow."""
+    is_counter = leaf.ndim == 1 and jnp.issubdtype(leaf.dtype, jnp.number)
+    return np.asarray(leaf)[row].item() if is_counter else leaf[row]

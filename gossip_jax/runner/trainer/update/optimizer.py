@@ -1,0 +1,301 @@
+"""Builds a run's optimizer: the local optimizer, its learning rate, the protocol, and any wrapper."""
+
+import functools
+from collections.abc import Callable, Hashable, Mapping, Set
+from types import MappingProxyType
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array, lax
+from jax.core import Tracer
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax.runner.config import Resolved, optimizers
+from gossip_jax.runner.tasks import custom
+from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.trainer.tracing import worker_keys
+from gossip_jax.spec import Protocol, _accumulation
+
+Optimizer = optax.GradientTransformationExtraArgs
+Join = Callable[[optax.GradientTransformation, Protocol], Optimizer]
+
+Inputs = Mapping[str, Any]
+"""What an optimizer may need of a step, by optax's names: `value`, `value_fn`, `grad_fn`, `obj_fn`."""
+
+
+class Usage(NamedTuple):
+    """How a task's optimizer and wrapper are called. `optimizer_needs.find` traces them to learn it."""
+
+    rate: float | None = None
+    """The peak learning rate, if it is compiled in as a Python number."""
+    schedule: Literal["itself", "held", "value"] = "value"
+    """What the task's optimizer gets of a schedule: that function, which it reads by its own count; or
+    its value at the run's step, as a constant function or as a number."""
+    injected: frozenset[str] = frozenset()
+    """The paths of the hyperparameters in its state that it computes from the number at the start, as
+    with `optax.inject_hyperparams`. Each step computes them again."""
+    accepted: frozenset[str] = frozenset()
+    """The extra arguments that the optimizer's `update` accepts."""
+    accepted_by_wrapper: frozenset[str] | None = None  # None without a wrapper
+    is_around: bool = False
+    """Whether the wrapper goes around the protocol. Behind an all-reduce it does not."""
+    value_dtype: str | None = None
+    """That of the loss, if either reads `value`."""
+    calls: tuple[str, ...] = ()
+    """Each call that a step makes to one of the functions among the `Inputs`."""
+    evaluated: Any = None
+    """The structure of the state from which the model is computed, if that is not the trained point."""
+    code: Hashable = ()
+    """Stands for the user's code in the optimizer's step. See `Trace.code`."""
+
+
+GRADIENTS_ONLY = Usage()
+_COUNTS = ("period", "warmup")  # the traced settings that are whole numbers
+_LOCAL = (
+    "learning_rate",
+    "warmup",
+    "clip",
+    "momentum",
+    "weight_decay",
+)  # not the protocol's
+
+
+def make_optimizer(
+    compiled: Resolved,
+    traced: Mapping[str, Array],
+    updates_per_epoch: int,
+    key: Array | None = None,
+    usage: Usage = GRADIENTS_ONLY,
+    inputs: Inputs = MappingProxyType({}),
+    join: Join | None = None,
+) -> Optimizer:
+    """Returns the local optimizer with its protocol and the task's wrapper. It takes `round=`.
+
+    Args:
+      compiled: the settings that are compiled in.
+      traced: the values of `Resolved.traced`.
+      updates_per_epoch: converts the milestones of the learning rate to steps.
+      key: the run's key, for protocols that are random themselves. Default: that of `compiled`'s seed.
+      usage: that of the task's optimizer and wrapper.
+      inputs: those of this step. They bypass the protocol.
+      join: combines the local optimizer and the protocol. Default: `decentralise`.
+    """
+    rate, protocol = make_parts(compiled, traced, updates_per_epoch, key, usage)
+    joined = join or functools.partial(decentralised, compiled)
+    local = functools.partial(local_optimizer, compiled, rate, usage, traced=traced)
+    if usage.is_around:
+        return wrapped(compiled, rate, usage, lambda given: joined(local(given), protocol), inputs)
+    return joined(wrapped(compiled, rate, usage, local, inputs), protocol)
+
+
+def make_parts(
+    compiled: Resolved,
+    traced: Mapping[str, Array],
+    updates_per_epoch: int,
+    key: Array | None = None,
+    usage: Usage = GRADIENTS_ONLY,
+) -> tuple[optax.ScalarOrSchedule, Protocol]:
+    """Returns the learning rate and the protocol. The arguments are those of `make_optimizer`."""
+    numbers = {name: like_a_number(value) for name, value in traced.items()}
+    peak = usage.rate or numbers["learning_rate"]
+    rate = learning_rate(compiled, peak, updates_per_epoch, numbers.get("warmup"))
+    options = {name: value for name, value in numbers.items() if name not in _LOCAL}
+    return rate, compiled.spec.build(**offered(compiled, rate, key) | options)
+
+
+def decentralised(
+    config: Resolved, local: optax.GradientTransformation, protocol: Protocol
+) -> Optimizer:
+    """Combines both. A worker that is alone may use the optimizers that `decentralise` refuses."""
+    if is_alone(config):
+        return protocol.join(local)
+    return gj.decentralise(local, protocol, explicit_rounds=True)
+
+
+def is_alone(config: Resolved) -> bool:
+    """Returns whether only a worker's own optimizer changes its parameters."""
+    needs_others = config.spec.needs_schedule or config.spec.averages_gradients
+    return config["protocol"] == "no_communication" or (config["workers"] == 1 and needs_others)
+
+
+def like_a_number(scalar: Any) -> Any:
+    """Returns a traced float that, like a Python number, takes the dtype of what it multiplies."""
+    is_traced = isinstance(scalar, Tracer) and jnp.issubdtype(scalar.dtype, jnp.floating)
+    return lax.full_like(0.0, scalar) if is_traced else scalar
+
+
+def as_arguments(traced: Mapping[str, Any]) -> dict[str, np.generic]:
+    """Returns the values of `Resolved.traced` as a program takes them, with all digits that JAX has."""
+    number = jnp.result_type(float).type
+    return {name: (np.int32 if name in _COUNTS else number)(one) for name, one in traced.items()}
+
+
+def placeholders(compiled: Resolved) -> dict[str, Any]:
+    """Returns valid values of the traced settings, for answers that do not depend on them."""
+    period = (compiled["fragments"] or 1) * (1 + (compiled["delay"] or 0))
+    return {name: period if name in _COUNTS else 0.5 for name in compiled.traced}
+
+
+def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
+    """Returns the options of `Spec.build`, with the run's key and learning rate if it takes them."""
+    spec, options, info = config.spec, config.protocol_options, config.communication.protocol_info
+    if spec.needs_key:
+        options["key"] = gj.keys.run_key(config["seed"]) if key is None and config["seed"] else key
+    if callable(rate) and spec.follows_learning_rate:
+        options["learning_rate"] = rate
+    elif info is not None and info.needs_learning_rate:
+        is_known = config["schedule"] != OWN  # else it is inside the task's optimizer
+        options["learning_rate"] = (lambda step: rate) if is_known else None
+    elif info is None and spec.follows_learning_rate:
+        options["learning_rate"] = 1.0  # a constant cancels
+    return options
+
+
+def learning_rate(
+    config: Resolved, peak: Any, updates_per_epoch: int, warmup: Array | None = None
+) -> optax.ScalarOrSchedule:
+    """Returns `peak` if the rate is constant, else a schedule. `warmup` replaces that of `config`."""
+    settings, length = config.optimization, config.training
+    if settings.schedule == OWN:
+        own = config.task.own().schedule  # None if the task's optimizer has its own learning rate
+        return (lambda step: own(jnp.asarray(step))) if own else peak
+    factors: dict[int, float] = {}
+    for factor, epochs in ((0.5, settings.halve_after), (0.1, settings.tenth_after)):
+        for step in (epoch * updates_per_epoch for epoch in epochs):
+            if step < 2**31:  # steps are int32
+                factors[step] = factor * factors.get(step, 1.0)
+    rate = optax.piecewise_constant_schedule(peak, factors) if factors else peak
+    end, decay = length.steps or length.epochs * updates_per_epoch, None
+    if config["schedule"] in optimizers.FINAL_RATES:
+        span = settings.decay_for
+        start = None if span is None else max(end - optimizers.steps_of(span, end), 0)
+        decay = optimizers.Decay(config["schedule"], end, start, settings.final_rate)
+    rising = optimizers.steps_of(config["warmup"], end) if warmup is None else warmup
+    return optimizers.schedule(rate, rising, decay)
+
+
+def local_optimizer(
+    config: Resolved,
+    rate: Any,
+    usage: Usage = GRADIENTS_ONLY,
+    inputs: Inputs = MappingProxyType({}),
+    traced: Mapping[str, Array] = MappingProxyType({}),
+) -> Optimizer:
+    """Returns one worker's optimizer, without the protocol and the wrapper.
+
+    The values in `traced` replace those of `config`.
+    """
+    name, arguments = config["optimizer"], config["optimizer_args"]
+    momentum, clip = (like_a_number(traced.get(one, config[one])) for one in ("momentum", "clip"))
+    decay = {one: like_a_number(traced[one]) for one in traced.keys() & {"weight_decay"}}
+
+    def made(rate: Any) -> Optimizer:
+        if name == OWN:
+            own = custom.optimizer(config.task.own(), rate, config.own_optimizer_args)
+            return _called(optimizers.clipped(own, clip), usage.accepted, inputs)
+        stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
+        found = optimizers.make(
+            name, arguments, rate, momentum, clip, stacked, config.task.outputs_first, **decay
+        )
+        return _called(found, frozenset(), inputs)
+
+    form = "value" if name in optimizers.SCALAR_RATE_ONLY else "held"
+    form = usage.schedule if name == OWN else form
+    if not callable(rate) or form == "itself":
+        return made(rate)
+
+    def at(count: Any) -> Optimizer:
+        now = rate(count)
+        return made((lambda _: now) if form == "held" else like_a_number(now))
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
+        # An optimizer's own count stops while its worker skips steps.
+        current = at(extra["round"].step - 1)
+        if usage.injected:
+            new, old = (
+                worker_keys.select(one, usage.injected) for one in (current.init(params), state)
+            )
+            state = worker_keys.replaced(state, optax.tree.cast_like(new, old))
+        return current.update(updates, state, params)
+
+    return Optimizer(lambda params: at(jnp.int32(0)).init(params), update)
+
+
+def wrapped(
+    config: Resolved, rate: Any, usage: Usage, inner: Callable[[Inputs], Optimizer], inputs: Inputs
+) -> Optimizer:
+    """Returns `inner(inputs)` in the task's wrapper, if it has one."""
+    if (accepted := usage.accepted_by_wrapper) is None:
+        return inner(inputs)
+
+    def made(**extra: Any) -> Optimizer:
+        # Many wrappers pass on no extra arguments, so the round goes past them.
+        def update(updates: PyTree, state: PyTree, params: PyTree = None, **given: Any) -> Any:
+            return inner({**inputs, **given}).update(updates, state, params, **extra)
+
+        whole = custom.wrapped(config.task.own(), Optimizer(inner(inputs).init, update), rate)
+        return _called(whole, accepted, inputs)
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
+        return made(**extra).update(updates, state, params)
+
+    return Optimizer(lambda params: made().init(params), update)
+
+
+def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs: Inputs) -> Optimizer:
+    """Returns an optimizer that is called as in a loop of one's own, whatever the protocol passes."""
+    if (steps := _accumulation.as_multi_steps(optimizer)) is not None:  # `all_reduce` must recognise it
+        inner = _called(steps.inner_opt, accepted, inputs)
+        changed: Any = _accumulation.with_inner_update(steps, inner.update)
+        return Optimizer(changed.init, changed.update)
+    optimizer = optax.with_extra_args_support(optimizer)
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **_: Any) -> Any:
+        if isinstance(updates, optax.LookaheadParams):
+            updates = updates.fast
+        elif isinstance(state, optax.LookaheadState):
+            raise ValueError(
+                "optax.lookahead trains two sets of parameters: let the task's init function return "
+                "optax.LookaheadParams.init_synced(params), and its loss read params.fast"
+            )
+        given = {name: one for name, one in {"grad": updates, **inputs}.items() if name in accepted}
+        return optimizer.update(updates, state, params, **given)
+
+    return Optimizer(optimizer.init, update)
+
+
+def nodes_of(state: PyTree, is_wanted: Callable[[PyTree], bool]) -> list[PyTree]:
+    """Returns the outermost parts of a state that pass a test."""
+    return [*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))]
+
+
+def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -> PyTree:
+    """Returns the parameters that are scored and exported, given those that are trained."""
+    if not usage.is_around:
+        state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
+    if (task := config.task.own()).eval_params is not None:
+        found = custom.eval_params(task, params, state)
+    else:
+        found = functools.reduce(_schedule_free_params, schedule_free_states(state), params)
+    return optax.tree.cast_like(found, params)
+
+
+def schedule_free_states(state: PyTree) -> list[optax.contrib.ScheduleFreeState]:
+    """Returns those in an optimizer's state: one, or one for each part of the parameters."""
+    return nodes_of(state, lambda node: isinstance(node, optax.contrib.ScheduleFreeState))
+
+
+def _schedule_free_params(params: PyTree, state: optax.contrib.ScheduleFreeState) -> PyTree:
+    def is_masked(node: PyTree) -> bool:
+        return isinstance(node, optax.MaskedNode)
+
+    def evaluated(z: PyTree, leaf: PyTree) -> PyTree:
+        return (
+            leaf if is_masked(z) else optax.contrib.schedule_free_eval_params(state._replace(z=z), leaf)
+        )
+
+    return jax.tree.map(evaluated, state.z, params, is_leaf=is_masked)

@@ -1,0 +1,293 @@
+"""Traces a task's optimizer and wrapper, to find out what they need and whether the run can give it."""
+
+import contextlib
+import functools
+import re
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array
+from jaxtyping import PyTree
+
+from gossip_jax._base import keys
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.tasks import custom
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.trainer.tracing.traces import Trace, Unique, as_unknown
+from gossip_jax.runner.trainer.update import optimizer, rate_injection
+from gossip_jax.runner.trainer.update.optimizer import Inputs, Usage, nodes_of
+from gossip_jax.runner.util import retracing
+from gossip_jax.runner.util.spelling import flag
+from gossip_jax.schedules.rounds import Round, silent_round
+
+_OFFERED = frozenset({"value", "grad", "value_fn", "grad_fn", "obj_fn"})
+_MOVE_IT_OUT = (
+    "Use all_reduce; or, for schedule_free, sam, MultiSteps or master weights, put that part around "
+    "the protocol, as in Task(optimizer=optax.sgd, wrapper=optax.contrib.schedule_free)"
+)
+_NOT_AROUND = {
+    "ApplyIfFiniteState": "each worker decides by itself whether to run the exchange, which deadlocks",
+    "ConditionallyTransformState": "each worker decides by itself whether to run the exchange",
+    "MechanicState": "it computes the parameters from their initial values, which undoes each exchange",
+}
+"""State classes of wrappers that cannot go around a protocol, with the reason."""
+
+
+class _Trace(NamedTuple):
+    """A step of the optimizer in its wrapper, without the protocol."""
+
+    result: tuple[PyTree, PyTree]  # the shapes of the updates and the state
+    reads_value: bool
+    calls: tuple[str, ...]
+    code: Hashable
+
+
+def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.ShapeDtypeStruct) -> Usage:
+    """Returns how to call the optimizer of a user's task, given the shapes of its parameters and loss.
+
+    Raises:
+      ValueError: the optimizer, the wrapper or the schedule fails, or does not work with the settings.
+    """
+    task = config.task.own()
+    custom.check_schedule(task)
+    schedule = task.schedule and Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
+    marks = jax.tree.flatten([config.task.stacked(params), config.task.outputs_first(params)])
+    usage = Usage(rate=config["learning_rate"], code=(schedule, *marks[0], marks[1]))
+    if task.wrapper is None and task.eval_params is None:
+        if not config["plain_task"]:
+            return Usage(code=Unique())
+        if task.optimizer is None:
+            return usage._replace(rate=None)
+    inner, trace_for = params, functools.partial(_trace, config, updates_per_epoch, loss)
+    if task.wrapper is not None:
+        with user_code("the task's wrapper"):
+            rate = optimizer.learning_rate(config, usage.rate, updates_per_epoch)
+            inner = inside_wrapper(config, rate, params)
+    with user_code("the task's optimizer"):
+        usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner))
+        inputs = stand_ins(np.zeros((), loss.dtype))
+        usage = rate_injection.with_injected(config, usage, inner, inputs)
+    rate_injection.require_known_rate(config, updates_per_epoch, usage, inner, inputs)
+    trace = functools.partial(trace_for, params)
+    own_state = local_state = traced.result[1]
+    if task.wrapper is not None:
+        with user_code("the task's wrapper"):
+            usage, traced = _with_accepted(usage, "accepted_by_wrapper", trace)
+        own_state = traced.result[1]
+        is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(params))
+        usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
+    elif config["clip"]:  # the chain's first link is ours
+        own_state = own_state[1]
+    usage = usage._replace(
+        calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
+    )
+    if task.eval_params is not None or optimizer.schedule_free_states(own_state):
+        usage = usage._replace(evaluated=jax.tree.structure(own_state))
+    _require_supported(config, updates_per_epoch, usage, params)
+    if usage.is_around and not optimizer.is_alone(config):
+        _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
+        _require_wrapper_fits(config, own_state, local_state, protocol.turns is not None)
+    if (of_any_rate := _with_traced_rate(usage, trace, traced)) is not None:
+        usage, traced = usage._replace(rate=None), of_any_rate
+    is_whole = task.eval_params is None and not usage.calls  # else a step runs more than was traced
+    return usage._replace(code=(usage.code, traced.code) if is_whole else Unique())
+
+
+def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inputs:
+    """Returns inputs for tracing an optimizer without a batch. Their functions note their `calls`."""
+    calls = [] if calls is None else calls
+
+    def objective(name: str) -> Callable[[PyTree], Array]:
+        def of(params: PyTree) -> Array:
+            calls.append(name)
+            return sum(jnp.abs(leaf).sum().astype(value.dtype) ** 2 for leaf in jax.tree.leaves(params))  # pyright: ignore[reportReturnType]
+
+        return of
+
+    def grad_fn(params: PyTree, _: int) -> PyTree:
+        calls.append("grad_fn")
+        return params
+
+    return {"value": value, "grad_fn": grad_fn} | {
+        one: objective(one) for one in ("value_fn", "obj_fn")
+    }
+
+
+def _trace(
+    config: Resolved, updates_per_epoch: int, loss: jax.ShapeDtypeStruct, params: PyTree, usage: Usage
+) -> _Trace:
+    calls = list[str]()
+
+    def step(value: Array, count: Array, peak: Any, params: PyTree, grads: PyTree) -> PyTree:
+        peak = usage.rate or optimizer.like_a_number(peak)
+        rate = optimizer.learning_rate(config, peak, updates_per_epoch)
+        local = functools.partial(optimizer.local_optimizer, config, rate, usage)
+        made = optimizer.wrapped(config, rate, usage, local, stand_ins(value, calls))
+        first = as_unknown(made.init(params))
+        updates, state = made.update(grads, first, params, round=silent_round(1, count))
+        _require_same_shapes(updates, params, state, first)
+        return updates, state
+
+    scalars = (
+        jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.result_type(float))
+    )
+    traced = Trace(step, *scalars, params, params)
+    _, (reads_value, *_) = traced.part(True)
+    return _Trace(traced.result, reads_value, (*calls,), traced.code)
+
+
+def _of_optimizer(
+    config: Resolved, usage: Usage, trace: Callable[[Usage], _Trace]
+) -> tuple[Usage, _Trace]:
+    """Gives the optimizer a schedule as such, or else its value, as `optax.inject_hyperparams` does."""
+    may_skip = config.skips_steps or config["balance"] or config["participation"] < 1
+    form = "held" if may_skip or config["asynchronous"] else "itself"
+    try:
+        return _with_accepted(usage._replace(schedule=form), "accepted", trace)
+    except TypeError, ValueError:  # without a schedule, the same error comes again
+        return _with_accepted(usage._replace(schedule="value"), "accepted", trace)
+
+
+def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -> tuple[Usage, _Trace]:
+    """Offers all extra arguments, and leaves out those that a part of a chain, such as SAM, rejects."""
+    accepted = _OFFERED
+    while True:
+        usage = usage._replace(**{field: accepted})
+        try:
+            return usage, trace(usage)
+        except TypeError as error:
+            rejected = accepted & {*re.findall(r"'(\w+)'", str(error))}
+            if not rejected or "unexpected keyword argument" not in str(error).lower():
+                raise
+            accepted -= rejected
+
+
+def _with_traced_rate(
+    usage: Usage, trace: Callable[[Usage], _Trace], with_number: _Trace
+) -> _Trace | None:
+    """Returns the trace with an argument for the number, if one program can serve all rates."""
+    try:
+        found = trace(usage._replace(rate=None))
+    except Exception:  # whatever the user's code does with a number, and cannot do with a tracer
+        return None
+    return found if found and found[:-1] == with_number[:-1] else None
+
+
+def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before: PyTree) -> None:
+    def shapes(tree: PyTree) -> object:
+        return jax.tree.structure(tree), *map(jnp.shape, jax.tree.leaves(tree))
+
+    if shapes(after) != shapes(before):
+        raise ValueError(
+            "the task's optimizer must keep the structure and the shapes of the state that its init "
+            "returns, as any compiled loop needs; optax.monitor does not"
+        )
+    if shapes(updates) != shapes(params):
+        raise ValueError(
+            "the task's optimizer must return updates with the shapes of the parameters. It gets the "
+            "gradient of a batch, not that of each example, as dpsgd needs"
+        )
+
+
+def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
+    """Raises ValueError if the protocol or an option would change what the optimizer does."""
+    protocol = flag("protocol", config["protocol"])
+    if usage.accepted_by_wrapper is not None or usage.evaluated is not None:
+        options = [flag(name) for name in ("asynchronous", "overlap", "balance") if config[name]]
+        options += [
+            (f"{flag('participation')} or {flag('worker_weights', 'examples')}")
+        ] * config.exchanges_apart
+        if options:
+            raise ValueError(
+                f"{options[0]} exchanges the parameters outside the optimizer's step, so it does not "
+                f"work with a task's wrapper or eval_params, or with a schedule-free optimizer"
+            )
+    if optimizer.is_alone(config):
+        return
+    if "value_fn" in usage.calls:
+        raise ValueError(
+            f"the task's optimizer runs a line search, as lbfgs does, in which each worker would "
+            f"follow its own loss: use another optimizer with {protocol}, or one worker"
+        )
+    if "obj_fn" in usage.calls and config.spec.averages_gradients:
+        raise ValueError(
+            f"the task's optimizer differentiates the loss itself, as sophia does. With {protocol} "
+            f"that needs further all-reduces, whose bytes cannot be counted: use another protocol"
+        )
+    whole = functools.partial(
+        optimizer.make_optimizer, config, config.traced, updates_per_epoch, None, usage
+    )
+
+    @retracing.anew()
+    def step(params: PyTree, value: Array, round: Round) -> PyTree:
+        made = whole(stand_ins(value))
+        with _reworded(f"the task's optimizer does not work inside {protocol}", _MOVE_IT_OUT):
+            state = made.init(params)
+        if usage.is_around:
+            with _reworded(
+                f"the task's wrapper does not work around {protocol}",
+                "Put that part into the task's optimizer",
+            ):
+                made.update(params, state, params, round=round)
+
+    value = jax.ShapeDtypeStruct((), usage.value_dtype or jnp.float32)
+    round = jax.eval_shape(config.draw, keys.run_key(0), 1)
+    jax.make_jaxpr(step, axis_env=[("workers", config["workers"])])(params, value, round)
+
+
+@contextlib.contextmanager
+def _reworded(what: str, remedy: str) -> Iterator[None]:
+    """Keeps the reason of a refusal by `decentralise`, whose remedy is for a loop of one's own."""
+    try:
+        yield
+    except ValueError as error:
+        if not str(error).startswith("decentralise: "):
+            raise
+        reason = str(error).removeprefix("decentralise: ").partition(". ")[0]
+        raise ValueError(f"{what}: {reason}. {remedy}") from error
+
+
+@retracing.anew()
+def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
+    """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
+    seen = list[PyTree]()
+
+    def init(inner: PyTree) -> optax.EmptyState:
+        seen.append(jax.eval_shape(lambda: inner))
+        return optax.EmptyState()
+
+    spy = optax.with_extra_args_support(optax.identity()._replace(init=init))
+    jax.eval_shape(lambda params: custom.wrapped(config.task.own(), spy, rate).init(params), params)
+    if not seen:
+        raise ValueError("the task's wrapper must use the optimizer that it gets")
+    return seen[0]
+
+
+def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_periodic: bool) -> None:
+    def has(is_wanted: Callable[[PyTree], bool]) -> bool:
+        def is_inner(node: PyTree) -> bool:
+            return jax.tree.structure(node) == jax.tree.structure(inner)
+
+        found = nodes_of(state, lambda node: is_inner(node) or is_wanted(node))
+        return not all(map(is_inner, found))
+
+    what = f"the task's wrapper does not work around {flag('protocol', config['protocol'])}"
+    for name, reason in _NOT_AROUND.items():
+        if has(lambda node, name=name: type(node).__name__ == name):
+            raise ValueError(f"{what}: {reason}")
+
+    def discards_steps(node: PyTree) -> bool:
+        is_sam = isinstance(node, optax.contrib.SAMState) and node.cache is not None
+        return is_sam or isinstance(node, optax.MultiStepsState)
+
+    takes_turns = config["routes"] == "in_turn" or (config["graph"], config["routes"]) == ("base", None)
+    if (is_periodic or config["period"] > 1 or takes_turns) and has(discards_steps):
+        raise ValueError(
+            f"{what} with a period or with routes in turn: it discards the result of some steps, and "
+            "with it always the same exchanges. Give sam opaque_mode=True, and replace MultiSteps by "
+            f"{flag('accumulate')}"
+        )

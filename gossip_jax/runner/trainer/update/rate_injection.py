@@ -1,0 +1,103 @@
+"""Makes an optimizer that gets a schedule's value follow it, even if it keeps that in its state.
+
+A function that computes with the learning rate, such as `lambda rate: optax.adam(rate / 10)`, cannot
+take a schedule. It is called at each step with a number, but its state is initialised only once.
+"""
+
+import operator
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import Array
+from jax.tree_util import GetAttrKey, KeyPath, keystr
+from jaxtyping import PyTree
+
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.trainer.tracing.traces import Trace
+from gossip_jax.runner.trainer.update import optimizer
+from gossip_jax.runner.trainer.update.optimizer import Inputs, Usage, like_a_number, local_optimizer
+from gossip_jax.runner.util.spelling import flag
+from gossip_jax.schedules.rounds import silent_round
+
+_RATE = jax.ShapeDtypeStruct((), jnp.float32)
+_OF_RATES = optax.ScaleByScheduleState, optax.contrib.ReduceLROnPlateauState
+
+
+def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs) -> Usage:
+    """Returns the usage with the paths of the hyperparameters that are computed from the rate.
+
+    Args:
+      config: the settings.
+      usage: what is known so far of the task's optimizer.
+      params: the shapes of the parameters that it gets.
+      inputs: stand-ins for those of a step.
+
+    Raises:
+      ValueError: the rate of the first step reaches later steps through another part of the state.
+    """
+    if usage.schedule != "value":
+        return usage
+
+    def init(rate: Array, params: PyTree) -> PyTree:
+        return local_optimizer(config, like_a_number(rate), usage).init(params)
+
+    initial = Trace(init, _RATE, params)
+
+    def reads_rate(path: KeyPath) -> bool:
+        is_wanted = jax.tree.map_with_path(lambda other, _: other == path, initial.result)
+        return initial.part(is_wanted)[1][0]
+
+    paths = (path for path, _ in jax.tree.leaves_with_path(initial.result))
+    injected = (path for path in paths if GetAttrKey("hyperparams") in path and reads_rate(path))
+    usage = usage._replace(injected=frozenset(map(keystr, injected)))
+
+    def step(first_rate: Array, rate: Array, params: PyTree, grads: PyTree) -> PyTree:
+        later = local_optimizer(config, lambda _: rate, usage, inputs)
+        return later.update(grads, init(first_rate, params), params, round=silent_round(1, 1))
+
+    _, (reads_first_rate, *_) = Trace(step, _RATE, _RATE, params, params).part(True)
+    if reads_first_rate:
+        raise ValueError(
+            "the task's optimizer takes no schedule, and a part of it reads its learning rate only at "
+            "the start, as rprop does: give it a constant learning rate"
+        )
+    return usage
+
+
+def require_known_rate(
+    config: Resolved, updates_per_epoch: int, usage: Usage, params: PyTree, inputs: Inputs
+) -> None:
+    """Raises ValueError if the protocol follows the run's learning rate, and the optimizer has another.
+
+    That is so if its updates depend on an optax schedule of the rate, or on `reduce_on_plateau`, even
+    while the run's rate is constant. The other arguments are those of `with_injected`.
+    """
+    rate, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
+    _, arguments = protocol.origin or ("", optimizer.offered(config, 1.0, None))
+    if arguments.get("learning_rate") is None or optimizer.is_alone(config):
+        return
+    local = local_optimizer(config, (lambda _: 1.0) if callable(rate) else 1.0, usage, inputs)
+    state = Trace(local.init, params).result
+
+    def step(state: PyTree, params: PyTree) -> PyTree:
+        return local.update(params, state, params, round=silent_round(1, 1))[0]
+
+    is_read = Trace(step, state, params).part(True)[1]
+    nodes = jax.tree.leaves_with_path(state, is_leaf=lambda node: isinstance(node, _OF_RATES))
+    is_rate = [
+        isinstance(node, _OF_RATES) or ".hyperparams_states['learning_rate']" in keystr(path)
+        for path, node in nodes
+        for _ in jax.tree.leaves(node)
+    ]
+    what = f"{flag('protocol', config['protocol'])} follows the run's learning rate"
+    if any(map(operator.and_, is_rate, is_read)):
+        raise ValueError(
+            f"{what}, and the task's optimizer changes its rate by itself. Keep the schedule outside, "
+            f"as in Task(optimizer=optax.adamw, schedule=...)"
+        )
+    sums = optimizer.nodes_of(state, lambda node: isinstance(node, optax.MultiStepsState))
+    if sums and callable(rate) and usage.schedule == "itself" and protocol.correcting:
+        raise ValueError(
+            f"{what}, which optax.MultiSteps reads more slowly: replace it by {flag('accumulate')}"
+        )

@@ -1,0 +1,577 @@
+"""One worker's training step and its parts, as pure functions.
+
+`steps/` compiles them, so they run only while JAX traces. `Step.on_batch` is the place to start.
+"""
+
+import dataclasses
+import enum
+import functools
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array, lax
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax import exchange
+from gossip_jax._base import axis, checks, keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training import training
+from gossip_jax._training.absence import skip_inactive
+from gossip_jax._training.training import WorkerState
+from gossip_jax.protocols._outer import equal_starts
+from gossip_jax.protocols.corrected_gossip import faded
+from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.own_protocol import OwnSpec
+from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.trainer.devices.resident import batch_at
+from gossip_jax.runner.trainer.update import (
+    accumulation,
+    measurements,
+    optimizer,
+    optimizer_needs,
+    shared_state,
+)
+from gossip_jax.runner.trainer.update.accumulation import Gradient
+from gossip_jax.runner.trainer.update.measurements import Infinite, is_healthy
+from gossip_jax.runner.trainer.update.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
+from gossip_jax.runner.util import retracing
+from gossip_jax.schedules.rounds import silent_round
+from gossip_jax.spec import Protocol, _accumulation
+from gossip_jax.spec._protocol import Correcting, Turns
+
+# Keys of `traced`, the programs' arguments, beside the traced settings.
+WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all
+FROZEN = "frozen"  # the task's frozen parameters, if it has any
+
+Traced = dict[str, PyTree]
+
+
+class Column(enum.IntEnum):
+    """What a step measures, by its place in a vector. The values of `Program.measured` follow."""
+
+    LOSS = 0  # of the batches of all workers, if their gradients are averaged by their counts
+    UNITS = 1  # the task's `count` of the worker's batch; 0 without one
+    OWN_LOSS = 2  # of the worker's batch
+    STEPS = 3  # 1; in a step that the worker skips, all columns are 0
+    LARGEST_LOSS = 4  # the own loss again, of which a tally keeps the maximum instead of the sum
+
+
+class Tally(NamedTuple):
+    """What a worker notes while it trains."""
+
+    totals: Array  # float32: the sum of each `Column` and of each further measurement over its steps
+    first_nonfinite: Array | None = None  # int32: that step, or 0; None if the state is not watched
+    infinite: Infinite | None = None  # if the state is watched
+
+
+class Shared(NamedTuple):
+    """What all workers know about a block of K consecutive steps."""
+
+    rounds: gj.Round  # [K]
+    absent: Array | None  # bool [K, W]: who skips which step; None if nobody can
+    key: Array  # the run's
+    settings: Traced  # the run's traced settings
+    common: Traced  # `WORKERS` and `FROZEN`, which runs that train together share
+    varying: Traced | None = None  # float32 [K] of each traced setting that changes from step to step
+
+    def traced_at(self, index: Array) -> Traced:
+        """Returns all `traced` arguments, with the values of one step."""
+        return self.common | self.settings | _at(self.varying or {}, index)
+
+
+OVER_RUNS = Shared._make(None if name == "common" else 0 for name in Shared._fields)
+"""The `in_axes` of runs that train together."""
+
+
+class Apart(NamedTuple):
+    """The protocol's state, if exchanges run in a program of their own, as with `--overlap`."""
+
+    state: PyTree
+    correction: PyTree  # of the last exchange; None without --overlap
+
+
+class Trained(NamedTuple):
+    """The optimizer's state, if the model is not the point at which gradients are taken.
+
+    `WorkerState.params` is always the model, so scoring and exporting need no optimizer.
+    """
+
+    params: PyTree
+    state: PyTree
+
+
+def trained_params(state: WorkerState) -> PyTree:
+    """Returns the point at which gradients are taken."""
+    return state.opt_state.params if isinstance(state.opt_state, Trained) else state.params
+
+
+@dataclasses.dataclass(frozen=True)
+class Step:
+    """The functions of a step. `batches` are a block of several steps, and `index` selects one.
+
+    Attributes:
+      config: the settings that are compiled in.
+      learner: maps the frozen parameters to the task's functions.
+      updates_per_epoch: the length of an epoch, for the learning-rate schedule.
+      usage: how the task's optimizer and wrapper are called.
+      values: the names of the further values that the loss returns, sorted.
+      shared: the indices of the leaves of the model state that are averaged with the gradients.
+    """
+
+    config: Resolved
+    learner: Callable[[PyTree], Learner]
+    updates_per_epoch: int
+    usage: Usage = GRADIENTS_ONLY
+    values: tuple[str, ...] = ()
+    shared: tuple[int, ...] = ()
+
+    @functools.cached_property
+    def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
+        """The learning rate and the protocol, with placeholders for the traced settings."""
+        return self.parts(optimizer.placeholders(self.config))
+
+    @property
+    def turns(self) -> Turns | None:
+        """None unless the protocol is periodic. For the steps of a run's period, see `Setup.turns`."""
+        return self._parts[1].turns
+
+    @property
+    def correcting(self) -> Correcting | None:
+        """The parts of a protocol that corrects every step."""
+        return self._parts[1].correcting
+
+    @functools.cached_property
+    def averages_until(self) -> float:
+        """The last step at which the workers average their gradients."""
+        if self.config.spec.name == "post_local_sgd" and self.config.spec.has("start"):
+            return self.config["start"]
+        return math.inf if self.config.spec.averages_gradients else 0
+
+    @property
+    def sums_until(self) -> float:
+        """The last step with averaged gradients, also if a user's factory returns our All-reduce."""
+        name, arguments = self._parts[1].origin or ("", {})
+        until = {"all_reduce": math.inf, "post_local_sgd": arguments.get("start")}
+        return until.get(name) or self.averages_until
+
+    def exchanged(self, params: PyTree) -> PyTree:
+        """Returns the shapes of what the protocol exchanges, given those of the parameters."""
+        if self.usage.is_around:
+            params = optimizer_needs.inside_wrapper(self.config, self._parts[0], params)
+        further = self.usage.calls.count("grad_fn") * self.config.spec.averages_gradients
+        return (params,) * (1 + further) if further else params
+
+    def shared_leaves(self, model_state: PyTree) -> shared_state.Leaves:
+        """Returns the arrays of a model state that are averaged with the gradients."""
+        leaves = jax.tree.leaves(model_state)
+        return {index: leaves[index] for index in self.shared}
+
+    def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
+        """Returns whether All-reduce sends at each step. `optax.MultiSteps` makes it skip some."""
+        protocol = self._parts[1]
+        is_chained = type(protocol) is Protocol and protocol.place == "before"  # a user's own
+        ends = None if is_chained else self._ends_of_sums(int(steps.max()))
+        return np.ones(steps.shape, bool) if ends is None else np.isin(steps, ends)
+
+    def num_gradients(self, steps: int) -> int:
+        """Returns how often All-reduce would send in a run's first steps."""
+        return steps if (ends := self._ends_of_sums(steps)) is None else int((ends <= steps).sum())
+
+    def _ends_of_sums(self, count: int) -> np.ndarray | None:
+        """Returns the first `count` steps at which a task's `optax.MultiSteps` updates, or None."""
+        if self.config["optimizer"] != OWN or self.usage.accepted_by_wrapper is not None:
+            return None
+        local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
+        if (summing := _accumulation.as_multi_steps(local)) is None:
+            return None
+        with retracing.anew():
+            lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
+        return np.cumsum(np.asarray(lengths, np.int64))
+
+    def kinds_of_update(self, rounds: gj.Round, is_group: bool) -> dict[str, range | None]:
+        """Returns the variants of `update` to compile for these rounds, with the `counts` of each."""
+        counts = rounds.num_routes
+        if self.config.exchanges_apart:
+            return {"silent": None}
+        if self.turns is not None:
+            return {"silent": None, "exchange": counts}
+        if not self.config.spec.needs_schedule or 0 not in counts:
+            return {"exchange": counts}
+        if len(counts) == 1:
+            return {"silent": None}
+        return {"silent": None, "exchange": counts if is_group else counts[1:]}
+
+    def init(self, params: PyTree, model_state: PyTree, traced: Traced) -> WorkerState:
+        """Returns the state before the first step."""
+
+        def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
+            joined = optimizer.decentralised(self.config, _widened(local), protocol)
+            return Optimizer(joined.init, lambda updates, state, *_, **__: (updates, state))
+
+        inputs = optimizer_needs.stand_ins(jnp.zeros((), self.usage.value_dtype or float))
+        made = self._optimizer(traced, None, inputs, join)
+        with equal_starts():
+            state: PyTree = (_widened(made) if self.usage.is_around else made).init(params)
+        if self.usage.evaluated is not None:
+            jax.eval_shape(
+                functools.partial(optimizer.eval_params, self.config, self.usage), params, state
+            )
+            state = Trained(jax.tree.map(jnp.copy, params), state)
+        if self.config.exchanges_apart:
+            correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
+            state = state[0], Apart(state[1], correction)
+        return WorkerState(params, state, model_state)
+
+    def parts(
+        self, traced: Traced, key: Array | None = None
+    ) -> tuple[optax.ScalarOrSchedule, Protocol]:
+        """Returns the learning rate and the protocol."""
+        return optimizer.make_parts(
+            self.config, _settings(traced), self.updates_per_epoch, key, self.usage
+        )
+
+    @retracing.anew()
+    def on_batch(
+        self,
+        traced: Traced,
+        run_key: Array,
+        state: WorkerState,
+        batch: PyTree,
+        round: gj.Round,
+        key: Array,
+    ) -> tuple[WorkerState, Array]:
+        """Computes a batch's gradient and applies it. Returns the state and the step's `Column`s."""
+        learner, parts = self.learner(traced.get(FROZEN)), self.config.training.accumulate
+
+        def gradient_at(params: PyTree) -> Gradient:
+            return accumulation.of_batch(learner, parts, params, state.model_state, batch, key)
+
+        found = gradient_at(trained_params(state))
+        return self._apply(traced, run_key, state, found, round, False, gradient_at)
+
+    def whole(
+        self, state: WorkerState, tally: Tally, batches: PyTree, shared: Shared, index: Array
+    ) -> tuple[WorkerState, Tally]:
+        """Takes one step of a block, gradient and update together, and adds it to the tally."""
+        update = functools.partial(self.on_batch, shared.traced_at(index), shared.key)
+        # On CPU, transfers do not overlap with computation, and the branches would copy the state.
+        is_own = isinstance(self.config.spec, OwnSpec)  # it gets the round as it was drawn
+        if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_own):
+            update = training.by_route(update)
+        return _tallied(
+            update, state, tally, batch_at(batches, index), _at(shared.rounds, index), shared
+        )
+
+    def several(
+        self,
+        state: WorkerState,
+        tally: Tally,
+        batches: PyTree,
+        shared: Shared,
+        start: Array,
+        stop: Array,
+    ) -> tuple[WorkerState, Tally]:
+        """Takes the steps of a block from `start` to before `stop`, in a compiled loop."""
+        return lax.fori_loop(
+            start,
+            stop,
+            lambda index, carry: self.whole(carry[0], carry[1], batches, shared, index),
+            (state, tally),
+        )
+
+    def no_gradient(self, state: WorkerState, shared: Shared) -> Gradient:
+        """Returns a zero gradient, to which those of a step's micro-batches are added."""
+        learner = self.learner(shared.common.get(FROZEN))
+        return Gradient.zero(learner, state.params, state.model_state, len(self.values))
+
+    def gradient(
+        self,
+        total: Gradient | None,
+        state: WorkerState,
+        batches: PyTree,
+        shared: Shared,
+        index: Array,
+        micro_batch: Array,
+    ) -> Gradient:
+        """Adds a micro-batch's gradient to `total`."""
+        workers, backward = axis.bound("workers"), self.backward
+        if self.config.communication.participation < 1 and workers.replicas is None:
+            assert shared.absent is not None
+            backward = functools.partial(_unless, shared.absent[index, workers.worker()], backward)
+        own = trained_params(state), (total or state).model_state, batches, workers.worker()
+        found = backward(*own, shared, index, micro_batch)
+        return found if total is None else total.plus(found)
+
+    def backward(
+        self,
+        params: PyTree,
+        model_state: PyTree,
+        batches: PyTree,
+        position: Array,
+        shared: Shared,
+        index: Array,
+        micro_batch: Array,
+    ) -> Gradient:
+        """Returns a micro-batch's gradient for the worker at a `position`. It needs no worker axis."""
+        learner, worker = self.learner(shared.common.get(FROZEN)), _worker(shared, position)
+        key = keys.derive(shared.key, Purpose.MODEL, shared.rounds.step[index], worker)
+        parts, batch = self.config.training.accumulate, batch_at(batches, index)
+        return accumulation.of_micro_batch(learner, parts, params, model_state, batch, key, micro_batch)
+
+    def update(
+        self,
+        state: WorkerState,
+        tally: Tally,
+        gradient: Gradient,
+        shared: Shared,
+        index: Array,
+        *,
+        counts: range | None,
+    ) -> tuple[WorkerState, Tally]:
+        """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
+        round = _at(shared.rounds, index)
+        if counts is None and not isinstance(self.config.spec, OwnSpec):
+            round = silent_round(round.num_workers, round.step)  # one program for all graphs
+        else:
+            round = round.replace(num_routes=counts or range(1))
+
+        def apply(state: WorkerState, found: Gradient, round: gj.Round, key: Array):
+            return self._apply(shared.traced_at(index), shared.key, state, found, round, counts is None)
+
+        return _tallied(apply, state, tally, gradient, round, shared)
+
+    @retracing.anew()
+    def exchange(
+        self,
+        snapshot: PyTree,
+        state: PyTree,
+        round: gj.Round,
+        weights: Array | None,
+        is_at_once: Array,
+        key: Array,
+        traced: Traced,
+    ) -> tuple[PyTree, PyTree]:
+        """Returns a correction, or if it `is_at_once` the new parameters; and the protocol's state."""
+        protocol = self.parts(traced, key)[1]
+        if protocol.correcting is not None:  # it needs the pull before that is rounded into the sum
+            zeros, update = optax.tree.zeros_like(snapshot), protocol.correcting.gossip.update
+            return update(zeros, state, snapshot, round=round, worker_weights=weights)
+        exchanged, state = gj.overlap.exchange(protocol, snapshot, state, round, weights)
+        if not self.config.communication.overlap:
+            return exchanged, state
+        return optax.tree.where(
+            is_at_once, exchanged, gj.overlap.correction(snapshot, exchanged)
+        ), state
+
+    @retracing.anew()
+    def learn(self, state: PyTree, pull: PyTree, weight: Array, step: Array, traced: Traced) -> PyTree:
+        """Returns the state of a `correcting` protocol after a pull has arrived."""
+        correcting = self.parts(traced)[1].correcting
+        assert correcting is not None
+        return correcting.learn(state, pull, step, weight)
+
+    def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
+        """Returns the gradient's norms that `--layer-metrics` records; none without that flag."""
+        is_wanted = self.config["layer_metrics"]
+        return measurements.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
+
+    def _apply(
+        self,
+        traced: Traced,
+        run_key: Array,
+        state: WorkerState,
+        found: Gradient,
+        round: gj.Round,
+        is_silent: bool,
+        gradient_at: Callable[[PyTree], Gradient] | None = None,
+    ) -> tuple[WorkerState, Array]:
+        """Applies the optimizer and the protocol. An optimizer may call the loss by `gradient_at`."""
+        params, opt_state = trained_params(state), state.opt_state
+        norms, own = self.gradient_norms(found.grads).values(), found
+        found, weight = (found, None) if is_silent else self._pooled(found, round)
+        if self.shared and not is_silent:
+            found = found._replace(model_state=self._with_shared_mean(found.model_state, weight, round))
+
+        def weighted(grads: PyTree) -> PyTree:
+            grads = grads if weight is None else accumulation.scaled(grads, weight)
+            return optax.tree.cast_like(grads, params)
+
+        value = found.loss.astype(self.usage.value_dtype or float)
+        inputs = {**optimizer_needs.stand_ins(value)}
+        if gradient_at is not None:
+
+            def grad_fn(params: PyTree, _: int) -> PyTree:
+                grads = weighted(gradient_at(params).grads)
+                if not self.config.spec.averages_gradients:
+                    return grads
+                wire_dtype = checks.wire_dtype("train", self.config["wire_dtype"])
+                return exchange.mean(grads, "workers", wire_dtype)
+
+            inputs |= dict.fromkeys(
+                ("value_fn", "obj_fn"), lambda at: gradient_at(at).loss.astype(value.dtype)
+            )
+            inputs["grad_fn"] = grad_fn
+
+        def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
+            if self.config.exchanges_apart:
+                return optax.chain(local, _between_exchanges(protocol))
+            if is_silent and protocol.turns is not None:
+                return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
+            return optimizer.decentralised(self.config, local, protocol)
+
+        made, has_two = self._optimizer(traced, run_key, inputs, join), isinstance(opt_state, Trained)
+        with jax.named_scope("optimizer"):
+            params, opt_state = gj.apply_gradients(
+                made,
+                weighted(found.grads),
+                opt_state.state if has_two else opt_state,
+                params,
+                round=round,
+            )
+        if has_two:
+            model = optimizer.eval_params(self.config, self.usage, params, opt_state)
+            params, opt_state = model, Trained(params, opt_state)
+        columns = found.loss, 0 if own.units is None else own.units, own.loss, 1, own.loss
+        measured = [
+            jnp.asarray(one, jnp.float32) for one in (*columns, found.values, *norms) if one is not None
+        ]
+        return WorkerState(params, opt_state, found.model_state), jnp.hstack(measured)
+
+    def _pooled(self, found: Gradient, round: gj.Round) -> tuple[Gradient, Array | None]:
+        """Weights the workers, so that averaged gradients equal one gradient on all their batches.
+
+        Returns:
+          The result with the loss of all batches, and the weight of this worker's gradient in the mean.
+        """
+        is_counted = found.units is not None and self.config["plain_task"]
+        if not self.averages_until or not (is_counted or self.usage.value_dtype):
+            return found, None
+        units = found.units if is_counted else jnp.float32(1)
+        assert units is not None
+        sums = exchange.varying(
+            (units, accumulation.scaled((found.loss, found.values), units)), "workers"
+        )
+        mean_units, sums = self._if_averaged(round, _mean, sums)
+        (loss, values), weight = accumulation.ratio((sums, units), mean_units)
+        weight = jnp.where(mean_units > 0, weight, 1)  # also a step without units has a mean state
+        return found._replace(loss=loss, values=values), weight if is_counted else None
+
+    def _with_shared_mean(self, model_state: PyTree, weight: Array | None, round: gj.Round) -> PyTree:
+        """Averages the `shared` leaves of a model state, with the weights of the workers' gradients."""
+        factor = jnp.float32(1) if weight is None else weight
+
+        def combined(leaves: shared_state.Leaves) -> shared_state.Leaves:
+            return shared_state.combined(
+                leaves, factor > 0, lambda values: _mean(accumulation.scaled(values, factor))
+            )
+
+        own = exchange.varying(self.shared_leaves(model_state), "workers")
+        means = exchange.varying(self._if_averaged(round, combined, own), "workers")
+        return shared_state.replaced(model_state, means)
+
+    def _if_averaged(self, round: gj.Round, change: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
+        """Returns `change(tree)` at a step at which gradients are averaged, and otherwise the tree."""
+        if self.averages_until == math.inf:
+            return change(tree)
+        return exchange.when(round.step <= self.averages_until, change, tree, "workers")
+
+    def _optimizer(
+        self, traced: Traced, key: Array | None, inputs: Inputs, join: optimizer.Join
+    ) -> Optimizer:
+        return optimizer.make_optimizer(
+            self.config, _settings(traced), self.updates_per_epoch, key, self.usage, inputs, join
+        )
+
+
+def _between_exchanges(protocol: Protocol) -> optax.GradientTransformation:
+    """Returns what a step runs of a protocol whose exchanges are apart from the steps."""
+    if (correcting := protocol.correcting) is None:
+        return optax.identity()
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree) -> PyTree:
+        return correcting.correct(updates, state, extra["round"].step), state
+
+    return Optimizer(protocol.init, update)
+
+
+def _mean(tree: PyTree) -> PyTree:
+    return exchange.mean(tree, "workers")
+
+
+def _settings(traced: Traced) -> Traced:
+    return {name: value for name, value in traced.items() if name not in (WORKERS, FROZEN)}
+
+
+def _widened(made: optax.GradientTransformation) -> Optimizer:
+    """Starts the state in the dtypes that steps give it: with 16-bit parameters, they may be wider."""
+    made = optax.with_extra_args_support(made)
+
+    def init(params: PyTree) -> PyTree:
+        state = made.init(params)
+        if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
+            return state
+        update = functools.partial(made.update, round=silent_round(1, 1))
+        for _ in range(2):  # one part may widen another in the next step
+            _, after = jax.eval_shape(update, params, state, params)
+            state = jax.tree.map(
+                lambda old, new: (
+                    old if jnp.result_type(old) == new.dtype else jnp.asarray(old, new.dtype)
+                ),
+                state,
+                after,
+            )
+        return state
+
+    return Optimizer(init, made.update)
+
+
+def _tallied(
+    update: training.Update,
+    state: WorkerState,
+    tally: Tally,
+    given: PyTree,
+    round: gj.Round,
+    shared: Shared,
+) -> tuple[WorkerState, Tally]:
+    """Runs an update unless the worker skips the step, and adds its measurements to the tally."""
+    key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker(shared, axis.worker_index()))
+    if shared.absent is not None:
+        update = skip_inactive(update, shared.absent, shared.rounds.step[0])
+        if (gains := (shared.varying or {}).get("gain")) is not None:
+            state = faded(state, gains[round.step - shared.rounds.step[0]])
+    state, measured = update(state, given, round, key)
+    tally = tally._replace(totals=_added(tally.totals, measured))
+    if (first := tally.first_nonfinite) is not None:
+        is_first = (first == 0) & ~is_healthy(state, tally.infinite or Infinite())
+        tally = tally._replace(first_nonfinite=jnp.where(is_first, round.step, first))
+    return state, tally
+
+
+def _added(totals: Array, measured: Array) -> Array:
+    """Adds a step's measurements. Before a first step the largest loss is 0, so it is added too."""
+    is_largest = np.arange(len(totals)) == Column.LARGEST_LOSS
+    have_steps = (totals[Column.STEPS] > 0) & (measured[Column.STEPS] > 0)
+    return jnp.where(is_largest & have_steps, jnp.maximum(totals, measured), totals + measured)
+
+
+def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
+    """Returns the result of a function, or zeros without computing it."""
+    zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(function, *arguments))
+    typed = functools.partial(exchange.varying, axis_name="workers")
+    return lax.cond(is_skipped, lambda: typed(zeros), lambda: typed(function(*arguments)))
+
+
+def _worker(shared: Shared, position: Array) -> Array:
+    """Returns the ID from which the keys of the worker at a position on the axis are derived."""
+    return shared.common[WORKERS][position] if WORKERS in shared.common else position
+
+
+def _at(tree: PyTree, index: Array) -> PyTree:
+    return jax.tree.map(lambda leaf: leaf[index], tree)
