@@ -12,7 +12,7 @@ from experiments.race.data import SCORES, WORKERS, Data
 from experiments.race.entrants import COMMON, ENTRANTS
 from experiments.race.records import Trial
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
 
 _CHECKS = 64  # in a trial that never arrives, if its period allows so many
@@ -75,7 +75,7 @@ def _train_on_one_device(settings: Settings, file: Path, is_over: _IsOver) -> No
     setup, score = set_up(config, config.load()), task.scorer(data, data.validation)
     for progress, _ in loop.epochs_of_one(setup, initial_progress(setup)):
         steps, sent = setup.steps_after(progress.epoch), float(progress.traffic.bytes_sent.mean())
-        if is_over(steps, sent, score(evaluation.mean_replica(setup, progress).params)):
+        if is_over(steps, sent, score(mean_replica.of(setup, progress).params)):
             return
 
 

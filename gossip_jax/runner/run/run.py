@@ -19,7 +19,7 @@ from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
-from gossip_jax.runner.trainer import evaluation, loop, run_groups
+from gossip_jax.runner.trainer import evaluation, loop, mean_replica, run_groups
 from gossip_jax.runner.trainer.loop import Hooks
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.trainer.progress.state import Epoch, Progress
@@ -297,7 +297,7 @@ class Run:
         """Gives every disk the final mean replica, and process 0 the final and the best models."""
         (journal,), (progress,) = self.journals, self.progress
         on_phase("saving")
-        self.progress = [progress._replace(mean=evaluation.mean_replica(self.setup, progress))]
+        self.progress = [progress._replace(mean=mean_replica.of(self.setup, progress))]
         if self.setup.config.output.checkpoint_every == 0:
             return
         # The checkpoint lacks the mean replica if the workers have changed since the last validation.

@@ -19,7 +19,7 @@ from gossip_jax._base import axis
 from gossip_jax._training import metrics
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import evaluation, plan
+from gossip_jax.runner.trainer import evaluation, mean_replica, plan
 from gossip_jax.runner.trainer.devices import capacity, resident
 from gossip_jax.runner.trainer.devices.resident import Rows
 from gossip_jax.runner.trainer.evaluation import Evaluated
@@ -165,7 +165,7 @@ def _evaluate(
     def of_run(own: tuple[Model, Array]) -> _Found:
         (params, state), start = own
         everyone = np.ones(scorer.workers.num_workers, bool)
-        same_params, same_state = evaluation.are_equal((params, state), everyone, 0)
+        same_params, same_state = mean_replica.are_equal((params, state), everyone, 0)
         mean = _mean_unless(same_params, params)
         mean_state = _mean_unless(same_params & same_state if averages_statistics else True, state)
         distance = jnp.where(same_params, 0, metrics.consensus_distance(params))

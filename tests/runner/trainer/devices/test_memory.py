@@ -15,7 +15,7 @@ import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.devices import capacity
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress
@@ -92,9 +92,9 @@ def test_the_state_of_an_overlapped_exchange_is_counted():
 def test_a_large_replica_is_averaged_in_parts_with_the_same_result(monkeypatch):
     setup, rng = small_run(), np.random.default_rng(0)
     params = [rng.normal(size=(2, size)).astype("f") for size in (5, 3, 5)]
-    monkeypatch.setattr("gossip_jax.runner.trainer.evaluation._PART_BYTES", 1)
+    monkeypatch.setattr("gossip_jax.runner.trainer.mean_replica._PART_BYTES", 1)
     progress = initial_progress(setup)._replace(state=WorkerState(jax.device_put(params), (), {}))
-    mean, rows = evaluation.mean_replica(setup, progress), np.concatenate(params, axis=1)
+    mean, rows = mean_replica.of(setup, progress), np.concatenate(params, axis=1)
     np.testing.assert_allclose(np.concatenate(mean.params), rows.mean(axis=0), rtol=1e-6)
     assert mean.distance == pytest.approx(np.linalg.norm(rows[0] - rows[1]) / 2, rel=1e-6)
 

@@ -8,7 +8,7 @@ from gossip_jax import runner
 from gossip_jax.runner.config import resolve, to_stored
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.programs.participation import sampled
 from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.setup import initial_progress
@@ -74,7 +74,7 @@ def test_states_of_every_kind_are_shared_and_their_bytes_counted(settings, seeds
         steps = 4 + takes_part[-1] if is_shared else takes_part.sum(axis=0)
         np.testing.assert_array_equal(state["steps"], steps)
         np.testing.assert_array_equal(state["is_new"], steps == 0)
-        of_mean = evaluation.mean_replica(setup, progress).model_state["mean"][0]
+        of_mean = mean_replica.of(setup, progress).model_state["mean"][0]
         assert float(of_mean) == right[takes_part[-1]].mean()
         size = 4 * (10 + 5 * is_shared)  # two ring all-reduces of that
         assert (metrics.exchanges, metrics.bytes_sent_per_worker) == (2, 2 * 1.5 * size)

@@ -16,7 +16,7 @@ from gossip_jax._base import axis, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.data import order
 from gossip_jax.runner.trainer.devices import capacity, resident
 from gossip_jax.runner.trainer.loop import Loop
@@ -245,7 +245,7 @@ def test_replicas_are_equal_only_if_all_active_ones_are_finite_and_the_same():
         state.params["w"] = state.params["w"].copy()
         state.params["w"][row, 3] = value
         progress = start._replace(state=setup.program.placement.scatter(state), isolated=isolated)
-        return evaluation.mean_replica(setup, progress).equals
+        return mean_replica.of(setup, progress).equals
 
     assert equals(1.0, 0, {}) == (0, 1, 2, 3)
     assert equals(np.nan, 0, {0: 1}) == (1, 2, 3)
