@@ -15,6 +15,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.scoring import Model
@@ -34,14 +35,12 @@ def dependent_scores(
     program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
 ) -> list[str]:
     """Returns the names of the scores that depend on the grouping of several batches of examples."""
-    sample, last_size = _sample(program, examples, seed)
+    sample, smaller = _sample(program, examples, seed)
     rows = np.arange(data.number_of(sample))
-    copies, is_first_half = (
-        [np.full_like(rows, row) for row in _within(copied, len(rows))],
-        rows < len(rows) // 2,
-    )
+    copies = [np.full_like(rows, row) for row in _within(copied, len(rows))]
+    is_first_half = rows < len(rows) // 2
     mixed = [np.where(side, rows, one) for side in (is_first_half, ~is_first_half) for one in copies]
-    fewer = [one[:last_size] for one in copies if last_size < len(rows)]
+    fewer = [one[:smaller] for one in copies if smaller]
     batches = [data.take(sample, one) for one in (rows, *copies, *mixed, *fewer)]
     sums, count = program.scorer.of_each(model, batches), len(copies)
     is_dependent = np.zeros(sums.shape[1] - 1, bool)
@@ -51,7 +50,7 @@ def dependent_scores(
         is_dependent |= _changes_by_exchange(sums[four, :-1], roundings)
     if fewer:
         means = sums[:, :-1] / np.where(sums[:, -1:], sums[:, -1:], 1)
-        is_dependent |= _is_sum(means[1 : 1 + count], means[-count:], last_size / len(rows))
+        is_dependent |= _is_sum(means[1 : 1 + count], means[-count:], smaller / len(rows))
     metrics = scoring.recorded(program.scorer.metrics, _shapes_of_score(program, sample))
     names = (one.name for one, found in zip(metrics, is_dependent, strict=True) if found)
     return [name for name in names if name not in _in_batch(program)]
@@ -63,10 +62,11 @@ def means_among_sums(
     """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
     if _in_batch(program):  # it is unknown from which of the sums `finish` computes those
         return []
-    sample, last_size = _sample(program, examples, seed)
+    sample, smaller = _sample(program, examples, seed)
+    if not smaller:
+        return []
     size = data.number_of(sample)
-    fewer = last_size if last_size <= 0.9 * size else size // 2  # the first needs no further program
-    copies = (np.full(count, row) for count in (size, fewer) for row in _within(copied, size))
+    copies = (np.full(count, row) for count in (size, smaller) for row in _within(copied, size))
     full, part = np.split(program.scorer.of_each(model, [data.take(sample, one) for one in copies]), 2)
     is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
     is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
@@ -83,13 +83,22 @@ def _within(rows: range, size: int) -> set[int]:
 
 
 def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]:
-    """Returns a full batch of random examples, and the size of the last batch of the set."""
+    """Returns a full batch of random examples, and a clearly smaller size that can be scored.
+
+    That size is 0 if the score takes only the set's own sizes, as one that reshapes its batch may.
+    """
     batches = scoring.batches_of(program.learner(program.frozen), examples)
     spread = np.unique(np.linspace(0, len(batches) - 1, _SAMPLED_BATCHES).astype(int))
     read = (data.read(batches[index]) for index in spread)
     pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *read)
     chosen = np.random.default_rng(seed).permutation(data.number_of(pool))[: data.number_of(batches[0])]
-    return data.take(pool, chosen), data.number_of(batches[-1])
+    sample, last_size = data.take(pool, chosen), data.number_of(batches[-1])
+    smaller = last_size if last_size <= 0.9 * len(chosen) else len(chosen) // 2
+    try:  # the last batch's size needs no further program
+        _shapes_of_score(program, data.batch_shapes(sample, smaller))
+    except UserCodeError:
+        return sample, 0
+    return sample, smaller
 
 
 def _shapes_of_score(program: Program, batch: PyTree) -> PyTree:

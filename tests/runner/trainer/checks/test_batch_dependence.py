@@ -70,6 +70,22 @@ def test_a_mean_among_the_sums_for_finish_is_refused(size, tmp_path):
         runner.train(task, configured(out=tmp_path / "run"), quiet=True)
 
 
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize("size", [75, 64])  # without a shorter last batch, and with one
+def test_a_sum_is_refused_however_the_set_divides_into_batches(size, tmp_path):
+    task = dataclasses.replace(
+        TASK, score=lambda _, batch: {"loss": batch["tokens"].sum()}, eval_batch_size=size
+    )
+    with pytest.raises(UserCodeError, match="score loss depends on how examples are grouped"):
+        runner.train(task, configured(out=tmp_path / "run"), quiet=True)
+
+
+@pytest.mark.slow
+def test_a_score_that_takes_only_full_batches_is_accepted():
+    found = dependent(lambda y, **_: {"loss": y.reshape(3, 25).mean()}, eval_batch_size=75)
+    assert found == [set()] * 5
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [2, 5])
 def test_processes_divide_the_check_and_each_can_find_a_fault(processes):
