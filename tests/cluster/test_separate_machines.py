@@ -20,6 +20,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
 RUN = Path("run")
 GOSSIP = "--workers 2 --width 8 --epochs 8 --p 0.3 --checkpoint-every 1 --learning-rate 0.02"
+OWN_TARGETS = """
+import numpy as np
+from gossip_jax import runner
+
+def task():
+    rng = np.random.default_rng(0)
+    start = {"large": np.float32(rng.normal(size=8192)), "small": np.ones(3, np.float32)}
+    x = np.float32(rng.normal(size=(40, 8192)))
+    return runner.Task(
+        data=runner.Dataset(train=x[:32], validation=x[32:36], test=x[36:]),
+        init=lambda key: start,
+        loss=lambda params, x: (x @ params["large"] + x[:, :3] @ params["small"]).mean(),
+    )
+"""
 
 
 def machines(root, *faults):
@@ -81,6 +95,30 @@ def test_each_machine_keeps_its_parts_resumes_from_them_and_exports_the_mean(for
             assert line["consensus_distance"] == pytest.approx(by_step[line["updates"]], rel=1e-5)
         else:
             assert line["consensus_distance"] is line["validation_accuracy_aggregate"] is None
+
+
+@pytest.mark.parametrize(("rate", "is_coded"), [(0.01, True), (30, False)], ids=["close", "far apart"])
+def test_under_wire_bits_the_final_mean_is_coded_unless_the_replicas_are_far_apart(
+    fork, tmp_path, rate, is_coded
+):
+    (task := tmp_path / "task.py").write_text(OWN_TARGETS)
+    flags = f"--task {task}:task --workers 4 --epochs 1 --batch-size 4 --learning-rate {rate}"
+    flags += " --peers pairing --p 0.3 --wire-bits 4 --no-collect-models --momentum 0"
+    Run(fork, flags, RUN, *machines(tmp_path, {}, {})).finish(0, 0)
+    runs = [tmp_path / number / RUN for number in "01"]
+    (result, *_), mean = results(runs[0]), runner.load_model(runs[0])
+    assert_same(mean, runner.load_model(runs[1]))
+    rows = [runner.load_model(runs[worker // 2], worker=worker) for worker in range(4)]
+    large, small = (np.stack([row["params"][name] for row in rows]) for name in ("large", "small"))
+    distance = np.sqrt(large.var(axis=0).sum() + small.var(axis=0).sum())
+    error = np.linalg.norm(mean["params"]["large"] - large.mean(axis=0)) / distance
+    assert result["is_mean_coded"] is is_coded
+    assert 1e-3 < error < 0.08 if is_coded else error < 1e-5
+    np.testing.assert_allclose(mean["params"]["small"], small.mean(axis=0), rtol=1e-5)
+    assert result["consensus_distance"] == pytest.approx(distance, rel=0.01)
+    exact_bytes = 2 * num_bytes(mean) / 4  # one all-reduce between two hosts, for each of four workers
+    share = result["other_bytes_sent_per_worker"] / exact_bytes
+    assert share == pytest.approx(0.26 + (not is_coded), abs=0.005)
 
 
 def test_equal_replicas_cost_nothing_to_evaluate_or_to_collect(fork, tmp_path):

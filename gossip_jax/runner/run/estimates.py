@@ -6,7 +6,7 @@ import jax
 from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import registry
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer import mean_replica, plan
 from gossip_jax.runner.trainer.devices.capacity import memory_of, num_bytes
 from gossip_jax.runner.trainer.progress.state import MEAN_SHARE, bytes_of_mean
 from gossip_jax.runner.trainer.setup import Setup, traffic_of
@@ -76,17 +76,20 @@ def _other_traffic(setup: Setup, protocol: float) -> str:
         return f"\nbeside the protocol: {decimal(size)} from each worker for each checkpoint"
     if not setup.group.spans_hosts:
         return ""
-    mean = bytes_of_mean(state, len(setup.workers), setup.group.size) / settings.workers
+    mean, final = (
+        bytes_of_mean(state, len(setup.workers), setup.group.size, is_coded) / settings.workers
+        for is_coded in (False, mean_replica.is_final_coded(setup))
+    )
     earlier = (-(-settings.epochs // settings.validate_every) - 1) * mean
     if settings.evaluate_mean == "auto":
         earlier = min(earlier, MEAN_SHARE * protocol)
     remote = sum(setup.group.worker_counts(len(setup.workers))[1:]) / settings.workers
-    other, models = earlier + mean, ""
+    other, models = earlier + final, ""
     if config.output.collect_models:
         other += 2 * remote * num_bytes((state.params, state.model_state))
         models = " and the final and best models"
     line = (
-        f"\nbeside the protocol: at most {decimal(round(other))} from each worker for the mean replica"
+        f"\nbeside the protocol: about {decimal(round(other))} from each worker for the mean replica"
         f"{models}; {decimal(round(protocol + other))} in all"
     )
     if config.output.checkpoints == "gathered":

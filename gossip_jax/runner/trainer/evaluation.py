@@ -71,9 +71,7 @@ def measure(
     """
     if not is_due(setup, progress.epoch):
         return Epoch(progress, None)
-    may_skip = setup.config.training.evaluate_mean == "auto"
-    may_skip &= progress.epoch < setup.config.training.epochs
-    mean = None if known or progress.state is None else mean_replica.form(setup, progress, may_skip)
+    mean = None if known or progress.state is None else mean_replica.to_validate(setup, progress)
     if known:
         mean, scored = known
     elif reported is None:
@@ -231,6 +229,7 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
         updates=steps,
         updates_per_second=steps / progress.seconds,
         other_bytes_sent_per_worker=setup.bill.per_worker,
+        is_mean_coded=mean.is_coded,
         parameters=sum(leaf.size for leaf in jax.tree.leaves(setup.worker_state.params)),
     )
 

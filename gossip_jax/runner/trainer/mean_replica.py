@@ -1,6 +1,7 @@
 """Forms the mean replica of the active workers, and their consensus distance.
 
-Forming it sends parameters, so across hosts a validation leaves it out if it costs too much.
+Forming it sends parameters, so across hosts a validation leaves it out if it costs too much. Under
+`--wire-bits`, the final mean between hosts is an estimate that takes a quarter of the bytes.
 
 On the accelerators of one process, no replica leaves the devices. On CPUs, NumPy compares them, since
 it reads the same memory and compiles nothing. Several processes compare checksums.
@@ -17,8 +18,13 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
+from gossip_jax import exchange
 from gossip_jax._base import _groups, axis
+from gossip_jax._base._typing import Values
+from gossip_jax._base.wire import at_least_float32
 from gossip_jax._training import metrics
+from gossip_jax._training.training import WorkerState
+from gossip_jax.exchange import _lattice, _lattice_mean
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.progress.state import (
     MeanReplica,
@@ -33,24 +39,40 @@ _PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound
 
 
 def of(setup: Setup, progress: Progress) -> MeanReplica:
-    """Returns the mean of the active workers, and forms it if necessary. All processes must call it."""
-    mean = progress.mean or form(setup, progress, may_skip=False)
+    """Returns the mean at a run's end, and forms it if necessary. All processes must call it."""
+    mean = progress.mean or _form(setup, progress, may_skip=False, may_code=is_final_coded(setup))
     assert mean is not None
     return mean
 
 
-def form(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None:
+def to_validate(setup: Setup, progress: Progress) -> MeanReplica | None:
+    """Returns the mean after an epoch, or None if it costs too much. All processes must call it."""
+    if progress.epoch == setup.config.training.epochs:
+        return of(setup, progress._replace(mean=None))
+    return _form(setup, progress, may_skip=setup.config.training.evaluate_mean == "auto")
+
+
+def is_final_coded(setup: Setup) -> bool:
+    """Returns whether the final mean is sent in the code of `--wire-bits`, if the replicas allow it.
+
+    The code joins all arrays, which would gather those of a worker with several devices.
+    """
+    has_code = bool(setup.config.protocol_options.get("wire_bits"))
+    return has_code and setup.group.spans_hosts and setup.config.training.devices_per_worker == 1
+
+
+def _form(
+    setup: Setup, progress: Progress, may_skip: bool, may_code: bool = False
+) -> MeanReplica | None:
     """Forms the mean replica; with `may_skip`, only if the run can afford its bytes."""
     placement, state, rows = setup.program.placement, progress.state, setup.rows(progress.workers)
     common, are_states_equal = (_common_on_host if _uses_host(setup) else _common)(setup, progress)
     is_first_state = are_states_equal or not setup.config.averages_statistics
-    if setup.group.spans_hosts:
-        cost = bytes_of_mean(
-            setup.worker_state, len(setup.workers), setup.group.size, common is not None
-        )
-        if may_skip and cost and not setup.bill.can_afford(cost, progress.traffic):
-            return None
-        setup.bill.add(cost)
+    sent = setup.worker_state if common is None else setup.worker_state._replace(params=())
+    cost = bytes_of_mean(sent, len(setup.workers), setup.group.size) if setup.group.spans_hosts else 0
+    if may_skip and cost and not setup.bill.can_afford(cost, progress.traffic):
+        return None
+    _count_bytes(setup, sent._replace(params=()))
     model_state, weights = state.model_state, setup.mean_weights(progress)
     weights = None if weights is None else weights[progress.workers]
     if placement.has_several_processes:  # in a few messages, however many leaves it has
@@ -63,16 +85,22 @@ def form(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None
     if common is not None:
         equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
         return MeanReplica(common, model_state, 0.0, (*equals,))
-    params, distance = _averaged(setup, state.params, rows, weights)
-    return MeanReplica(params, model_state, distance)
+    # An isolated worker's replica may be too far from the mean to decode it.
+    may_code = may_code and len(rows) == len(setup.workers)
+    return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
+
+
+def _count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None:
+    """Counts the bytes of a mean between hosts, given what it reads of one worker's state."""
+    if setup.group.spans_hosts:
+        setup.bill.add(bytes_of_mean(sent, len(setup.workers), setup.group.size, is_coded))
 
 
 def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
     """Returns each layer's consensus distance. All processes must call it."""
     shapes, weights = setup.worker_state._replace(model_state={}), setup.mean_weights(progress)
     active = select(progress.state.params, setup.rows(progress.workers))
-    if setup.group.spans_hosts:
-        setup.bill.add(bytes_of_mean(shapes, len(setup.workers), setup.group.size))
+    _count_bytes(setup, shapes)
     found, stacked = {}, setup.config.task.stacked(shapes.params)
     for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
         center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
@@ -89,20 +117,70 @@ def row_of(setup: Setup, stacked: PyTree, row: int) -> PyTree:
 
 
 def _averaged(
-    setup: Setup, stacked: Any, rows: list[int], weights: np.ndarray | None
-) -> tuple[Any, float]:
-    """Returns the mean of some rows of parameters, and their consensus distance."""
-    leaves, structure = jax.tree.flatten(stacked)
-    needs_mean = setup.group.spans_hosts or weights is not None
+    setup: Setup, progress: Progress, weights: np.ndarray | None, may_code: bool
+) -> MeanReplica:
+    """Returns the mean of the active workers' parameters, without a model state."""
+    leaves, structure = jax.tree.flatten(progress.state.params)
+    shapes = jax.tree.leaves(setup.worker_state.params)
     size = _groups.part_bytes(leaves, _PART_BYTES * len(setup.workers))
-    means, distances = dict[int, jax.Array](), list[float]()
+    means, distances, is_coded = dict[int, Array](), list[float](), False
     for part in map(sorted, _groups.parts(leaves, size)):
-        active = select([leaves[index] for index in part], rows)
-        mean = jax.block_until_ready(metrics.mean_replica(active, weights))
-        distances.append(float(metrics.consensus_distance(active, mean if needs_mean else None)))
-        means.update(zip(part, _placed(setup, setup.program.placement, mean), strict=True))
+        active = select([leaves[index] for index in part], setup.rows(progress.workers))
+        sent, found = WorkerState([shapes[index] for index in part], (), ()), None
+        if may_code and any(map(_lattice.is_coded, sent.params)):
+            _count_bytes(setup, sent, is_coded=True)
+            found = _coded_mean(setup, progress, active, weights)
+            is_coded |= found is not None
+        if found is None:
+            _count_bytes(setup, sent)
+            found = _exact_mean(setup, active, weights)
+        means.update(zip(part, found[0], strict=True))
+        distances.append(found[1])
         setup.trim()
-    return structure.unflatten([means[index] for index in range(len(leaves))]), math.hypot(*distances)
+    params = structure.unflatten([means[index] for index in range(len(leaves))])
+    return MeanReplica(params, None, math.hypot(*distances), is_coded=is_coded)
+
+
+def _exact_mean(
+    setup: Setup, stacked: list[Array], weights: np.ndarray | None
+) -> tuple[list[Array], float]:
+    """Returns the mean of stacked arrays, and their consensus distance."""
+    placement, both = setup.program.placement, _mean_and_distance
+    # Across processes, the metrics join arrays into few messages, for which they must not be traced.
+    if not placement.has_several_processes:
+        both = setup.program.jit(both, static_argnums=2)
+    mean, distance = both(stacked, weights, setup.group.spans_hosts or weights is not None)
+    return _placed(setup, placement, mean), float(distance)
+
+
+def _mean_and_distance(
+    stacked: list[Array], weights: Values | None, reuses_mean: bool
+) -> tuple[list[Array], Array]:
+    mean = jax.block_until_ready(metrics.mean_replica(stacked, weights))
+    return mean, metrics.consensus_distance(stacked, mean if reuses_mean else None)
+
+
+def _coded_mean(
+    setup: Setup, progress: Progress, stacked: list[Array], weights: np.ndarray | None
+) -> tuple[list[Array], float] | None:
+    """Like `_exact_mean`, with fewer bytes. Returns None unless all workers decode the same bits."""
+    program, count = setup.program, len(setup.workers)
+    weights = np.ones(count, np.float32) if weights is None else weights / weights.mean()
+    mapped = program.placement.map(_estimate, in_axes=(0, None))
+    estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
+    mean, _ = _common_on_host(setup, progress._replace(state=WorkerState(estimates, (), ())))
+    return mean and (mean, float(program.local.gather(program.to_local(distances))[0]))
+
+
+def _estimate(leaves: list[Array], weights: Array) -> tuple[list[Array], Array]:
+    """Returns a worker's estimate of the mean, and the consensus distance. Small arrays are exact."""
+    floats = {index: x for index, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.inexact)}
+    large = {index: leaf for index, leaf in floats.items() if _lattice.is_coded(leaf)}
+    small = {index: at_least_float32(leaf) for index, leaf in floats.items() if index not in large}
+    coded = _lattice_mean.estimate([*large.values()], weights[axis.worker_index()], "workers")
+    found = exchange.mean(small, "workers", weights=weights) | dict(zip(large, coded, strict=True))
+    mean = [found.get(index, leaf).astype(leaf.dtype) for index, leaf in enumerate(leaves)]
+    return mean, metrics.consensus_distance(leaves, mean, axis_name="workers")
 
 
 def _uses_host(setup: Setup) -> bool:

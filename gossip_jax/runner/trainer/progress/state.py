@@ -12,6 +12,7 @@ import jax
 import numpy as np
 
 from gossip_jax._training.training import WorkerState
+from gossip_jax.exchange import _lattice, _lattice_mean
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.data.read_digests import Readings
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
@@ -90,6 +91,7 @@ class MeanReplica(NamedTuple):
     model_state: Any
     distance: float  # the consensus distance
     equals: tuple[int, ...] = ()  # the workers whose models are the same
+    is_coded: bool = False  # whether the parameters are an estimate; see `mean_replica`
 
 
 class Scores(NamedTuple):
@@ -215,14 +217,18 @@ class Bill:
 
 
 def bytes_of_mean(
-    state: WorkerState, num_workers: int, num_processes: int, are_params_equal: bool = False
+    state: WorkerState, num_workers: int, num_processes: int, is_coded: bool = False
 ) -> int:
     """Returns the bytes that all processes send to form the mean of states like one worker's `state`.
 
-    The parameters take a ring all-reduce in float32 or wider, and the model states an all-gather.
+    The parameters take a ring all-reduce, in float32 or wider unless they are coded. The model states
+    take an all-gather.
     """
-    wide = sum(
-        math.prod(one.shape) * max(one.dtype.itemsize, 4) for one in jax.tree.leaves(state.params)
-    )
-    summed = 0 if are_params_equal else 2 * wide
+
+    def reduced(leaf: jax.ShapeDtypeStruct) -> int:
+        if is_coded and _lattice.is_coded(leaf):
+            return _lattice_mean.num_bytes(leaf)
+        return leaf.size * max(leaf.dtype.itemsize, 4)
+
+    summed = 2 * sum(map(reduced, jax.tree.leaves(state.params)))
     return (num_processes - 1) * (summed + num_workers * num_bytes(state.model_state))

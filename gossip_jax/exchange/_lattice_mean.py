@@ -1,0 +1,69 @@
+"""Estimates the mean of all replicas from one byte an entry, with the code of `_lattice`.
+
+A sum keeps the low bits of its terms, so an ordinary all-reduce of the workers' codes gives the low
+bits of the sum of their quantised values. Each worker takes the high bits from its own replica.
+
+All workers get the same estimate, unless one of them is too far from the mean for the code. Since
+they cannot all be on one side of the mean, equal estimates prove that no code has wrapped around.
+"""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from gossip_jax._base import _finite, axis
+from gossip_jax.exchange import _lattice
+from gossip_jax.exchange._lattice import BLOCK, PROBES
+
+_BITS = 8  # the narrowest type that an all-reduce can add
+_MARGIN = 1.5  # on the range of an exchange: here a single entry that wraps around spoils the result
+_LARGEST_ERROR = 0.02  # relative to the norm of the mean
+
+
+def num_bytes(leaf: Array | jax.ShapeDtypeStruct) -> int:
+    """Returns the bytes that are reduced over the workers for a leaf: probes, step sizes and codes."""
+    return _lattice.padded_size(leaf) // BLOCK * (4 * PROBES + 4 + BLOCK * _BITS // 8)
+
+
+def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> list[Array]:
+    """Returns this worker's estimate of the mean of some leaves, or NaN if it would be too coarse.
+
+    The error is about √W / 40 of the largest distance of a replica from the mean. A block that is equal
+    on all workers stays as it is, and so does a mask such as `-inf`.
+
+    Args:
+      leaves: this worker's floating-point arrays.
+      weight: what this worker counts. The weights' mean must be 1.
+      axis_name: the worker axis.
+    """
+    workers = axis.bound(axis_name)
+    count, noise = workers.size, _lattice.shared_noise(jnp.int32(0))
+
+    def total(array: Array) -> Array:
+        return lax.psum(axis.stack_replicas(array, workers).sum(0, array.dtype), workers.devices or ())
+
+    padded = [jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)) for leaf in leaves]
+    own = jnp.concatenate(padded).reshape(-1, BLOCK)
+    blocks = _lattice.rotate(own, noise)
+    probes = _lattice.probe(blocks, noise)
+    step = _lattice.step_size(probes, total(weight * probes) / count, _BITS) * (_MARGIN * count)
+    step = lax.pmax(axis.stack_replicas(step, workers).max(0), workers.devices or ())
+
+    # Evenly spaced offsets make the workers' rounding errors cancel, also if their values are close.
+    offset = (workers.worker().astype(jnp.float32) + 0.5) / count
+    low_bits = total(_lattice.encode(weight * blocks, step, noise._replace(dither=offset), _BITS))
+    expected = jnp.round(blocks * jnp.where(step > 0, count / step, 0)).astype(jnp.int32)
+    half = 2 ** (_BITS - 1)
+    levels = expected + ((low_bits.astype(jnp.int32) - expected + half) & (2 * half - 1)) - half
+
+    mean = _lattice.unrotate(levels.astype(jnp.float32) * (step / count), noise, own.shape)
+    mean = jnp.where(step == 0, _finite.without_masks(own), mean)
+    variance = jnp.square(step).mean() / (12 * count)
+    is_accurate = variance <= _LARGEST_ERROR**2 * jnp.square(mean).mean()
+    mean = jnp.where(is_accurate, jnp.where(own == _finite.without_masks(own), mean, own), jnp.nan)
+    parts = jnp.split(mean.ravel(), np.cumsum([part.size for part in padded])[:-1])
+    return [
+        part[: leaf.size].reshape(leaf.shape).astype(leaf.dtype)
+        for part, leaf in zip(parts, leaves, strict=True)
+    ]
