@@ -151,6 +151,12 @@ def test_the_manual_trains_built_in_tasks_with_valid_settings():
         require_effect(resolve(train.parse(shlex.split(line, comments=True)).run))
 
 
+def test_the_page_on_slow_networks_shows_what_doctor_suggests(capsys):
+    page = "docs/slow-networks.md"
+    run_commands(blocks(page, "sh")[0])
+    assert capsys.readouterr().out.split() == blocks(page, "text")[0].split()
+
+
 def test_the_headline_of_the_readme_is_that_of_the_report():
     quoted = re.findall(r"\d+\.\d+(?=%)", PAGES["README.md"])
     first_screen = (ROOT / "results" / "REPORT.md").read_text(encoding="utf-8").split("\n![")[0]
