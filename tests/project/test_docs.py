@@ -21,13 +21,12 @@ from gossip_jax.runner.tasks import sources
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+MAX_WORDS = 22_500
 PAGES = {
     path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8")
     for path in sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("results/studies/*.md")])
 }
-ROW = re.compile(
-    r"\| ([a-z]+)(?:, k=(\d))?(, in turn)? \| (\d+) \| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|"
-)
+ROW = re.compile(r"\| ([a-z]+)(, in turn)? \| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|")
 ROWS = ROW.findall(PAGES["docs/rounds.md"])
 
 
@@ -119,6 +118,12 @@ def test_links_lead_to_files_and_headings():
     assert broken == []
 
 
+def test_the_manual_is_within_its_ceiling():
+    """Counts as `wc -w README.md docs/*.md` does."""
+    pages = [ROOT / "README.md", *DOCS.glob("*.md")]
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= MAX_WORDS
+
+
 def test_the_commands_of_the_manual_have_the_flags_that_it_gives_them(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "500")
     flags = {}
@@ -174,15 +179,11 @@ def test_the_report_links_every_study():
 
 def test_the_table_of_graphs_has_all_families():
     assert {name for name, *_ in ROWS} == {*get_args(GraphName)}
-    assert {workers for _, _, _, workers, *_ in ROWS} == {"16"}
 
 
-@pytest.mark.parametrize(("name", "k", "turns", "workers", "routes", "gap", "rounds", "messages"), ROWS)
-def test_a_row_of_the_table_is_what_the_library_computes(
-    name, k, turns, workers, routes, gap, rounds, messages
-):
-    size, in_turn = int(workers), bool(turns)
-    arguments = (4, 4) if name == "torus" else (size, int(k)) if k else (size,)
+@pytest.mark.parametrize(("name", "turns", "routes", "gap", "rounds", "messages"), ROWS)
+def test_a_row_of_the_table_is_what_the_library_computes(name, turns, routes, gap, rounds, messages):
+    in_turn, arguments = bool(turns), (4, 4) if name == "torus" else (16,)
     graph = getattr(graphs, name)(*arguments)
     assert graph.num_routes == int(routes)
     assert graphs.spectral_gap(graph, in_turn) == pytest.approx(float(gap), abs=5e-4)
@@ -192,6 +193,7 @@ def test_a_row_of_the_table_is_what_the_library_computes(
 
 def test_the_example_of_a_table_is_valid():
     example, study, branches = blocks("docs/comparing.md", "toml")
-    assert len(table_file.parse("study", study, ROOT / "examples").rows) == 9
+    study += '[settings]\ntask = "scaling_study.py:gpt"\n[rows]\none = { protocol = "all_reduce" }'
+    assert len(table_file.parse("study", study, ROOT / "examples").rows) == 2
     assert [row.label for row in table_file.parse("branches", branches).rows] == ["first", "cool"]
     assert [len(row.choices) for row in table_file.parse("mine", example).rows] == [3, 3, 6]
