@@ -80,16 +80,16 @@ def train(*flags: str) -> None:
 def train_until_signal(*flags: str) -> None:
     """Like `train`, with a SIGTERM after exactly `STOPPED_AT` steps."""
     from gossip_jax.runner.trainer.devices.process_group import (
+        PauseRequest,  # new in 0.5.0
         Polls,  # new in 0.5.0
-        Wish,  # new in 0.5.0
     )
 
-    def poll(polls: Polls, step: int) -> Wish:
+    def poll(polls: Polls, step: int) -> PauseRequest:
         polls.next = STOPPED_AT
         if step < STOPPED_AT:
-            return Wish.NONE
+            return PauseRequest.NONE
         signal.raise_signal(signal.SIGTERM)
-        return Wish.STOP
+        return PauseRequest.STOP
 
     try:
         with mock.patch.object(Polls, "poll", poll):

@@ -12,7 +12,7 @@ from gossip_jax.cli import train as train_command
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop
-from gossip_jax.runner.trainer.devices.process_group import Wish
+from gossip_jax.runner.trainer.devices.process_group import PauseRequest
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.util.address import free_port
 from tests.runner.test_sources import SETTINGS, Rows, assert_equal_runs, task_of
@@ -83,7 +83,9 @@ def test_a_signal_waits_for_one_batch_at_most(split, after, reading, settings, u
 def test_a_stop_does_not_wait_for_a_long_block():
     source = Rows(size=10**4)
     setup = set_up(task_of(source, validation=Rows()), **SETTINGS)
-    hooks = loop.Hooks(wish=lambda: Wish.STOP if len(source.read) >= 600 else Wish.NONE)
+    hooks = loop.Hooks(
+        pause_request=lambda: PauseRequest.STOP if len(source.read) >= 600 else PauseRequest.NONE
+    )
     (paused,) = next(loop.epochs([setup], [initial_progress(setup)], hooks=hooks))
     assert paused.progress.offset
     assert len(source.read) <= 600 + BATCH

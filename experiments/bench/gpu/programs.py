@@ -26,7 +26,7 @@ from gossip_jax.finetune.task import Finetuning
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
-from gossip_jax.runner.trainer import compiler
+from gossip_jax.runner.trainer.compilation import compiler
 from gossip_jax.runner.trainer.devices import capacity, layout
 from gossip_jax.runner.trainer.devices.resident import Indexed, Rows
 from gossip_jax.runner.trainer.programs.program import Program, traces_of
@@ -232,14 +232,14 @@ def _epoch(
         return Built.of_one(compiled, traffic.num_bytes(state.params))
     size = config.training.batch_size // placement.num_workers
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), leaf.dtype), shard)
-    way, *_ = compiler.choose(config, program, program.workload(batch), rounds, is_group=False)
+    launch, *_ = compiler.choose(config, program, program.workload(batch), rounds, is_group=False)
     batches = jax.tree.map(lambda leaf: leaf.update(shape=(length, *leaf.shape)), batch)
-    if way.form.is_resident:
+    if launch.blocks.is_resident:
         rows = jax.eval_shape(lambda examples: Rows.of(examples, 1), shard)
         batches = Indexed(rows, jax.eval_shape(lambda: jnp.zeros((length, size), jnp.int32)))
     inputs = Inputs(_stacked(placement, batches), Shared(rounds, None, key, settings, common))
     tally = Tally(_stacked(placement, jax.ShapeDtypeStruct((len(Column),), jnp.float32)))
-    steps = way.kind(program.step, placement, states, tally, inputs)
+    steps = launch.implementation(program.step, placement, states, tally, inputs)
     assert steps.memory is not None
     return Built([*steps.programs.values()], steps.memory, traffic.num_bytes(state.params))
 

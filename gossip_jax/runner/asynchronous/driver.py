@@ -213,7 +213,7 @@ class _Driver:
         self._arrived: dict[int, float] = {}  # when the first report of each epoch arrived
         self._last_epoch, self._seconds = 0, 0.0  # for the orders
         self._collected = 0
-        self._bill = setup.bill if setup.config.asynchrony.ray else None
+        self._other_bytes = setup.other_bytes if setup.config.asynchrony.ray else None
         self._error: Exception | None = None
         self._changed, self._closed = threading.Condition(), threading.Event()
 
@@ -283,9 +283,9 @@ class _Driver:
 
     def _count(self, report: Report) -> None:
         """Counts the bytes of a state that has travelled."""
-        if self._bill is not None:
+        if self._other_bytes is not None:
             with self._changed:
-                self._bill.add(num_bytes(report.state))
+                self._other_bytes.add(num_bytes(report.state))
 
     def _wait_for(self, condition: Callable[[], bool], seconds: float = math.inf) -> None:
         deadline = time.monotonic() + seconds

@@ -10,7 +10,7 @@ from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer import evaluation, score_checks
 from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
@@ -44,7 +44,7 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
             log.info("scoring the mean replica" if worker is None else f"scoring worker {worker}")
             replica = state.params, state.model_state
             if worker is None:
-                evaluation.require_means(setup, lambda one=replica: one, seed=0, is_training=False)
+                score_checks.require_means(setup, lambda one=replica: one, seed=0, is_training=False)
             found[worker] = evaluation.of_model(setup, replica, examples)
         for warning in model.warnings:
             log.warning(warning)

@@ -19,9 +19,9 @@ from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
-from gossip_jax.runner.trainer import evaluation, loop, mean_replica, run_groups
+from gossip_jax.runner.trainer import evaluation, loop, mean_replica, run_groups, score_checks
 from gossip_jax.runner.trainer.loop import Hooks
-from gossip_jax.runner.trainer.progress.results import EpochMetrics
+from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.progress.state import Epoch, Progress
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import memory
@@ -169,7 +169,7 @@ class Run:
             shown.enter(phase)
 
         self.saver.interrupts, self.saver.should_stop = interrupts, should_stop
-        hooks, config = Hooks(enter, shown.step, self.saver.wish), self.setup.config
+        hooks, config = Hooks(enter, shown.step, self.saver.pause_request), self.setup.config
         folders = log_folders or ([self.directory.path] if self.directory else [])
         records = list[Record]()
         with contextlib.ExitStack() as held:
@@ -195,7 +195,7 @@ class Run:
                         writer([epoch])
                     if after[0].metrics is not None:
                         count = len(self.journals[0].metrics)
-                        evaluation.check_grouping(self.setup, self.progress[0], count)
+                        score_checks.after_validation(self.setup, self.progress[0], count)
                     if _ends_run(callback, after[0].metrics) or self.saver.is_stopped:
                         break
                     if self.epoch < config.training.epochs:  # steps need the mean's memory
@@ -284,7 +284,7 @@ class Run:
         on_phase("scoring")
         setups = [journal.setup for journal in self.journals]
         tested = run_groups.evaluate(setups, self.progress, [setup.test for setup in setups])
-        results = map(evaluation.result, setups, self.progress, tested)
+        results = map(_checked_result, setups, self.progress, tested)
         records = [*map(Journal.record, self.journals, self.progress, results)]
         on_phase("saving")
         self.saver.confirm()
@@ -319,3 +319,10 @@ def _ends_run(callback: Callback | None, metrics: EpochMetrics | None) -> bool:
 def _require_usable_disk(journal: Journal) -> None:
     if journal.setup.config.output.checkpoint_every != 0:
         require_renames(journal.checkpoints.path, f"checkpoints in {journal.checkpoints.path}")
+
+
+def _checked_result(setup: Setup, progress: Progress, known: evaluation.Evaluated | None) -> Result:
+    """Checks the task's scores on the final mean replica, and then evaluates the run."""
+    mean = mean_replica.of(setup, progress)
+    score_checks.require_means(setup, lambda: mean[:2], seed=0)
+    return evaluation.result(setup, progress._replace(mean=mean), known)

@@ -153,7 +153,7 @@ class Journal:
             "exchanges": progress.traffic.exchanges,
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
             "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
-            "other_bytes": self.setup.bill.total,
+            "other_bytes": self.setup.other_bytes.total,
             "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
             "readings": _stored(progress.readings),
             "seconds": progress.seconds,
@@ -206,7 +206,7 @@ class Journal:
         self.confirmed = position
         self.setup.control.restore(notes["decisions"])
         if notes["other_bytes"] is not None:
-            self.setup.bill.total = float(notes["other_bytes"])
+            self.setup.other_bytes.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
         self._add_provenance(progress, str(accepted))
         if accepted:

@@ -96,7 +96,7 @@ def start_save(
         else:
             parts[MEAN] = leaves.views(WorkerState(mean.params, (), mean.model_state))
     checkpoints.start_save_parts(
-        progress.position, parts, notes | {"other_bytes": setup.bill.total}, spared
+        progress.position, parts, notes | {"other_bytes": setup.other_bytes.total}, spared
     )
 
 

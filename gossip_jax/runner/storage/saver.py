@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.devices.process_group import Wish
+from gossip_jax.runner.trainer.devices.process_group import PauseRequest
 from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
@@ -54,15 +54,15 @@ class Saver:
         # Seconds for which it held up training, to copy or fetch the states; at first, an estimate.
         self._blocked = journals[0].setup.local_bytes / _BYTES_PER_SECOND
 
-    def wish(self) -> Wish:
+    def pause_request(self) -> PauseRequest:
         """Returns whether this process wants to pause within an epoch. Every such pause is saved."""
         if (self.interrupts is not None and self.interrupts.received) or self.should_stop():
-            return Wish.STOP
+            return PauseRequest.STOP
         output, now = self._config.output, time.monotonic()
         self._training_since = self._training_since or now
         is_early = output.checkpoint_seconds is None and now - self._training_since < _WITHIN_AN_EPOCH
         is_due = output.checkpoint_every is None and not is_early and self._is_time()
-        return Wish.CHECKPOINT if is_due else Wish.NONE
+        return PauseRequest.CHECKPOINT if is_due else PauseRequest.NONE
 
     def is_due(self, position: Position, insists: bool = False) -> bool:
         """Returns whether the run is to be saved there, as it is if any process `insists`.

@@ -63,7 +63,7 @@ def send(setup: Setup, arrays: leaves.Arrays | None, source: int, target: int) -
         return arrays if group.rank == target else None
     received, size = group.send(arrays, source, target)
     if group.spans_hosts:
-        setup.bill.add(size)
+        setup.other_bytes.add(size)
     return received
 
 

@@ -6,7 +6,7 @@ processes with the same data divide that work.
 
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,16 +14,12 @@ import numpy as np
 
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
-from gossip_jax._training import metrics
-from gossip_jax._training.absence import restrict_to
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import own
-from gossip_jax.runner.tasks import data, registry
-from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.sources import ReadingStopped
-from gossip_jax.runner.trainer import mean_replica, plan
-from gossip_jax.runner.trainer.checks import batch_dependence, inspection
-from gossip_jax.runner.trainer.devices import capacity, layout, resident
+from gossip_jax.runner.trainer import mean_replica
+from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.programs.scoring import Model
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result, Speed
 from gossip_jax.runner.trainer.progress.state import (
@@ -33,10 +29,8 @@ from gossip_jax.runner.trainer.progress.state import (
     Progress,
     Scores,
 )
-from gossip_jax.runner.trainer.setup import Setup, count_traffic, init_arguments
+from gossip_jax.runner.trainer.setup import Setup, init_arguments
 from gossip_jax.runner.trainer.update import measurements
-from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 
 
@@ -102,7 +96,7 @@ def measure(
         exchanges=_exchanges(progress),
         bytes_sent_per_worker=float(progress.traffic.bytes_sent.mean()),
         seconds=progress.seconds,
-        other_bytes_sent_per_worker=setup.bill.per_worker,
+        other_bytes_sent_per_worker=setup.other_bytes.per_worker,
         mean_age=steps - last_mean_at if mean is None else 0,
         bytes_needed_per_worker=_bytes_needed(progress),
         worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
@@ -160,55 +154,10 @@ def _bytes_needed(progress: Progress) -> float | None:
     return None if np.isnan(needed) else needed
 
 
-def controlled(setup: Setup, progress: Progress) -> Progress:
-    """Lets the controller decide, if that is due, and counts what it sends. All must call it."""
-    control, step, distance = setup.control, setup.steps_done(progress), 0.0
-    if not control.is_due(step):
-        return progress
-    key = setup.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
-    sketches = setup.program.sketch(progress.state.params, key)
-    shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)  # the mean, then a square
-    sent, count = np.zeros(setup.config.training.workers), len(setup.workers)
-    sent[[*setup.workers]] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
-    if step:  # all workers start equal
-        distance = float(
-            metrics.consensus_distance(mean_replica.select(sketches, setup.rows(progress.workers)))
-        )
-        progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, sent))
-
-    def cost(p: float) -> float:
-        end = min(control.next_decision(step), setup.steps_after(setup.config.training.epochs))
-        rounds = plan.draw(setup, step + 1, int(end) - step, p if setup.config.varies("p") else None)
-        rounds = rounds if setup.are_all_there else restrict_to(rounds, setup.workers)
-        return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
-
-    began = setup.steps_after(progress.epoch - (not progress.offset))
-    control.decide(
-        step,
-        distance,
-        (sum(map(float, progress.loss.sums)), progress.loss.steps, began),
-        float(progress.traffic.bytes_sent.mean()),
-        cost,
-        lambda values: setup.group.barrier(f"the decision after step {step}", values)[0],
-    )
-    return progress
-
-
-def reported_traffic(setup: Setup, progress: Progress) -> np.ndarray | None:
-    """Returns [W, 2]: each worker's exchanges and bytes, if the protocol's state counts them itself."""
-    if not (parts := measurements.reporting(progress.state.opt_state, "sent")):
-        return None
-    local = measurements.sent_by_worker(setup.program.to_local(parts)).astype(str).tolist()
-    found = np.zeros((setup.config.training.workers, 2))
-    found[[*setup.workers]] = np.concatenate(setup.group.barrier("the protocol's traffic", local))
-    return found
-
-
 def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> Result:
     """Evaluates a finished run on the test set, unless that is `known`. All processes must call it."""
     num_workers = setup.config.training.workers
     mean, scored = mean_replica.of(setup, progress), progress.scores
-    require_means(setup, lambda: mean[:2], seed=0)
     if known:
         scored = known.scores
     elif scored is None or scored.of_mean is None or setup.test is not setup.validation:
@@ -230,7 +179,7 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
         needed_share_of_all_reduce_bytes=needed and needed / full,
         updates=steps,
         updates_per_second=steps / progress.seconds,
-        other_bytes_sent_per_worker=setup.bill.per_worker,
+        other_bytes_sent_per_worker=setup.other_bytes.per_worker,
         parameters=sum(leaf.size for leaf in jax.tree.leaves(setup.worker_state.params)),
     )
 
@@ -257,78 +206,6 @@ def sample(setup: Setup, progress: Progress) -> bytes | None:
     params, model_state = layout.on_local_worker(setup.program.local, mean[:2])
     text = write(params, model_state, key)
     return text.encode(errors="replace") if isinstance(text, str) else np.asarray(text).tobytes()
-
-
-def check_grouping(setup: Setup, progress: Progress, count: int) -> None:
-    """Checks the task's scores after the validations 1, 2, 4, 8 and so on. All processes must call it.
-
-    A model may reveal only late that a score is no mean: its F1 is 0 in any grouping until it predicts
-    a positive. `result` checks the final model.
-
-    Args:
-      setup: the run.
-      progress: its state, which the caller must save if this raises.
-      count: the number of validations so far.
-
-    Raises:
-      ValueError: a score depends on how examples are grouped into batches.
-    """
-    if (
-        count.bit_count() > 1
-        or progress.state is None
-        or progress.epoch == setup.config.training.epochs
-    ):
-        return
-    models = progress.state.params, progress.state.model_state
-    with setup.timesheet.during("scoring"):
-        require_means(
-            setup, lambda: mean_replica.row_of(setup, setup.program.to_local(models), 0), seed=count
-        )
-
-
-def require_means(
-    setup: Setup, model: Callable[[], Model], seed: int, is_training: bool = True
-) -> None:
-    """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
-    config, found = setup.config, list[str]()
-    if registry.is_built_in(config.data.task):
-        return
-    task, examples = config.task.own(), max(setup.validation, setup.test, key=data.number_of)
-    is_batched = data.number_of(examples) > task.eval_batch_size > 1
-    if is_batched and not inspection.is_loss_declared_score(task):
-        check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
-        found = check(
-            setup.program,
-            model(),
-            examples,
-            seed,
-            batch_dependence.share_of(setup.group.rank, setup.group.size),
-        )
-    every = setup.group.barrier("the check of the scores", found)
-    if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
-        return
-    text = (
-        f"the task's score {names} depends on how examples are grouped into batches, so its mean over "
-        f"batches is not its value on the whole set: let score return sums, and compute it from their "
-        f"totals in Task(finish=...). A mean over tokens or unmasked entries needs Task(count=...)"
-    )
-    if task.finish:
-        text = (
-            f"the task's finish gets totals over all batches, but {names} is no sum over a batch: "
-            f"return a sum and the number of examples, and divide them in finish"
-        )
-    elif inspection.is_loss_default_score(task):
-        text += ". If the loss's mean over batches is the right score, give score=loss"
-    text += ". A score that is defined within a batch needs Metric(is_in_batch=True)"
-    if config["strict_task"]:
-        raise UserCodeError(
-            f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "
-            f"checkpoint"
-            if is_training
-            else text
-        )
-    if seed == 0:
-        log.warning(text)
 
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
@@ -390,40 +267,3 @@ def finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:
     if setup.identity.is_own and setup.config.task.own().finish:
         setup.identity.totals.add(sums, scores)
     return scores
-
-
-def require_fit(setup: Setup, held: int, host: capacity.Host) -> int:
-    """Returns the bytes that evaluations need on a device, beside the `held` ones of training.
-
-    Raises:
-      ValueError: they do not fit.
-    """
-    program, state, most = setup.program, setup.worker_state, 0
-    model, (sharing, _) = (state.params, state.model_state), capacity.memory_of(program.local)
-    shards = setup.config.training.devices_per_worker
-    # Each device scores a copy, and the first worker's also hold the mean.
-    copies = 1 + 1 / max(sharing // shards, 1) + setup.scores_initial * program.local.workers_per_device
-    models = int(copies * capacity.num_bytes(model) / shards)
-    remedy = (
-        "a smaller model" if setup.config.data.task is None else "a smaller Task(eval_batch_size=...)"
-    )
-    for examples in (one for one in (setup.validation, setup.test) if one is not None):
-        with capacity.refusal_of_compiler("an evaluation", remedy):
-            activations, size = program.scorer.activation_bytes(examples)
-        needed = capacity.Evaluation(models, activations, size)
-        capacity.require_evaluation_fit(held, needed, program.stepping, setup.config, host)
-        most = max(most, models + activations)
-    return most
-
-
-def place_validation(setup: Setup) -> None:
-    """Puts the validation set on every device, if `Program.memory` leaves room."""
-    program, is_sharded = setup.program, setup.config.training.devices_per_worker > 1
-    if isinstance(setup.validation, data.LazyExamples) or program.memory is None or is_sharded:
-        return
-    (held, temporary), host = program.memory
-    size = capacity.num_bytes(setup.validation)
-    if resident.fits(size, capacity.free(program.local, host, held + temporary)):
-        if setup.resident.get(setup.validation) is None:
-            setup.resident.put(program.scorer.place(setup.validation), setup.validation)
-        program.memory = capacity.Memory(held + size, temporary), host

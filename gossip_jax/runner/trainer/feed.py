@@ -9,7 +9,6 @@ import functools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -20,7 +19,7 @@ from gossip_jax.runner.tasks import data, sources
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer import plan
-from gossip_jax.runner.trainer.data.read_ahead import Key, ReadAhead
+from gossip_jax.runner.trainer.data.read_ahead import PieceKey, ReadAhead
 from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
 from gossip_jax.runner.trainer.devices import capacity, layout, resident
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
@@ -29,7 +28,7 @@ from gossip_jax.runner.trainer.programs.participation import sampled
 from gossip_jax.runner.trainer.progress.results import DATA
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
+from gossip_jax.runner.trainer.steps.interface import Block, BlockLayout, Carry, Inputs
 from gossip_jax.runner.trainer.update import optimizer
 from gossip_jax.runner.trainer.update.step import FROZEN, WORKERS, Shared, Traced
 from gossip_jax.runner.util import xla
@@ -37,14 +36,6 @@ from gossip_jax.runner.util.spelling import flag
 
 _BLOCKS_AHEAD = 3  # blocks for which a source or a stream is read, including the present one
 _FIRST_STEPS = 8  # steps in the first block of a source or a stream
-
-
-class Form(NamedTuple):
-    """The size of the blocks, and where their examples are. `Compiler` chooses it for the steps."""
-
-    steps: int  # the most steps in a block
-    size: int  # the most bytes that are sent for one worker, unless a single step needs more
-    is_resident: bool = False  # whether the shards stay on the devices, and blocks hold indices
 
 
 class Feed:
@@ -142,13 +133,15 @@ class Feed:
                 of_run.update(of_process)
         return [*found]
 
-    def use(self, form: Form) -> bool:
-        """Sets the form of the next blocks. Returns False if resident shards do not fit in memory."""
-        self._rows, self._block = self._resident_rows() if form.is_resident else None, None
-        each = 4 * number_of(self.batch) if form.is_resident else num_bytes(self.batch)
+    def use(self, blocks: BlockLayout) -> bool:
+        """Sets the layout of the next blocks. Returns False if resident shards do not fit."""
+        self._rows, self._block = self._resident_rows() if blocks.is_resident else None, None
+        each = 4 * number_of(self.batch) if blocks.is_resident else num_bytes(self.batch)
         each *= len(self._setups)
-        self._length = min(form.steps, self._setup.updates_per_epoch, form.size // each or 1)
-        return form.is_resident == (self._rows is not None)
+        self._length = min(
+            blocks.max_steps, self._setup.updates_per_epoch, blocks.max_bytes // each or 1
+        )
+        return blocks.is_resident == (self._rows is not None)
 
     def release(self) -> None:
         """Frees all examples on the devices."""
@@ -185,7 +178,7 @@ class Feed:
             stop = step + _BLOCKS_AHEAD * max(self._length, 1)
             self._ahead.advance(self._steps_done(step, shares), self._pieces(step, stop, shares))
 
-    def _pieces(self, start: int, stop: int, shares: Shares | None) -> Iterator[Key]:
+    def _pieces(self, start: int, stop: int, shares: Shares | None) -> Iterator[PieceKey]:
         """Yields the pieces that the steps from `start` to `stop` read, in the order of those steps."""
         setup, workers = self._setup, self._setup.local_workers
         steps = np.arange(start, min(stop, setup.batches.num_steps) + 1)
@@ -194,12 +187,12 @@ class Feed:
         if self._is_sampled:
             reads &= sampled(setup.config, setup.workers, steps[1:])[:, [*workers]]
         rows, count = np.nonzero(reads)[1], len(workers)
-        found = list[tuple[int, Key]]()
-        for seed, batches in enumerate(self._batches):
+        found = list[tuple[int, PieceKey]]()
+        for run, batches in enumerate(self._batches):
             named, firsts = np.unique(
                 batches.piece_of(own[1:][reads]) * count + rows, return_index=True
             )
-            keys = (Key(seed, workers[one % count], one // count) for one in named.tolist())
+            keys = (PieceKey(run, workers[one % count], one // count) for one in named.tolist())
             found += zip(firsts.tolist(), keys, strict=True)
         return (key for _, key in sorted(found))
 
@@ -271,16 +264,16 @@ class Feed:
         return structure.unflatten(leaf[:, self._source_of_run] for leaf in leaves)
 
     def _read(
-        self, seed: int, worker: int, steps: np.ndarray
+        self, run: int, worker: int, steps: np.ndarray
     ) -> Iterator[tuple[np.ndarray | slice, PyTree]]:
         """Yields a worker's batches piece by piece, each with an index into `steps`."""
-        batches = self._batches[seed]
+        batches = self._batches[run]
         if self._ahead is None:
             yield slice(None), batches.read(worker, steps)
             return
         pieces = batches.piece_of(steps)
         for piece in np.unique(pieces).tolist():
-            found, chosen = self._ahead.get(Key(seed, worker, piece)), pieces == piece
+            found, chosen = self._ahead.get(PieceKey(run, worker, piece)), pieces == piece
             _require_like(self.batch, found)
             yield chosen, data.take(found, steps[chosen] - batches.steps_of(piece).start)
 

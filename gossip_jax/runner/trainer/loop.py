@@ -21,11 +21,18 @@ import numpy as np
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
 from gossip_jax.runner.trainer import evaluation, plan, run_groups
-from gossip_jax.runner.trainer.compiler import Arguments, Compiler
-from gossip_jax.runner.trainer.devices import layout
-from gossip_jax.runner.trainer.devices.process_group import Polls, Wish
+from gossip_jax.runner.trainer.compilation.compiler import Arguments, Compiler, stays_on_devices
+from gossip_jax.runner.trainer.compilation.memory_budget import MemoryBudget
+from gossip_jax.runner.trainer.devices import capacity, layout
+from gossip_jax.runner.trainer.devices.process_group import PauseRequest, Polls
 from gossip_jax.runner.trainer.feed import Feed, stack
-from gossip_jax.runner.trainer.options import balance, corrections, exchanges
+from gossip_jax.runner.trainer.options import (
+    balance,
+    controller,
+    corrections,
+    exchanges,
+    reported_traffic,
+)
 from gossip_jax.runner.trainer.programs import participation, statistics
 from gossip_jax.runner.trainer.progress.exchange_state import InFlight
 from gossip_jax.runner.trainer.progress.results import COMPUTING, DATA
@@ -33,12 +40,11 @@ from gossip_jax.runner.trainer.progress.state import Epoch, EpochLoss, Progress,
 from gossip_jax.runner.trainer.progress.timesheet import Work
 from gossip_jax.runner.trainer.setup import Setup, infinite
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps
+from gossip_jax.runner.trainer.steps.interface import Carry, Steps
 from gossip_jax.runner.trainer.steps.observed import Observed
 from gossip_jax.runner.trainer.update.step import Column, Tally
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.position import Position
-from gossip_jax.schedules.traffic import Traffic
 
 _SECONDS_BETWEEN_REPORTS = 0.5
 
@@ -50,12 +56,12 @@ class Hooks(NamedTuple):
     """Gets "compiling", "training", "scoring" or "saving"."""
     on_step: Callable[[int, float], object] = lambda step, loss: None
     """Gets the steps done, and the recent mean loss of this process's workers."""
-    wish: Callable[[], Wish] = lambda: Wish.NONE
+    pause_request: Callable[[], PauseRequest] = lambda: PauseRequest.NONE
     """Returns whether this process requests a checkpoint or a stop. The loop polls it."""
 
     def must_stop(self) -> bool:
         """Returns whether this process requests a stop."""
-        return self.wish() is Wish.STOP
+        return self.pause_request() is PauseRequest.STOP
 
 
 NO_HOOKS = Hooks()
@@ -187,9 +193,10 @@ class Loop:
           evaluates: includes validation in the check that the programs fit in memory.
         """
         self._setups, self._setup, self._hooks = setups, setups[0], hooks
-        self.feed, self._polls = Feed(setups), Polls(self._setup.group, hooks.wish)
+        self.feed, self._polls = Feed(setups), Polls(self._setup.group, hooks.pause_request)
         on_compile = functools.partial(hooks.on_phase, "compiling")
-        self._compiler = Compiler(setups, self.feed, evaluates, on_compile)
+        self._budget = MemoryBudget(self._setup, evaluates)
+        self._compiler = Compiler(self._setup, len(setups), self._budget, on_compile)
         self._balancer = balance.Balancer(self._setup, is_replay)
         self._has_prepared = False
         # Seconds in which examples were read and no step ran: before the steps, and after the last.
@@ -206,16 +213,16 @@ class Loop:
         """
         setup, runs = self._setup, [progress.resumable for progress in runs]
         last = setup.steps_after(runs[0].epoch + 1)
-        last, wish = min(last, until or last), Wish.NONE
+        last, request = min(last, until or last), PauseRequest.NONE
         first, size = setup.steps_done(runs[0]), setup.config.training.local_batch
-        while wish is Wish.NONE and (step := setup.steps_done(runs[0])) < last:
-            ready = [*map(evaluation.controlled, self._setups, runs)]
+        while request is PauseRequest.NONE and (step := setup.steps_done(runs[0])) < last:
+            ready = [*map(controller.after_decision, self._setups, runs)]
             ready = [*map(corrections.after_departure, self._setups, ready)]
             departures = map(corrections.next_departure, self._setups, ready)
             end = min(last, setup.control.next_decision(step), *departures)
             try:
                 with stoppable(lambda: self.feed.is_stoppable and self._hooks.must_stop(), size):
-                    runs, wish = self._train_to(ready, int(end), watch)
+                    runs, request = self._train_to(ready, int(end), watch)
             except ReadingStopped:  # while the steps were prepared
                 if step == first:
                     raise
@@ -224,14 +231,14 @@ class Loop:
 
     def _train_to(
         self, runs: Sequence[Progress], end: int, watch: Watch | None
-    ) -> tuple[list[Progress], Wish]:
+    ) -> tuple[list[Progress], PauseRequest]:
         """Trains up to the step `end` of the current epoch, unless a pause is requested earlier.
 
         Returns:
           The runs, and whether the processes have requested a stop or a checkpoint.
         """
         setup, hooks, stopped = self._setup, self._hooks, threading.Event()
-        before = [*map(evaluation.reported_traffic, self._setups, runs)]
+        before = [*map(reported_traffic.counts, self._setups, runs)]
         steps, carry, compiled = self.prepare(runs, watch)
         plans = self.feed.plans
         epoch = f"epoch {plans[0].epoch}"
@@ -240,13 +247,13 @@ class Loop:
             setup.timesheet.enter(COMPUTING)
             began = awake.seconds()
             take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
-            carry, stepped, wish = self.feed.serve(take_steps, end, stopped, hooks.must_stop)
+            carry, stepped, request = self.feed.serve(take_steps, end, stopped, hooks.must_stop)
             ended = awake.seconds()
             setup.timesheet.enter(COMPUTING)
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
             own = _local_totals(setup, carry).astype(str).tolist()
             collect = setup.group.post([own, seconds], f"the losses of {epoch}")
-        wish = max(wish, Wish.of_all(self._polls.read()))
+        request = max(request, PauseRequest.agreed(self._polls.read()))
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
         setup.trim(setup.program.temporary_bytes)
         rows, times = zip(*collect(), strict=True)
@@ -257,7 +264,7 @@ class Loop:
             one._replace(readings=read)
             for one, read in zip(after, self.feed.readings(carry), strict=True)
         ]
-        return [*map(_with_reported_traffic, self._setups, runs, after, before)], wish
+        return [*map(reported_traffic.corrected, self._setups, runs, after, before)], request
 
     def prepare(
         self, runs: Sequence[Progress], watch: Watch | None = None
@@ -286,22 +293,14 @@ class Loop:
         config, planned, state = setup.config, feed.plans[0], carry.state
         apart = averager = None
         if config.exchanges_apart:
-            replicas, held = program.of_all(exchanges.split(setup, state))
+            replicas, held = program.from_steps(exchanges.split(setup, state))
             apart = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
             opt_state = state.opt_state[0], program.for_steps(replicas.drift)
             carry = carry._replace(state=state._replace(opt_state=opt_state))
         if config["share_statistics"] and program.step.turns and statistics.has_any(state.model_state):
-            averager = statistics.Averager(program, program.of_all(state.model_state))
+            averager = statistics.Averager(program, program.from_steps(state.model_state))
 
-        def arguments(block: Block) -> Arguments:
-            if block.inputs is not None:
-                return carry.state, carry.tally, block.inputs
-            rows, block = next(participation.divided(block, program.cohorts, feed.for_cohort))
-            state, tally = program.cohorts.take((carry.state, carry.tally), rows)
-            assert block.inputs is not None
-            return state, tally, block.inputs
-
-        steps = compiled = self._compiler(carry, arguments, apart and apart.memory)
+        steps = compiled = self._compile(carry, apart and apart.memory)
         if setup.group.size > 1:
             steps = Observed(compiled, setup.timesheet)
         if config.communication.participation < 1:
@@ -318,6 +317,28 @@ class Loop:
             steps = balance.Balancing(steps, self._balancer, polls, feed)
         return steps, carry, compiled
 
+    def _compile(self, carry: Carry, exchange: capacity.Exchange | None) -> Compiled:
+        """Returns the fastest steps that fit in memory, and gives the feed's blocks their layout."""
+        feed, compiler, settings = self.feed, self._compiler, self._setup.config.training
+        for launch in compiler.candidates(feed.batch, feed.plans[0].rounds):
+            if not feed.use(launch.blocks):
+                continue
+            if steps := compiler.compile(launch, feed.batch, self._arguments(carry), exchange):
+                if not self._has_prepared and len(self._setups) == 1 and stays_on_devices(settings):
+                    self._budget.place_validation()
+                return steps
+            feed.release()
+        raise AssertionError("the last plan is taken or refused")
+
+    def _arguments(self, carry: Carry) -> Arguments:
+        """Returns what the next launch gets. With --participation, that is the first cohort's part."""
+        block, cohorts = self.feed.next(carry), self._setup.program.cohorts
+        if block.inputs is not None:
+            return carry.state, carry.tally, block.inputs
+        rows, block = next(participation.divided(block, cohorts, self.feed.for_cohort))
+        assert block.inputs is not None
+        return *cohorts.take((carry.state, carry.tally), rows), block.inputs
+
     @contextlib.contextmanager
     def _exchanging(self) -> Iterator[None]:
         """Times an exchange that runs apart from the steps, for --balance and for the record."""
@@ -326,7 +347,7 @@ class Loop:
 
     def _take_steps(
         self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
-    ) -> tuple[Carry, float, Wish]:
+    ) -> tuple[Carry, float, PauseRequest]:
         """Launches steps until the step `end`, a requested pause, or `stopped` is set.
 
         With a source or a stream, this runs in a second thread: see `ReadAhead`.
@@ -334,24 +355,24 @@ class Loop:
         Returns:
           The last carry, the time at which the steps ended, and the request for a pause, if any.
         """
-        polls, feed, wish = self._polls, self.feed, Wish.NONE
+        polls, feed, request = self._polls, self.feed, PauseRequest.NONE
         report = _LossReport(self._setup, feed.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
         while carry.step < end and not stopped.is_set():
             try:
                 block = feed.next(carry)
             except ReadingStopped:
-                wish = Wish.STOP
+                request = PauseRequest.STOP
                 break
             carry = steps.take(carry, block, int(min(end, polls.next)))
             steps.wait(carry)
             report.send(carry, after=_SECONDS_BETWEEN_REPORTS)
             if carry.step == polls.next:
                 jax.block_until_ready(carry.state)
-            wish = max(wish, polls.poll(carry.step))
-            if wish is Wish.STOP:
+            request = max(request, polls.poll(carry.step))
+            if request is PauseRequest.STOP:
                 stopped.set()
-            elif wish is Wish.CHECKPOINT and not isinstance(carry.exchange, InFlight):
+            elif request is PauseRequest.CHECKPOINT and not isinstance(carry.exchange, InFlight):
                 break  # with an exchange in flight, the checkpoint would have to wait for it
         report.send(carry)
         with polls.waiting():
@@ -360,7 +381,7 @@ class Loop:
             carry = steps.close(carry)
         polls.vote(carry.step)
         self._setup.timesheet.enter(DATA)  # until the feed has finished the piece that it is reading
-        return carry, awake.seconds(), wish
+        return carry, awake.seconds(), request
 
 
 class _LossReport:
@@ -423,13 +444,13 @@ def _progress_of(
 ) -> list[Progress]:
     """Returns the runs after their steps, given the present workers' `_local_totals`."""
     program, after = setups[0].program, list[Progress]()
-    states = run_groups.unstacked(setups[0], program.of_all(carry.state), len(runs))
+    states = run_groups.unstacked(setups[0], program.from_steps(carry.state), len(runs))
     start = setups[0].steps_done(runs[0])
     taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
     is_complete = carry.step == setups[0].steps_after(plans[0].epoch)
     if watch is not None:
-        found = program.placement.gather(program.of_all(carry.tally.first_nonfinite))
+        found = program.placement.gather(program.from_steps(carry.tally.first_nonfinite))
         earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
         watch.first_nonfinite = np.where(earlier > 0, earlier, found)
     for run, (setup, before) in enumerate(zip(setups, runs, strict=True)):
@@ -457,17 +478,6 @@ def _progress_of(
             )
         )
     return after
-
-
-def _with_reported_traffic(
-    setup: Setup, before: Progress, after: Progress, reported: np.ndarray | None
-) -> Progress:
-    """Corrects the traffic of a protocol that counts its own. `reported` is its count at `before`."""
-    if reported is None or (now := evaluation.reported_traffic(setup, after)) is None:
-        return after
-    count, sent = (now - reported).T
-    parties = 2 if setup.config.spec.needs_schedule else len(setup.workers)
-    return after._replace(traffic=before.traffic + Traffic(float(count.sum()) / parties, sent))
 
 
 def _loss_before(setup: Setup, progress: Progress) -> EpochLoss:

@@ -48,9 +48,9 @@ def form(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None
         cost = bytes_of_mean(
             setup.worker_state, len(setup.workers), setup.group.size, common is not None
         )
-        if may_skip and cost and not setup.bill.can_afford(cost, progress.traffic):
+        if may_skip and cost and not setup.other_bytes.can_afford(cost, progress.traffic):
             return None
-        setup.bill.add(cost)
+        setup.other_bytes.add(cost)
     model_state, weights = state.model_state, setup.mean_weights(progress)
     weights = None if weights is None else weights[progress.workers]
     if placement.has_several_processes:  # in a few messages, however many leaves it has
@@ -72,7 +72,7 @@ def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
     shapes, weights = setup.worker_state._replace(model_state={}), setup.mean_weights(progress)
     active = select(progress.state.params, setup.rows(progress.workers))
     if setup.group.spans_hosts:
-        setup.bill.add(bytes_of_mean(shapes, len(setup.workers), setup.group.size))
+        setup.other_bytes.add(bytes_of_mean(shapes, len(setup.workers), setup.group.size))
     found, stacked = {}, setup.config.task.stacked(shapes.params)
     for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
         center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])

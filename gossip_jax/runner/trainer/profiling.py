@@ -49,7 +49,7 @@ def profile(setup: Setup, directory: Path) -> None:
                 jax.profiler.TraceAnnotation(name),
             ):
                 carry = steps.close(steps.take(carry, block, index + 1))
-            warm = warm._replace(state=setup.program.of_all(carry.state))
+            warm = warm._replace(state=setup.program.from_steps(carry.state))
 
 
 def _name(round: gj.Round) -> str:

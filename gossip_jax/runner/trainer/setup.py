@@ -28,7 +28,7 @@ from gossip_jax.runner.trainer.devices.resident import Resident
 from gossip_jax.runner.trainer.programs import statistics
 from gossip_jax.runner.trainer.programs.participation import sampled
 from gossip_jax.runner.trainer.programs.program import Program, Programs
-from gossip_jax.runner.trainer.progress.state import Bill, Progress, Shares
+from gossip_jax.runner.trainer.progress.state import OtherBytes, Progress, Shares
 from gossip_jax.runner.trainer.progress.timesheet import Timesheet
 from gossip_jax.runner.trainer.tracing import worker_keys
 from gossip_jax.runner.trainer.update import measurements, optimizer, optimizer_needs, shared_state
@@ -62,7 +62,7 @@ class Setup(NamedTuple):
     updates_per_epoch: int
     about: dict[str, Any]  # identifies the data in records
     identity: Identity
-    bill: Bill
+    other_bytes: OtherBytes
     control: Control
     resident: Resident  # the examples that are on the devices
     timesheet: Timesheet
@@ -218,7 +218,9 @@ def set_up(
         about=about,
         identity=identity,
         preprocessing=dataset.preprocessing,
-        bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
+        other_bytes=OtherBytes(
+            settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None
+        ),
         control=Control(config, batches.num_steps),
         resident=Resident(),
         timesheet=Timesheet(group),

@@ -91,14 +91,14 @@ def test_checkpoints_come_as_often_as_asked(monkeypatch):
 def test_a_long_epoch_is_paused_for_a_checkpoint(monkeypatch, cost, settings, second):
     clock, due = Clock(monkeypatch, cost, epochs=1, **settings), []
     for seconds in range(100):
-        due += [seconds] if clock.saver.wish() else []
+        due += [seconds] if clock.saver.pause_request() else []
         clock.now += 1
     assert min(due, default=None) == second
 
 
 def test_the_first_pause_for_a_checkpoint_comes_later_if_the_state_is_large(monkeypatch):
     clock = Clock(monkeypatch, 3.0, size=3e9, epochs=0)
-    while not clock.saver.wish():
+    while not clock.saver.pause_request():
         clock.now += 1
     assert clock.now == 60
 

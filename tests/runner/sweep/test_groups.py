@@ -18,7 +18,8 @@ from gossip_jax.runner.report import comparison, plots
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.sweep.outlook import Failed
-from gossip_jax.runner.trainer import compiler, feed, run_groups
+from gossip_jax.runner.trainer import feed, run_groups
+from gossip_jax.runner.trainer.compilation import compiler
 from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.cli import DoesNotFitError
 
@@ -192,15 +193,15 @@ GRID = {"Gossip": {"protocol": "elastic_gossip", "p": [0.1, 0.2, 0.4], "alpha": 
 
 @pytest.mark.slow
 def test_a_group_that_does_not_fit_trains_fewer_runs_at_once(tmp_path, monkeypatch):
-    call, tried = compiler.Compiler.__call__, collections.Counter()
+    call, tried = compiler.Compiler.compile, collections.Counter()
 
     def with_little_memory(self, *arguments):
-        tried[len(self._setups)] += 1
-        if len(self._setups) > 3:
+        tried[self._num_runs] += 1
+        if self._num_runs > 3:
             raise DoesNotFitError("out of memory")
         return call(self, *arguments)
 
-    monkeypatch.setattr(compiler.Compiler, "__call__", with_little_memory)
+    monkeypatch.setattr(compiler.Compiler, "compile", with_little_memory)
     assert sizes(train(GRID, tmp_path)) == [3] * 12
     assert (tried[12], tried[6]) == (1, 1)
 

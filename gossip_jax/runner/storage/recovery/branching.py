@@ -31,7 +31,7 @@ from gossip_jax.runner.util.spelling import flag
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 """The stored leaves of a part of the new run's state, by name."""
 
-_POSITION = re.compile(r"\[\d+\]|\.state\b")  # `state` is of `Trained` or `Apart`
+_POSITION = re.compile(r"\[\d+\]|\.state\b")  # `state` is of `Trained` or `SeparateState`
 _LAST_FIELD = re.compile(r"(\.\w+|\['[^']*'\])$")
 # These fields of a protocol follow a schedule or hold a message in flight, and start anew.
 _RESTARTED = re.compile(r"\.(hyperparams|hyperparams_states|gradient_step|periods|flight)\b")

@@ -23,7 +23,7 @@ from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.tracing.traces import Trace
 from gossip_jax.runner.trainer.update import optimizer, optimizer_needs
 from gossip_jax.runner.trainer.update.optimizer import Optimizer, nodes_of
-from gossip_jax.runner.trainer.update.step import Apart, Trained
+from gossip_jax.runner.trainer.update.step import SeparateState, Trained
 from gossip_jax.schedules.rounds import silent_round
 
 # Their counts do more than correct a bias, but they hold no learning rate.
@@ -75,7 +75,7 @@ def divided(setup: Setup) -> Divided:
     trace = Trace(update, value, count, like.params, like.params, jax.tree.map(shapes.get, named))
     restarted = _restarted(trace, named, shapes)
 
-    pending = [one.correction for one in nodes_of(joined, lambda node: isinstance(node, Apart))]
+    pending = [one.correction for one in nodes_of(joined, lambda node: isinstance(node, SeparateState))]
     counts = [one.step_count for one in optimizer.schedule_free_states(named)]
     left_out = {*jax.tree.leaves((pending, counts, nodes_of(joined, _is_schedule))), *restarted}
     own = {*jax.tree.leaves((trained, named))}

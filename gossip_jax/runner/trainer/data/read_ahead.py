@@ -22,10 +22,10 @@ from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
 from gossip_jax.runner.util import xla
 
 
-class Key(NamedTuple):
+class PieceKey(NamedTuple):
     """Identifies a piece. `Batches.piece_of` numbers a worker's pieces."""
 
-    seed: int  # the index of the run among those that train together
+    run: int  # the index of the run among those that train together
     worker: int
     piece: int
 
@@ -50,13 +50,13 @@ class ReadAhead:
     def __init__(self, batches: Sequence[Batches], is_digested: bool):
         self._batches, self._is_digested = batches, is_digested
         self.readings: list[Readings] = [{} for _ in batches]
-        self._pieces: dict[Key, _Piece] = {}
-        self._wanted: list[Key] = []  # still to be read ahead; the next one is the last
-        self._needed: list[Key] = []  # a thread is waiting for these, so they are read first
+        self._pieces: dict[PieceKey, _Piece] = {}
+        self._wanted: list[PieceKey] = []  # still to be read ahead; the next one is the last
+        self._needed: list[PieceKey] = []  # a thread is waiting for these, so they are read first
         self._changed, self._is_serving = threading.Condition(), False
         self._reader = threading.current_thread()
 
-    def advance(self, steps_done: Mapping[int, int], wanted: Iterable[Key]) -> None:
+    def advance(self, steps_done: Mapping[int, int], wanted: Iterable[PieceKey]) -> None:
         """Adds the pieces that the steps have begun to the digests, and sets what to read next.
 
         Args:
@@ -65,17 +65,17 @@ class ReadAhead:
         """
         with self._changed:
             for key in sorted(self._pieces) if self._is_digested else ():
-                (seed, worker, number), piece = key, self._pieces[key]
-                batches, before = self._batches[seed], self.readings[seed]
+                (run, worker, number), piece = key, self._pieces[key]
+                batches, before = self._batches[run], self.readings[run]
                 if piece.error is None and batches.steps_of(number).start <= steps_done[worker]:
                     reading = before.get(worker, Reading()).with_piece(batches, number, piece.sketch)
-                    self.readings[seed] = {**before, worker: reading}
+                    self.readings[run] = {**before, worker: reading}
             wanted = [*wanted]
             self._pieces = {key: self._pieces[key] for key in wanted if key in self._pieces}
             self._wanted = [key for key in reversed(wanted) if key not in self._pieces]
             self._changed.notify_all()
 
-    def get(self, key: Key) -> PyTree:
+    def get(self, key: PieceKey) -> PyTree:
         """Returns the batches of a piece, and waits for them if necessary.
 
         Raises:
@@ -127,7 +127,7 @@ class ReadAhead:
             self._is_serving, self._needed = False, []
             self._changed.notify_all()
 
-    def _next(self, is_stopping: Callable[[], bool]) -> Key | None:
+    def _next(self, is_stopping: Callable[[], bool]) -> PieceKey | None:
         """Waits for a piece to read. Returns None when the steps have ended."""
         with self._changed:
             self._changed.wait_for(
@@ -137,9 +137,9 @@ class ReadAhead:
                 return None
             return self._needed[0] if self._needed else self._wanted.pop()
 
-    def _read(self, key: Key) -> None:
+    def _read(self, key: PieceKey) -> None:
         if (piece := self._pieces.get(key)) is None:
-            batches = self._batches[key.seed]
+            batches = self._batches[key.run]
             try:
                 found = batches.read_piece(key.worker, key.piece)
                 sketch = read_digests.sampled(batches, key.piece, found) if self._is_digested else None

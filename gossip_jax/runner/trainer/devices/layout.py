@@ -131,15 +131,15 @@ def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
     return placement if on_cpu.mesh == placement.mesh else on_cpu
 
 
-def move(tree: PyTree, source: gj.Placement, target: gj.Placement, keep: bool = False) -> PyTree:
-    """Moves this process's rows to other devices through the host, or with `keep`, copies them."""
+def move(tree: PyTree, source: gj.Placement, target: gj.Placement, copies: bool = False) -> PyTree:
+    """Moves this process's rows to other devices through the host. With `copies`, the old stay."""
     if source is target:
         return tree
     here, there = map(placement_of_process, (source, target))
 
     def moved(leaf: jax.Array) -> jax.Array:
         rows = np.array(here.gather(view(leaf, source, here)))
-        if not keep:
+        if not copies:
             leaf.delete()
         return view(there.scatter(rows), there, target)
 

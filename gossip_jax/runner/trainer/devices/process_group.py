@@ -171,21 +171,21 @@ class ProcessGroup:
 SINGLE_PROCESS = ProcessGroup()
 
 
-_SECONDS_APART, _AT_FIRST = 1.5, 0.1  # the first polls come sooner, so that speeds are known early
+_SECONDS_BETWEEN, _AT_FIRST = 1.5, 0.1  # the first polls come sooner, so that speeds are known early
 _MEMORY = 15.0  # seconds after which a measurement counts about half
 
 
-class Wish(enum.IntEnum):
-    """Whether a process wants to pause within an epoch."""
+class PauseRequest(enum.IntEnum):
+    """A process's request to pause within an epoch."""
 
     NONE = 0
-    CHECKPOINT = 1  # if all do
-    STOP = 2  # if any does
+    CHECKPOINT = 1  # takes effect if all processes request it
+    STOP = 2  # takes effect if any process requests it
 
     @classmethod
-    def of_all(cls, wishes: Sequence[Wish]) -> Wish:
-        """Returns what processes with these wishes do."""
-        return cls.STOP if cls.STOP in wishes else min(wishes, default=cls.NONE)
+    def agreed(cls, requests: Sequence[PauseRequest]) -> PauseRequest:
+        """Returns the pause that all processes make, given the request of each."""
+        return cls.STOP if cls.STOP in requests else min(requests, default=cls.NONE)
 
 
 class Timing(NamedTuple):
@@ -206,8 +206,8 @@ class Polls:
       seconds: the time that the votes have covered.
     """
 
-    def __init__(self, group: ProcessGroup, wish: Callable[[], Wish]):
-        self._group, self._wish = group, wish
+    def __init__(self, group: ProcessGroup, pause_request: Callable[[], PauseRequest]):
+        self._group, self._pause_request = group, pause_request
         self.next, self.timings, self.seconds = math.inf, list[Timing](), 0.0
         self._open: Callable[[], list[list[float]]] | None = None
         self.begin(0)
@@ -221,8 +221,8 @@ class Polls:
             slowest = max(
                 (one.busy_seconds / max(one.busy_steps, 1) for one in self.timings), default=0
             )
-            apart = min(_AT_FIRST + self.seconds / 2, _SECONDS_APART)
-            self.next = step + max(round(max(apart, slowest) / pace), 1)
+            interval = min(_AT_FIRST + self.seconds / 2, _SECONDS_BETWEEN)
+            self.next = step + max(round(max(interval, slowest) / pace), 1)
 
     def count(self, steps: int) -> None:
         """Notes steps that this process has taken without waiting."""
@@ -235,16 +235,16 @@ class Polls:
         yield
         self._waited += awake.seconds() - before
 
-    def poll(self, step: int) -> Wish:
+    def poll(self, step: int) -> PauseRequest:
         """Returns what all processes do after a number of steps."""
         if self._group.size == 1:
-            return self._wish()
+            return self._pause_request()
         if step < self.next:
-            return Wish.NONE
+            return PauseRequest.NONE
         with self.waiting():
-            wishes = self.read()
+            requests = self.read()
         self.vote(step)
-        return Wish.of_all(wishes)
+        return PauseRequest.agreed(requests)
 
     def vote(self, step: int) -> None:
         """Posts this process's vote, unless it has done so at this step."""
@@ -252,10 +252,10 @@ class Polls:
             seconds = awake.seconds() - self._since
             timing = Timing(seconds, step - self._step, seconds - self._waited, self._busy_steps)
             self.read()
-            self._open = self._group.post([int(self._wish()), *timing], f"step {step}")
+            self._open = self._group.post([int(self._pause_request()), *timing], f"step {step}")
             self.begin(step)
 
-    def read(self) -> Sequence[Wish]:
+    def read(self) -> Sequence[PauseRequest]:
         """Waits for the votes of the open poll, if there is one."""
         collect, self._open = self._open, None
         if collect is None:
@@ -266,4 +266,4 @@ class Polls:
         earlier = np.array(self.timings or 0) * (_MEMORY / (_MEMORY + seconds))
         self.timings = [*map(Timing._make, (earlier + votes[:, 1:]).tolist())]
         self.seconds += seconds
-        return [Wish(int(wish)) for wish in votes[:, 0]]
+        return [PauseRequest(int(request)) for request in votes[:, 0]]

@@ -36,11 +36,11 @@ def centred(setup: Setup, progress: Progress) -> Progress:
     place, step = setup.program.placement, setup.steps_done(progress) + 1
     is_active = np.array([progress.isolated.get(worker, math.inf) > step for worker in setup.workers])
     arguments = place.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
-    program = compiled_once(setup.program.keep, "centre", place.map(centre), *arguments)
+    program = compiled_once(setup.program.cache, "centre", place.map(centre), *arguments)
     found = iter(place.scatter(jax.block_until_ready(program(*arguments))))
     if setup.group.spans_hosts:
         sent = setup.worker_state._replace(params=shapes, model_state={})
-        setup.bill.add(bytes_of_mean(sent, len(setup.workers), setup.group.size))
+        setup.other_bytes.add(bytes_of_mean(sent, len(setup.workers), setup.group.size))
     state = jax.tree.map(
         lambda node: next(found) if is_correction(node) else node, progress.state, is_leaf=is_correction
     )

@@ -21,7 +21,7 @@ from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Schedule
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
-from gossip_jax.runner.trainer.update.step import FROZEN, Apart, Traced
+from gossip_jax.runner.trainer.update.step import FROZEN, SeparateState, Traced
 from gossip_jax.runner.util import awake, xla
 
 Waiting = Callable[[], AbstractContextManager[None]]
@@ -44,7 +44,7 @@ class Exchanges:
     """
 
     def __init__(
-        self, setup: Setup, plan: Plan, replicas: Replicas, apart: Apart, shares: Shares | None
+        self, setup: Setup, plan: Plan, replicas: Replicas, apart: SeparateState, shares: Shares | None
     ):
         """Takes the results of `split`, and compiles what is new. `apart` is donated."""
         self._setup, self._program, self._plan = setup, setup.program, plan
@@ -88,10 +88,10 @@ class Exchanges:
         pull = self._run(self._program.jit(_copy)(replicas.params), step, shares, is_at_once=False)
         return self._pulled(replicas, pull, step, self._weights(shares, step))
 
-    def close(self) -> Apart:
+    def close(self) -> SeparateState:
         """Waits for the exchange in flight, and returns the protocol's part of the state."""
         correction = self._arrived()
-        return Apart(layout.move(self._state, self._place, self._program.placement), correction)
+        return SeparateState(layout.move(self._state, self._place, self._program.placement), correction)
 
     def _pulled(
         self, replicas: Replicas, pull: Params, step: int, weights: np.ndarray | None
@@ -156,7 +156,7 @@ class Exchanges:
             self._add.lower(params, self._correction).compile()
         place = self._place
         own = place.scatter(
-            (layout.move(params, self._program.placement, place, keep=True), self._state)
+            (layout.move(params, self._program.placement, place, copies=True), self._state)
         )
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         platform = place.devices[0].platform
@@ -184,7 +184,7 @@ class Exchanging(Wrapper):
                 InFlight(carry.step + self._delay) if planned.communicates_at(carry.step) else None
             )
             if exchange:
-                self._exchanges.start(program.of_all(carry.state.params), carry.step, carry.shares)
+                self._exchanges.start(program.from_steps(carry.state.params), carry.step, carry.shares)
         change = planned.next_round(carry.step)
         change = min(change, exchange.due) if exchange else change
         silent = block._replace(communicates=np.zeros_like(block.communicates))
@@ -192,7 +192,7 @@ class Exchanging(Wrapper):
         if carry.step < change:
             return carry
         params, (local, drift), model_state = jax.block_until_ready(carry.state)
-        replicas = program.of_all(Replicas(params, drift))
+        replicas = program.from_steps(Replicas(params, drift))
         communicates = planned.communicates_at(change)
         with self._waiting():
             # With several exchanges in flight, replicas diverge.
@@ -228,13 +228,13 @@ class Sharing(Wrapper):
         if not self._plan.communicates_at(carry.step):
             return carry
         weights = setup.participant_weights(carry.shares, carry.step)[[*setup.workers]]
-        stacked = program.of_all(jax.block_until_ready(carry.state.model_state))
+        stacked = program.from_steps(jax.block_until_ready(carry.state.model_state))
         with self._waiting():
             mean = program.for_steps(self._averager(stacked, weights))
         return carry._replace(state=carry.state._replace(model_state=mean))
 
 
-def split(setup: Setup, state: WorkerState) -> tuple[Replicas, Apart]:
+def split(setup: Setup, state: WorkerState) -> tuple[Replicas, SeparateState]:
     """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds."""
     apart = state.opt_state[1]
     if setup.program.step.correcting is None:
@@ -242,7 +242,7 @@ def split(setup: Setup, state: WorkerState) -> tuple[Replicas, Apart]:
     return Replicas(state.params, apart.state), apart._replace(state=None)
 
 
-def _joined(state: WorkerState, replicas: Replicas, apart: Apart) -> WorkerState:
+def _joined(state: WorkerState, replicas: Replicas, apart: SeparateState) -> WorkerState:
     """Inverts `split`."""
     apart = apart if replicas.drift is None else apart._replace(state=replicas.drift)
     return state._replace(params=replicas.params, opt_state=(state.opt_state[0], apart))

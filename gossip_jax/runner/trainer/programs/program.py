@@ -31,7 +31,7 @@ from gossip_jax.runner.trainer.tracing.traces import (
     Traces,
     Unique,
     compiled_once,
-    keeper,
+    make_cache,
     signature,
 )
 from gossip_jax.runner.trainer.update import measurements
@@ -63,8 +63,8 @@ class Programs:
         """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
         # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
         # A program built without that code would be cached for later calls under the wrong key.
-        without_code = usage._replace(code=bool(usage.code))
-        key = config.compiled(), updates_per_epoch, without_code, values, shared
+        compiled, without_code = config.compiled(), usage._replace(code=bool(usage.code))
+        key = compiled, updates_per_epoch, without_code, values, shared
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -74,11 +74,17 @@ class Programs:
                 with capacity.with_task_remedy(config.data.task, frozen):
                     capacity.require_frozen_fit(frozen, placement, host)
                 self._frozen[where] = layout.for_all_workers(placement, frozen)
-            is_uniform = _is_uniform(config, placement, self._group)
-            traces, frozen = traces_of(config, self._dataset, self.digests), self._frozen[where]
-            keeps = config.output.cache
             self._programs[key] = Program(
-                *key[:2], traces, placement, frozen, is_uniform, usage, values, shared, keeps
+                compiled,
+                updates_per_epoch,
+                traces=traces_of(config, self._dataset, self.digests),
+                placement=placement,
+                frozen=self._frozen[where],
+                is_uniform=_is_uniform(config, placement, self._group),
+                usage=usage,
+                values=values,
+                shared=shared,
+                is_reusable=config.output.cache,
             )
         return self._programs[key]
 
@@ -112,7 +118,7 @@ class Program:
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
-        keeps: bool = False,
+        is_reusable: bool = False,
     ):
         """Builds the functions.
 
@@ -127,7 +133,7 @@ class Program:
           usage: what the task's optimizer needs beside gradients.
           values: the names of the further values that the loss returns.
           shared: the leaves of the model state that are averaged with the gradients.
-          keeps: whether later runs of this process may use what is compiled here.
+          is_reusable: whether later runs of this process may use what is compiled here.
         """
         self._config, self.is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
@@ -138,7 +144,7 @@ class Program:
         self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
         self.cohorts = Cohorts(self.stepping, share)
         self.traces, self.learner = traces, traces.learner
-        self.keep = keeper(placement, for_process=keeps and traces.is_portable)
+        self.cache = make_cache(placement, for_process=is_reusable and traces.is_portable)
 
         def learner(frozen: PyTree) -> Learner:  # a method's cycle would keep arrays alive
             return layout.data_parallel(placement, traces.learner(frozen))
@@ -154,9 +160,9 @@ class Program:
         self._infinite: measurements.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
         self.steps: dict[Hashable, Compiled] = {}  # the steps that `Compiler` has compiled
-        self.too_large: set[Hashable] = set()  # the ways to launch them that did not fit in memory
+        self.too_large: set[Hashable] = set()  # the launch plans that did not fit in memory
         self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # compiled by `Exchanges`
-        self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # of the latest check
+        self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # set by `MemoryBudget`
 
     def trace(self, name: str, *arguments: PyTree) -> Trace:
         """Returns the cached trace of a task's function for the shapes of these arguments."""
@@ -181,7 +187,7 @@ class Program:
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers."""
         model = self.init_model(key, traced)
-        init = compiled_once(self.keep, ("state", self._code), self._init, *model, traced)
+        init = compiled_once(self.cache, ("state", self._code), self._init, *model, traced)
         return init(*model, traced)
 
     def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
@@ -198,7 +204,7 @@ class Program:
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
         arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
         options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
-        return compiled_once(self.keep, ("model", trace.code), mapped, *arguments, options=options)(
+        return compiled_once(self.cache, ("model", trace.code), mapped, *arguments, options=options)(
             *arguments
         )
 
@@ -207,7 +213,7 @@ class Program:
         """Scores replicas on this process's devices."""
         frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
         model, metrics = self.initial_model.result, self._config.task.metrics
-        return Scorer(self.local, self.traces, frozen, model, metrics, self.keep)
+        return Scorer(self.local, self.traces, frozen, model, metrics, self.cache)
 
     def to_local(self, tree: Any) -> Any:
         """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
@@ -221,7 +227,7 @@ class Program:
         """Returns stacked arrays as the steps take them: as arrays of the placement `stepping`."""
         return layout.view(tree, self.placement, self.stepping)
 
-    def of_all(self, tree: PyTree) -> PyTree:
+    def from_steps(self, tree: PyTree) -> PyTree:
         """Returns the steps' arrays as stacked arrays of all workers. Inverts `for_steps`."""
         return layout.view(tree, self.stepping, self.placement)
 
@@ -256,7 +262,7 @@ class Program:
             state = jax.eval_shape(self._init, *stacked, traced)
             return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
 
-        return self.keep(("shapes", self._code, signature(model)), of_worker)
+        return self.cache(("shapes", self._code, signature(model)), of_worker)
 
     def workload(self, batch: PyTree) -> "workload.Workload":
         """Classifies a worker's step on batches like this one."""

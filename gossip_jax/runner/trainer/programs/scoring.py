@@ -23,7 +23,7 @@ from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer.devices import capacity, layout
 from gossip_jax.runner.trainer.devices.resident import Rows
 from gossip_jax.runner.trainer.tracing import rounding_bounds
-from gossip_jax.runner.trainer.tracing.traces import Keep, Traces, compiled_once
+from gossip_jax.runner.trainer.tracing.traces import Cache, Traces, compiled_once
 from gossip_jax.runner.util import xla
 
 Model = tuple[PyTree, PyTree]
@@ -129,7 +129,7 @@ class Scorer:
         frozen: PyTree,
         model: Model,
         metrics: Sequence[Metric],
-        keep: Keep,
+        keep: Cache,
     ):
         """`local` holds this process's workers and `frozen`. `model` has the shapes of a replica."""
         self._traces, self._model, self._keep, learner = traces, model, keep, traces.learner

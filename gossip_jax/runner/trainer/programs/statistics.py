@@ -55,7 +55,7 @@ class Averager:
         """Compiles for model states like these, if that is new."""
         self._place = place = program.placement
         arguments = place.scatter(_shared(stacked)), place.share(np.ones(place.num_workers, np.float32))
-        self._mean = compiled_once(program.keep, "statistics", place.map(_mean, (0, None)), *arguments)
+        self._mean = compiled_once(program.cache, "statistics", place.map(_mean, (0, None)), *arguments)
 
     def __call__(self, stacked: PyTree, weights: Float32[np.ndarray, " W"]) -> PyTree:
         """Returns the new model states. Workers with a weight of 0 only receive."""

@@ -189,7 +189,7 @@ MEAN_SHARE = 0.1
 
 
 @dataclasses.dataclass
-class Bill:
+class OtherBytes:
     """The bytes of evaluations, of checkpoints and of workers that join. All processes count alike.
 
     Attributes:

@@ -20,7 +20,7 @@ from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.trainer.devices.capacity import Memory, on_device
 from gossip_jax.runner.trainer.devices.resident import Indexed
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
-from gossip_jax.runner.trainer.tracing.traces import Keep
+from gossip_jax.runner.trainer.tracing.traces import Cache
 from gossip_jax.runner.trainer.update.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.util import awake, xla
@@ -44,10 +44,10 @@ class Compiled(abc.ABC):
         state: WorkerState,
         tally: Tally,
         inputs: Inputs,
-        keep: Keep = lambda name, make: make(),
+        cache: Cache = lambda name, make: make(),
     ):
-        """Compiles for such arguments, or shapes with shardings, unless `keep` has the programs."""
-        self._keep = keep
+        """Compiles the programs for these shapes and shardings, or takes them from the cache."""
+        self._cache = cache
         self._step, self._placement, self._is_group = step, placement, bool(inputs.shared.key.ndim)
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         sharding = inputs.shared.settings["learning_rate"].sharding
@@ -55,7 +55,7 @@ class Compiled(abc.ABC):
         self._has_empty_leaves = any(0 in leaf.shape for leaf in jax.tree.leaves(state))
         self.programs: dict[str, jax.stages.Compiled] = {}
         self._compile_all(state, tally, inputs)
-        self.memory: Memory | None = keep("memory", lambda: self._memory(state, inputs))
+        self.memory: Memory | None = cache("memory", lambda: self._memory(state, inputs))
 
     @abc.abstractmethod
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
@@ -126,7 +126,7 @@ class Compiled(abc.ABC):
 
     def _add(self, name: str, mapped: Mapped, *arguments: PyTree) -> jax.stages.Compiled:
         options = xla.compiler_options(self._placement.devices[0].platform)
-        self.programs[name] = self._keep(name, lambda: mapped.lower(*arguments).compile(options))
+        self.programs[name] = self._cache(name, lambda: mapped.lower(*arguments).compile(options))
         return self.programs[name]
 
     def _run(self, name: str, *arguments: PyTree) -> PyTree:
@@ -183,7 +183,7 @@ class Single(Fused):
 
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
-        self._compile("step", self._step.whole, (state, tally, inputs.batches), inputs.shared, 1)
+        self._compile("step", self._step.take_step, (state, tally, inputs.batches), inputs.shared, 1)
 
     @override
     def _launch(
@@ -210,7 +210,7 @@ class Looped(Fused):
 
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
-        self._compile("steps", self._step.several, (state, tally, inputs.batches), inputs.shared, 2)
+        self._compile("steps", self._step.take_steps, (state, tally, inputs.batches), inputs.shared, 2)
 
     @override
     def _launch(

@@ -32,6 +32,14 @@ class Inputs(NamedTuple):
     shared: Shared
 
 
+class BlockLayout(NamedTuple):
+    """The size of the blocks, and where their examples are."""
+
+    max_steps: int
+    max_bytes: int  # that are sent for one worker, unless a single step needs more
+    is_resident: bool = False  # whether the shards stay on the devices, and blocks hold indices
+
+
 class Block(NamedTuple):
     """Up to K consecutive steps. What follows the last of them in the `inputs` is padding."""
 

@@ -14,7 +14,13 @@ import xxhash
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from gossip_jax.runner.tasks import hashing
-from gossip_jax.runner.trainer.tracing.traces import Trace, equations, kept, shape_of, without_dead_code
+from gossip_jax.runner.trainer.tracing.traces import (
+    Trace,
+    cached,
+    equations,
+    shape_of,
+    without_dead_code,
+)
 
 INCOMPLETE = "?"
 """Begins a digest that does not cover all that a function computes."""
@@ -34,7 +40,7 @@ def digest_program(trace: Callable[[], Trace]) -> str:
     """
     try:
         traced = trace()
-        return kept(("digest", traced.code), functools.partial(_digest, traced))
+        return cached(("digest", traced.code), functools.partial(_digest, traced))
     except Exception:  # training reports a user's error, and any primitive may lack a lowering for CPUs
         return INCOMPLETE
 

@@ -25,14 +25,14 @@ from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.util import retracing, xla
 
-Keep = Callable[[Hashable, Callable[[], Any]], Any]
+Cache = Callable[[Hashable, Callable[[], Any]], Any]
 """Returns the result that is cached under a key, or makes it by calling the second argument."""
 
-MOST_KEPT = 32
-"""The number of results that `kept` caches for later runs. A run adds about fifteen."""
+CACHE_SIZE = 32
+"""The number of results that `cached` holds for later runs. A run adds about fifteen."""
 
 _EMBEDDED_BYTES = 1024  # a program refers to a larger constant instead of copying it
-_COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that kept programs may hold
+_COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that cached programs may hold
 
 
 class Unique:
@@ -190,7 +190,7 @@ def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
                     yield from equations(inner, times * length)
 
 
-def kept[T](key: Hashable, make: Callable[[], T]) -> T:
+def cached[T](key: Hashable, make: Callable[[], T]) -> T:
     """Returns `make()`, or what it returned for an equal key under the same settings of JAX.
 
     The key must hold the `Trace.code` of all of a user's code on which the result depends. The result
@@ -204,35 +204,35 @@ def kept[T](key: Hashable, make: Callable[[], T]) -> T:
     return slot[0]
 
 
-def keeper(scope: Hashable, for_process: bool) -> Keep:
-    """Returns a cache for one run's programs. With `for_process`, later runs reuse them by `kept`."""
+def make_cache(scope: Hashable, for_process: bool) -> Cache:
+    """Returns a cache for one run's programs. With `for_process`, later runs reuse them by `cached`."""
     made = dict[Hashable, Any]()
 
-    def keep[T](key: Hashable, make: Callable[[], T]) -> T:
+    def cache[T](key: Hashable, make: Callable[[], T]) -> T:
         if key not in made:
             with retracing.anew():
-                made[key] = kept((key, scope), make) if for_process else make()
+                made[key] = cached((key, scope), make) if for_process else make()
         return made[key]
 
-    return keep
+    return cache
 
 
 def compiled_once(
-    keep: Keep, code: Hashable, mapped: Mapped, *arguments: PyTree, options: xla.Options | None = None
+    cache: Cache, code: Hashable, mapped: Mapped, *arguments: PyTree, options: xla.Options | None = None
 ) -> jax.stages.Compiled:
     """Compiles a function for these arguments, or returns the program that is cached for its `code`."""
     shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments))
-    return keep(
+    return cache(
         (code, signature(arguments), *shardings), lambda: mapped.lower(*arguments).compile(options)
     )
 
 
-@functools.lru_cache(MOST_KEPT)
+@functools.lru_cache(CACHE_SIZE)
 def _results(key: Hashable) -> list[Any]:
     return []
 
 
-@functools.lru_cache(MOST_KEPT)
+@functools.lru_cache(CACHE_SIZE)
 def _token(description: Hashable) -> object:
     """Returns a small cache key in place of a description, which takes long to hash."""
     return object()

@@ -90,7 +90,7 @@ OVER_RUNS = Shared._make(None if name == "common" else 0 for name in Shared._fie
 """The `in_axes` of runs that train together."""
 
 
-class Apart(NamedTuple):
+class SeparateState(NamedTuple):
     """The protocol's state, if exchanges run in a program of their own, as with `--overlap`."""
 
     state: PyTree
@@ -226,7 +226,7 @@ class Step:
             state = Trained(jax.tree.map(jnp.copy, params), state)
         if self.config.exchanges_apart:
             correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
-            state = state[0], Apart(state[1], correction)
+            state = state[0], SeparateState(state[1], correction)
         return WorkerState(params, state, model_state)
 
     def parts(
@@ -256,7 +256,7 @@ class Step:
         found = gradient_at(trained_params(state))
         return self._apply(traced, run_key, state, found, round, False, gradient_at)
 
-    def whole(
+    def take_step(
         self, state: WorkerState, tally: Tally, batches: PyTree, shared: Shared, index: Array
     ) -> tuple[WorkerState, Tally]:
         """Takes one step of a block, gradient and update together, and adds it to the tally."""
@@ -269,7 +269,7 @@ class Step:
             update, state, tally, batch_at(batches, index), _at(shared.rounds, index), shared
         )
 
-    def several(
+    def take_steps(
         self,
         state: WorkerState,
         tally: Tally,
@@ -282,7 +282,7 @@ class Step:
         return lax.fori_loop(
             start,
             stop,
-            lambda index, carry: self.whole(carry[0], carry[1], batches, shared, index),
+            lambda index, carry: self.take_step(carry[0], carry[1], batches, shared, index),
             (state, tally),
         )
 

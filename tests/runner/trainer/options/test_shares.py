@@ -17,11 +17,11 @@ from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.trainer.devices.process_group import Polls, Wish
+from gossip_jax.runner.trainer.devices.process_group import PauseRequest, Polls
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.options.balance import Balancer
 from gossip_jax.runner.trainer.setup import initial_progress
-from gossip_jax.runner.trainer.update.step import Apart
+from gossip_jax.runner.trainer.update.step import SeparateState
 from gossip_jax.runner.util import awake
 from tests.support.regression import TASK, configured, set_up, trained
 
@@ -107,9 +107,9 @@ def test_the_training_time_is_that_of_the_slowest_process(monkeypatch):
 def test_after_a_signal_nothing_is_read_ahead():
     read = []
     setup = set_up(streaming(lambda worker, step: read.append(step) or 0), **TWO, shares=(2, 1))
-    Loop([setup], Hooks(wish=lambda: Wish.STOP if 9 in read else Wish.NONE)).train(
-        [initial_progress(setup)]
-    )
+    Loop(
+        [setup], Hooks(pause_request=lambda: PauseRequest.STOP if 9 in read else PauseRequest.NONE)
+    ).train([initial_progress(setup)])
     assert read.count(9) == 1
 
 
@@ -147,7 +147,9 @@ def test_a_setting_that_0_5_0_overwrote_comes_back_from_the_checkpoints(shares, 
 
 def test_a_correction_that_0_5_0_saved_without_overlap_is_dropped(monkeypatch, tmp_path):
     monkeypatch.setattr(checkpoint_files, "FORMAT", 4)
-    damaged, right = (WorkerState(np.ones(()), ((), Apart((), one)), ()) for one in (np.ones(()), None))
+    damaged, right = (
+        WorkerState(np.ones(()), ((), SeparateState((), one)), ()) for one in (np.ones(()), None)
+    )
     (checkpoints := Checkpoints(tmp_path)).save(
         1, damaged, {"settings": {"balance": True, "overlap": 0}}
     )

@@ -10,7 +10,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
-from gossip_jax.runner.trainer import compiler
+from gossip_jax.runner.trainer.compilation import compiler
 from gossip_jax.runner.trainer.devices import capacity
 from gossip_jax.runner.trainer.feed import Feed
 from gossip_jax.runner.trainer.steps.compiled import Looped
@@ -91,7 +91,7 @@ def test_the_next_block_is_sent_while_a_launch_blocks_its_caller(tmp_path, monke
         assert sent[min(block.steps.stop // 2, 3)].wait(60)
         return take(steps, carry, block, limit)
 
-    monkeypatch.setattr(compiler, "_SHORT", compiler._SHORT._replace(steps=2))
+    monkeypatch.setattr(compiler, "_SHORT", compiler._SHORT._replace(max_steps=2))
     monkeypatch.setattr(Feed, "_send", noted)
     monkeypatch.setattr(Looped, "take", blocking)
     assert train(tmp_path / "run") == expected

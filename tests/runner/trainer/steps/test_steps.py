@@ -17,7 +17,7 @@ from gossip_jax.runner import Dataset
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.checks import batch_dependence
-from gossip_jax.runner.trainer.devices.process_group import Polls, Wish
+from gossip_jax.runner.trainer.devices.process_group import PauseRequest, Polls
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.setup import initial_progress
@@ -277,15 +277,15 @@ def test_steps_are_reported_with_their_loss():
 @pytest.mark.parametrize(
     ("own", "other", "agreed"),
     [
-        (Wish.NONE, Wish.STOP, Wish.STOP),
-        (Wish.CHECKPOINT, Wish.NONE, Wish.NONE),
-        (Wish.CHECKPOINT, Wish.CHECKPOINT, Wish.CHECKPOINT),
+        (PauseRequest.NONE, PauseRequest.STOP, PauseRequest.STOP),
+        (PauseRequest.CHECKPOINT, PauseRequest.NONE, PauseRequest.NONE),
+        (PauseRequest.CHECKPOINT, PauseRequest.CHECKPOINT, PauseRequest.CHECKPOINT),
     ],
 )
 def test_processes_pause_one_poll_after_any_must_stop_or_all_want_to_save(own, other, agreed):
     group = SimpleNamespace(size=2, post=lambda vote, name: lambda: [vote, [other, *vote[1:]]])
     polls = Polls(group, lambda: own)
-    assert [polls.poll(polls.next), polls.poll(polls.next)] == [Wish.NONE, agreed]
+    assert [polls.poll(polls.next), polls.poll(polls.next)] == [PauseRequest.NONE, agreed]
 
 
 @pytest.mark.slow

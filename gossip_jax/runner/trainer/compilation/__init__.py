@@ -1,0 +1,1 @@
+"""Chooses how steps are launched, compiles them, and checks that they fit in memory."""

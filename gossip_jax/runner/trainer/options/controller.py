@@ -1,0 +1,52 @@
+"""`--controller` and `--target-distance`: measures a run for its controller, between two steps."""
+
+import jax
+import numpy as np
+
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training import metrics
+from gossip_jax._training.absence import restrict_to
+from gossip_jax.runner.trainer import mean_replica, plan
+from gossip_jax.runner.trainer.progress.state import (
+    Progress,
+)
+from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.schedules import traffic
+
+
+def after_decision(setup: Setup, progress: Progress) -> Progress:
+    """Lets the controller decide if that is due, and adds the bytes of its measurement to the run.
+
+    All processes must call it.
+    """
+    control, step, distance = setup.control, setup.steps_done(progress), 0.0
+    if not control.is_due(step):
+        return progress
+    key = setup.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
+    sketches = setup.program.sketch(progress.state.params, key)
+    shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)  # the mean, then a square
+    sent, count = np.zeros(setup.config.training.workers), len(setup.workers)
+    sent[[*setup.workers]] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
+    if step:  # all workers start equal
+        distance = float(
+            metrics.consensus_distance(mean_replica.select(sketches, setup.rows(progress.workers)))
+        )
+        progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, sent))
+
+    def cost(p: float) -> float:
+        end = min(control.next_decision(step), setup.steps_after(setup.config.training.epochs))
+        rounds = plan.draw(setup, step + 1, int(end) - step, p if setup.config.varies("p") else None)
+        rounds = rounds if setup.are_all_there else restrict_to(rounds, setup.workers)
+        return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
+
+    began = setup.steps_after(progress.epoch - (not progress.offset))
+    control.decide(
+        step,
+        distance,
+        (sum(map(float, progress.loss.sums)), progress.loss.steps, began),
+        float(progress.traffic.bytes_sent.mean()),
+        cost,
+        lambda values: setup.group.barrier(f"the decision after step {step}", values)[0],
+    )
+    return progress

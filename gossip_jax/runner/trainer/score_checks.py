@@ -1,0 +1,87 @@
+"""Refuses a task whose scores depend on how its examples are grouped into batches."""
+
+from collections.abc import Callable
+
+from gossip_jax.runner.tasks import data, registry
+from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.trainer import mean_replica
+from gossip_jax.runner.trainer.checks import batch_dependence, inspection
+from gossip_jax.runner.trainer.programs.scoring import Model
+from gossip_jax.runner.trainer.progress.state import (
+    Progress,
+)
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.util.messages import log
+from gossip_jax.runner.util.spelling import flag
+
+
+def after_validation(setup: Setup, progress: Progress, count: int) -> None:
+    """Checks the task's scores after the validations 1, 2, 4, 8 and so on. All processes must call it.
+
+    A model may reveal only late that a score is no mean: its F1 is 0 in any grouping until it predicts
+    a positive. `require_means` checks the final model.
+
+    Args:
+      setup: the run.
+      progress: its state, which the caller must save if this raises.
+      count: the number of validations so far.
+
+    Raises:
+      ValueError: a score depends on how examples are grouped into batches.
+    """
+    if (
+        count.bit_count() > 1
+        or progress.state is None
+        or progress.epoch == setup.config.training.epochs
+    ):
+        return
+    models = progress.state.params, progress.state.model_state
+    with setup.timesheet.during("scoring"):
+        require_means(
+            setup, lambda: mean_replica.row_of(setup, setup.program.to_local(models), 0), seed=count
+        )
+
+
+def require_means(
+    setup: Setup, model: Callable[[], Model], seed: int, is_training: bool = True
+) -> None:
+    """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
+    config, found = setup.config, list[str]()
+    if registry.is_built_in(config.data.task):
+        return
+    task, examples = config.task.own(), max(setup.validation, setup.test, key=data.number_of)
+    is_batched = data.number_of(examples) > task.eval_batch_size > 1
+    if is_batched and not inspection.is_loss_declared_score(task):
+        check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
+        found = check(
+            setup.program,
+            model(),
+            examples,
+            seed,
+            batch_dependence.share_of(setup.group.rank, setup.group.size),
+        )
+    every = setup.group.barrier("the check of the scores", found)
+    if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
+        return
+    text = (
+        f"the task's score {names} depends on how examples are grouped into batches, so its mean over "
+        f"batches is not its value on the whole set: let score return sums, and compute it from their "
+        f"totals in Task(finish=...). A mean over tokens or unmasked entries needs Task(count=...)"
+    )
+    if task.finish:
+        text = (
+            f"the task's finish gets totals over all batches, but {names} is no sum over a batch: "
+            f"return a sum and the number of examples, and divide them in finish"
+        )
+    elif inspection.is_loss_default_score(task):
+        text += ". If the loss's mean over batches is the right score, give score=loss"
+    text += ". A score that is defined within a batch needs Metric(is_in_batch=True)"
+    if config["strict_task"]:
+        raise UserCodeError(
+            f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "
+            f"checkpoint"
+            if is_training
+            else text
+        )
+    if seed == 0:
+        log.warning(text)
