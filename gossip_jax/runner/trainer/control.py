@@ -124,10 +124,10 @@ class Control:
         self._schedules = {name: self._schedule(name) for name in names}
         self._controller: Controller | None = None
         self._has_warned = False
-        if config["controller"] is not None:
-            self._controller = own.function("controller", config["controller"], config["task_dir"])
-        elif (target := config["target_distance"]) is not None:
-            budget = config["byte_budget"]
+        if (reference := config.communication.controller) is not None:
+            self._controller = own.function("controller", reference, config.data.task_dir)
+        elif (target := config.communication.target_distance) is not None:
+            budget = config.communication.byte_budget
             self._controller = functools.partial(consensus_control, target=target, budget=budget)
         self._checked = dict.fromkeys(names, (math.inf, -math.inf))  # the least and the largest value
         last = min(num_steps, _MOST_STEPS)
@@ -155,7 +155,7 @@ class Control:
 
     def next_decision(self, step: int) -> float:
         """Returns the first later step after which the controller is asked; infinity without one."""
-        every = self._config["control_every"]
+        every = self._config.communication.control_every
         return math.inf if self._controller is None else (step // every + 1) * every
 
     def is_due(self, step: int) -> bool:
@@ -191,7 +191,10 @@ class Control:
         has_summed = earlier and earlier[-1].step > began
         since = (earlier[-1].epoch_loss, earlier[-1].epoch_steps) if has_summed else (0, 0)
         loss = (total - since[0]) / (count - since[1] or math.nan)
-        measured, costs = Decision(step, distance, loss, bytes_sent, 0, 0, total, count), {}
+        measured = Decision(
+            step, distance, loss, bytes_sent, p=0, alpha=0, epoch_loss=total, epoch_steps=count
+        )
+        costs = dict[float, float]()
         answer = self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
         p, alpha = agreed(answer)
         earlier.append(measured._replace(p=p, alpha=alpha, costs=(*costs.items(),)))
@@ -218,11 +221,12 @@ class Control:
         return [one._asdict() for one in self.decisions if one.step < step]
 
     def restore(self, recorded: Sequence[Mapping[str, Any]]) -> None:
-        """Inverts `recorded`. JSON holds null for a number that is not finite."""
+        """Sets the decisions from `recorded` ones, in which null is a number that is not finite."""
 
         def restored(value: Any) -> Any:
-            is_pairs = isinstance(value, list | tuple)
-            return (*map(restored, value),) if is_pairs else math.nan if value is None else value
+            if isinstance(value, list | tuple):
+                return tuple(restored(one) for one in value)
+            return math.nan if value is None else value
 
         self.decisions = [Decision(**{x: restored(one[x]) for x in one}) for one in recorded]
 
@@ -231,26 +235,36 @@ class Control:
     ) -> list[float]:
         """Returns p and α after a measurement."""
         assert self._controller is not None
-        config, (step, distance, loss, bytes_sent, *_) = self._config, measured
-        p, alpha = (earlier[-1].p, earlier[-1].alpha) if earlier else (config["p"], config["alpha"])
-        values = {"p": p, "alpha": alpha}
-        if math.isfinite(distance):
-            now = step, self._num_steps, distance, loss, bytes_sent, p, alpha, config["control_every"]
-            values |= self._ask(self._controller, Measurement(*now, cost, (*earlier,)))
+        values = self._config.select(("p", "alpha"))
+        if earlier:
+            values = {"p": earlier[-1].p, "alpha": earlier[-1].alpha}
+        if math.isfinite(measured.distance):
+            now = Measurement(
+                step=measured.step,
+                num_steps=self._num_steps,
+                distance=measured.distance,
+                loss=measured.loss,
+                bytes_sent=measured.bytes_sent,
+                every=self._config.communication.control_every,
+                cost=cost,
+                earlier=tuple(earlier),
+                **values,
+            )
+            values |= self._ask(self._controller, now)
         return [*values.values()]
 
     def _ask(self, controller: Controller, now: Measurement) -> dict[str, float]:
-        name = "target_distance" if self._config["controller"] is None else "controller"
+        name = "target_distance" if self._config.communication.controller is None else "controller"
         with user_code(what := flag(name, self._config[name])):
             found = controller(now)
-        allowed = [*filter(self._config.varies, own.RATES)]
+        allowed = [rate for rate in own.RATES if self._config.varies(rate)]
         if not (isinstance(found, Mapping) and found.keys() <= {*allowed}):
             raise ValueError(
                 f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
                 f"got {found!r:.80}"
             )
-        target, is_first = self._config["target_distance"], not self._has_warned
-        if is_first and now.distance > (target or math.inf) and found != consensus_control(now, target):
+        target = self._config.communication.target_distance or math.inf
+        if not self._has_warned and now.distance > target and found != consensus_control(now, target):
             self._has_warned = True
             log.warning(
                 f"after {now.step} steps, the consensus distance is {now.distance:.3g}, above {what}, "
@@ -277,7 +291,7 @@ class Control:
 
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
         if own.is_own(text := self._config[name]):
-            function = own.function(name, text, self._config["task_dir"])
+            function = own.function(name, text, self._config.data.task_dir)
             return jax.jit(jax.vmap(retracing.anew()(function)))
         return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))
 
@@ -297,8 +311,6 @@ def sketch(params: PyTree, key: Array) -> Array:
     for row, own_key in zip(rows, jax.random.split(key, len(rows)), strict=True):
         signed = row * jax.random.rademacher(own_key, row.shape, jnp.float32)
         padded = jnp.pad(signed, (offset, -(offset + len(row)) % SKETCH_SIZE))
-        total, offset = (
-            total + padded.reshape(-1, SKETCH_SIZE).sum(0),
-            (offset + len(row)) % SKETCH_SIZE,
-        )
+        total += padded.reshape(-1, SKETCH_SIZE).sum(0)
+        offset = (offset + len(row)) % SKETCH_SIZE
     return total

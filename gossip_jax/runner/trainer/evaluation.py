@@ -4,7 +4,6 @@ Each process scores its own workers, and only the scores travel. Equal replicas 
 processes with the same data divide that work.
 """
 
-import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -65,8 +64,8 @@ def measure(
     """
     if not is_due(setup, progress.epoch):
         return Epoch(progress, None)
-    may_skip = setup.config.training.evaluate_mean == "auto"
-    may_skip &= progress.epoch < setup.config.training.epochs
+    is_last = progress.epoch >= setup.config.training.epochs
+    may_skip = setup.config.training.evaluate_mean == "auto" and not is_last
     mean = None if known or progress.state is None else mean_replica.form(setup, progress, may_skip)
     if known:
         mean, scored = known
@@ -108,9 +107,9 @@ def measure(
         worker_largest_loss=[largest for _, largest in losses] or None,
         speed=_speed(setup, progress, scored),
     )
-    is_costly = setup.program.placement.has_several_processes  # otherwise memory counts for more
-    is_kept = is_costly or progress.epoch == setup.config.training.epochs
-    progress = progress._replace(mean=mean if is_kept else None, scores=None if reported else scored)
+    # Forming the mean again is costly across processes. In a single one, its memory counts for more.
+    holds_mean = setup.program.placement.has_several_processes or is_last
+    progress = progress._replace(mean=mean if holds_mean else None, scores=None if reported else scored)
     return Epoch(progress._replace(metrics=measured), measured)
 
 
@@ -133,7 +132,7 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
     for name in own.RATES:
         if (rate := setup.control.at(name, np.array([setup.steps_done(progress)]))) is not None:
             found.setdefault(f"protocol_{name}", rate.item())
-    if setup.config["layer_metrics"] and has_mean:
+    if setup.config.training.layer_metrics and has_mean:
         found |= mean_replica.distances_by_layer(setup, progress)
     return found
 
@@ -249,10 +248,9 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
         sums = [np.asarray(total)] * len(sums)
     elif equals and not share:
         total = sums[setup.rows(equals)[0]]
-    finish = functools.partial(finished, setup)
-    of_workers = [*map(finish, sums)]
+    of_workers = [finished(setup, row) for row in sums]
     counts = np.array([row[-1] for row in sums]) if has_own_data else None
-    return Scores(by_name(of_workers), counts, mean and finish(np.asarray(total)), timesheets)
+    return Scores(by_name(of_workers), counts, mean and finished(setup, np.asarray(total)), timesheets)
 
 
 def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:

@@ -94,8 +94,7 @@ class Feed:
             return
         self._ahead.readings = [progress.readings for progress in runs]
         self._read_ahead(step, shares)
-        first = [*self._pieces(step, step + 1, shares)]
-        pieces = [*map(self._ahead.get, first)]
+        pieces = [self._ahead.get(key) for key in self._pieces(step, step + 1, shares)]
         if pieces and self._batches[0].is_streamed:  # a stream may pad each epoch differently
             self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
 
@@ -112,11 +111,9 @@ class Feed:
         thread, since a GPU blocks the thread that launches a compiled loop.
         """
         with ThreadPoolExecutor(1) as sender:
-            self._sender = sender, end
+            self._sender, ahead = (sender, end), self._ahead
             try:
-                return (
-                    self._ahead.serve(take_steps, stopped, must_stop) if self._ahead else take_steps()
-                )
+                return ahead.serve(take_steps, stopped, must_stop) if ahead else take_steps()
             finally:
                 self._sender = None
 
@@ -189,9 +186,8 @@ class Feed:
         rows, count = np.nonzero(reads)[1], len(workers)
         found = list[tuple[int, PieceKey]]()
         for run, batches in enumerate(self._batches):
-            named, firsts = np.unique(
-                batches.piece_of(own[1:][reads]) * count + rows, return_index=True
-            )
+            numbers = batches.piece_of(own[1:][reads]) * count + rows
+            named, firsts = np.unique(numbers, return_index=True)
             keys = (PieceKey(run, workers[one % count], one // count) for one in named.tolist())
             found += zip(firsts.tolist(), keys, strict=True)
         return (key for _, key in sorted(found))
@@ -211,7 +207,8 @@ class Feed:
         end = min(step + self._length, self.plans[0].last_step)
         if self._ahead is not None:  # blocks grow, so that the first steps need not wait for a long one
             grows = self.is_stoppable or setup.batches.is_streamed  # or a signal would wait for one
-            end = min(end, step + max(grows * (step - (self._first_step or 0)), _FIRST_STEPS))
+            taken = step - (self._first_step or 0) if grows else 0
+            end = min(end, step + max(taken, _FIRST_STEPS))
         if self._is_sampled:  # the next period has other cohorts
             end = min(end, (step // setup.config.sync_period + 1) * setup.config.sync_period)
         # A block ends before a slow worker's next epoch, which shuffles its shard anew.
@@ -241,7 +238,8 @@ class Feed:
             batches = self._scatter(batches)
         batches = batches if self._rows is None else Indexed(self._rows, batches)
         rounds, absent, varying = program.stepping.share((rounds, absent, varying))
-        return Inputs(batches, Shared(rounds, absent, key, settings, common, varying))
+        shared = Shared(rounds, absent, key, settings=settings, common=common, varying=varying)
+        return Inputs(batches, shared)
 
     def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
         """Returns the batches, or their indices, of the workers' own steps [K, workers]."""

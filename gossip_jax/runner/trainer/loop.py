@@ -101,9 +101,10 @@ def epochs(
     setups = [setup._replace(timesheet=timesheet) for setup in setups]
     loop, last = Loop(setups, hooks, evaluates=True), setups[0].config.training.epochs
     while runs[0].epoch < last:
-        kept = (one.config.next_kept(one.steps_done(runs[0])) for one in setups)
-        until = min(filter(None, kept), default=None)
-        if (closed := [*map(_closed, setups, runs)])[0] is not runs[0]:
+        checkpoints = (one.config.next_kept(one.steps_done(runs[0])) for one in setups)
+        until = min(filter(None, checkpoints), default=None)
+        closed = [_closed(setup, run) for setup, run in zip(setups, runs, strict=True)]
+        if closed[0] is not runs[0]:
             runs = closed  # only the epoch's validation is left to do
         else:
             runs = recover(runs[0].position, loop.train(runs, until))
@@ -134,7 +135,7 @@ def _reopened(setup: Setup, progress: Progress) -> Progress:
 
 
 def _closed(setup: Setup, progress: Progress) -> Progress:
-    """Inverts `_reopened`, and returns any other run as it is."""
+    """Counts a run's epoch as complete if all its steps are taken. This inverts `_reopened`."""
     is_open = progress.offset and setup.steps_done(progress) == setup.steps_after(progress.epoch + 1)
     return progress._replace(epoch=progress.epoch + 1, offset=0) if is_open else progress
 
@@ -157,7 +158,7 @@ def _validate(setups: Sequence[Setup], runs: Sequence[Progress]) -> list[Epoch]:
 
 
 def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
-    """Like `epochs`, for a single run."""
+    """Trains a single run, and yields it after each epoch."""
     for (after,) in epochs([setup], [progress]):
         yield after
 
@@ -216,8 +217,10 @@ class Loop:
         last, request = min(last, until or last), PauseRequest.NONE
         first, size = setup.steps_done(runs[0]), setup.config.training.local_batch
         while request is PauseRequest.NONE and (step := setup.steps_done(runs[0])) < last:
-            ready = [*map(controller.after_decision, self._setups, runs)]
-            ready = [*map(corrections.after_departure, self._setups, ready)]
+            ready = [
+                corrections.after_departure(one, controller.after_decision(one, run))
+                for one, run in zip(self._setups, runs, strict=True)
+            ]
             departures = map(corrections.next_departure, self._setups, ready)
             end = min(last, setup.control.next_decision(step), *departures)
             try:
@@ -238,7 +241,7 @@ class Loop:
           The runs, and whether the processes have requested a stop or a checkpoint.
         """
         setup, hooks, stopped = self._setup, self._hooks, threading.Event()
-        before = [*map(reported_traffic.counts, self._setups, runs)]
+        counts = list(map(reported_traffic.counts, self._setups, runs))
         steps, carry, compiled = self.prepare(runs, watch)
         plans = self.feed.plans
         epoch = f"epoch {plans[0].epoch}"
@@ -258,13 +261,18 @@ class Loop:
         setup.trim(setup.program.temporary_bytes)
         rows, times = zip(*collect(), strict=True)
         totals = np.array([row for of_process in rows for row in of_process], np.float32)
+        if watch is not None:
+            found = setup.program.placement.gather(
+                setup.program.from_steps(carry.tally.first_nonfinite)
+            )
+            earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
+            watch.first_nonfinite = np.where(earlier > 0, earlier, found)
         # The run's time is the slowest process's, including the time in which that one only reads.
-        after = _progress_of(self._setups, runs, plans, carry, totals, max(times), watch)
-        after = [
-            one._replace(readings=read)
-            for one, read in zip(after, self.feed.readings(carry), strict=True)
-        ]
-        return [*map(reported_traffic.corrected, self._setups, runs, after, before)], request
+        after = _progress_of(self._setups, runs, plans, carry, totals=totals, seconds=max(times))
+        for run, read in enumerate(self.feed.readings(carry)):
+            trained = after[run]._replace(readings=read)
+            after[run] = reported_traffic.corrected(self._setups[run], runs[run], trained, counts[run])
+        return after, request
 
     def prepare(
         self, runs: Sequence[Progress], watch: Watch | None = None
@@ -291,16 +299,20 @@ class Loop:
         """Compiles the steps, and adds a wrapper for each option, such as --overlap. See `prepare`."""
         setup, program, feed, polls = self._setup, self._setup.program, self.feed, self._polls
         config, planned, state = setup.config, feed.plans[0], carry.state
-        apart = averager = None
+        separate = averager = None
         if config.exchanges_apart:
             replicas, held = program.from_steps(exchanges.split(setup, state))
-            apart = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
+            separate = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
             opt_state = state.opt_state[0], program.for_steps(replicas.drift)
             carry = carry._replace(state=state._replace(opt_state=opt_state))
-        if config["share_statistics"] and program.step.turns and statistics.has_any(state.model_state):
+        if (
+            config.communication.share_statistics
+            and setup.turns
+            and statistics.has_any(state.model_state)
+        ):
             averager = statistics.Averager(program, program.from_steps(state.model_state))
 
-        steps = compiled = self._compile(carry, apart and apart.memory)
+        steps = compiled = self._compile(carry, separate and separate.memory)
         if setup.group.size > 1:
             steps = Observed(compiled, setup.timesheet)
         if config.communication.participation < 1:
@@ -309,8 +321,8 @@ class Loop:
             steps = balance.Skipping(steps)
         if is_timed := setup.group.size > 1 or carry.shares is not None:
             steps = balance.Timed(steps, self._balancer, polls)
-        if apart is not None:
-            steps = exchanges.Exchanging(steps, setup, planned, self._exchanging, apart)
+        if separate is not None:
+            steps = exchanges.Exchanging(steps, setup, planned, self._exchanging, separate)
         if averager is not None:
             steps = exchanges.Sharing(steps, setup, planned, self._exchanging, averager)
         if is_timed:
@@ -341,7 +353,7 @@ class Loop:
 
     @contextlib.contextmanager
     def _exchanging(self) -> Iterator[None]:
-        """Times an exchange that runs apart from the steps, for --balance and for the record."""
+        """Times an exchange that runs outside the steps, for --balance and for the record."""
         with self._polls.waiting(), self._setup.timesheet.waiting_for_peers():
             yield
 
@@ -440,7 +452,6 @@ def _progress_of(
     carry: Carry,
     totals: np.ndarray,
     seconds: float,
-    watch: Watch | None,
 ) -> list[Progress]:
     """Returns the runs after their steps, given the present workers' `_local_totals`."""
     program, after = setups[0].program, list[Progress]()
@@ -449,10 +460,6 @@ def _progress_of(
     taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
     is_complete = carry.step == setups[0].steps_after(plans[0].epoch)
-    if watch is not None:
-        found = program.placement.gather(program.from_steps(carry.tally.first_nonfinite))
-        earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
-        watch.first_nonfinite = np.where(earlier > 0, earlier, found)
     for run, (setup, before) in enumerate(zip(setups, runs, strict=True)):
         earlier = _loss_before(setup, before)
         of_all = _totals(setup, earlier)  # a lost worker keeps its row
@@ -464,7 +471,7 @@ def _progress_of(
         after.append(
             before._replace(
                 state=states[run],
-                epoch=before.epoch + is_complete,
+                epoch=before.epoch + 1 if is_complete else before.epoch,
                 offset=0 if is_complete else before.offset + carry.step - start,
                 loss=loss_of(setup, of_all, earlier.steps + int(taken[run])),
                 exchange=carry.exchange,
@@ -485,7 +492,7 @@ def _loss_before(setup: Setup, progress: Progress) -> EpochLoss:
     if progress.offset:
         return progress.loss
     of_workers = () if evaluation.is_due(setup, progress.epoch) else progress.loss.of_workers
-    return EpochLoss(("0",) * setup.config["workers"], of_workers=of_workers)
+    return EpochLoss(("0",) * setup.config.training.workers, of_workers=of_workers)
 
 
 def _totals(setup: Setup, loss: EpochLoss) -> np.ndarray:
@@ -502,7 +509,7 @@ def _totals(setup: Setup, loss: EpochLoss) -> np.ndarray:
 
 def loss_of(setup: Setup, totals: np.ndarray, steps: int) -> EpochLoss:
     """Returns the loss in the `Tally.totals` of all W workers, who together took so many steps."""
-    columns = [*map(tuple, totals.T.astype(str).tolist())]
+    columns = [tuple(column) for column in totals.T.astype(str).tolist()]
     measured = dict(zip(setup.program.measured, columns[len(Column) :], strict=True))
     of_workers = map(WorkerLoss, *columns[Column.OWN_LOSS : len(Column)])
     return EpochLoss(columns[Column.LOSS], steps, measured or None, (*of_workers,))

@@ -29,17 +29,12 @@ def after_validation(setup: Setup, progress: Progress, count: int) -> None:
     Raises:
       ValueError: a score depends on how examples are grouped into batches.
     """
-    if (
-        count.bit_count() > 1
-        or progress.state is None
-        or progress.epoch == setup.config.training.epochs
-    ):
+    is_last = progress.epoch == setup.config.training.epochs
+    if count.bit_count() > 1 or progress.state is None or is_last:
         return
-    models = progress.state.params, progress.state.model_state
+    models = setup.program.to_local((progress.state.params, progress.state.model_state))
     with setup.timesheet.during("scoring"):
-        require_means(
-            setup, lambda: mean_replica.row_of(setup, setup.program.to_local(models), 0), seed=count
-        )
+        require_means(setup, lambda: mean_replica.row_of(setup, models, 0), seed=count)
 
 
 def require_means(
@@ -53,13 +48,8 @@ def require_means(
     is_batched = data.number_of(examples) > task.eval_batch_size > 1
     if is_batched and not inspection.is_loss_declared_score(task):
         check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
-        found = check(
-            setup.program,
-            model(),
-            examples,
-            seed,
-            batch_dependence.share_of(setup.group.rank, setup.group.size),
-        )
+        share = batch_dependence.share_of(setup.group.rank, setup.group.size)
+        found = check(setup.program, model(), examples, seed, share)
     every = setup.group.barrier("the check of the scores", found)
     if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
         return
@@ -76,12 +66,10 @@ def require_means(
     elif inspection.is_loss_default_score(task):
         text += ". If the loss's mean over batches is the right score, give score=loss"
     text += ". A score that is defined within a batch needs Metric(is_in_batch=True)"
-    if config["strict_task"]:
-        raise UserCodeError(
-            f"{text}. After that edit, {flag('accept_changes', True)} lets the run resume from its "
-            f"checkpoint"
-            if is_training
-            else text
+    if config.data.strict_task:
+        hint = (
+            f"After that edit, {flag('accept_changes', True)} lets the run resume from its checkpoint"
         )
+        raise UserCodeError(f"{text}. {hint}" if is_training else text)
     if seed == 0:
         log.warning(text)

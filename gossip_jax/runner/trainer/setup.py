@@ -76,18 +76,13 @@ class Setup(NamedTuple):
     host: capacity.Host = capacity.UNSHARED
     local_bytes: int = 0  # of the states of this process's workers
     runs_at_once: int = 1  # the size of the group in which the run trains
+    turns: Turns | None = None  # the steps at which a periodic protocol synchronises
 
     @property
     def traced(self) -> dict[str, Any]:
         """The program's arguments that all workers share: traced settings and frozen parameters."""
         settings = optimizer.as_arguments(self.config.traced)
         return settings if self.program.frozen is None else settings | {FROZEN: self.program.frozen}
-
-    @property
-    def turns(self) -> Turns | None:
-        """The steps at which a periodic protocol synchronises. None for other protocols."""
-        step = self.program.step
-        return step.turns and step.parts(self.config.traced)[1].turns
 
     @property
     def step_key(self) -> Array:
@@ -154,7 +149,7 @@ class Setup(NamedTuple):
         return shares.weights(step) if shares and is_by_steps else self.examples
 
     def participant_weights(self, shares: Shares | None, step: int) -> np.ndarray:
-        """Like `weights`, but always float32 [W], with 0 for the workers that rest in the step."""
+        """Returns float32 [W]: the `weights` after a step, with 0 for the workers that rest in it."""
         weights = self.weights(shares, step)
         if weights is None:
             weights = np.ones(self.config.training.workers, np.float32)
@@ -227,7 +222,7 @@ def set_up(
         group=group,
         examples=_count_examples(batches, settings.workers, group) if is_weighted else None,
         warnings=batches.warnings,
-        scores_initial=scores_initial and config["origin"] is None,
+        scores_initial=scores_initial and config.training.origin is None,
     )
     if config.data.task is not None:
         setup = _with_own_task(setup, program_for)
@@ -236,7 +231,7 @@ def set_up(
         inspection.check_own_protocol(config, key, program.initial_model.result[0])
     if group.size > 1:
         _require_same_code(identity, group)
-    if config["share_statistics"] and not config.spec.averages_gradients:
+    if config.communication.share_statistics and not config.spec.averages_gradients:
         statistics.check(config, program.step.turns)
     state = jax.tree.map(lambda one: one.update(shape=(len(workers), *one.shape)), setup.worker_state)
     size, share = capacity.num_bytes(state) // len(workers), capacity.host_share(group, len(workers))
@@ -248,12 +243,12 @@ def set_up(
     with capacity.with_task_remedy(setup.config.data.task, program.frozen):
         capacity.require_fit(state, program.placement, program.frozen, setup.host)
     jax.eval_shape(measurements.reported, setup.worker_state.opt_state)
-    return setup
+    return setup._replace(turns=program.step.turns and program.step.parts(config.traced)[1].turns)
 
 
 def with_derived(config: Resolved, num_steps: int, group: ProcessGroup) -> Resolved:
     """Returns the settings with the outer optimizer's defaults. All processes must call it."""
-    if not (names := (*outer.open_defaults(config),) or config["derived_defaults"]):
+    if not (names := (*outer.open_defaults(config),) or config.communication.derived_defaults):
         return config
     # A process that joins a run takes the run's values, since the run may have been extended.
     every = group.barrier("the outer optimizer's defaults", config.select(names))
@@ -345,13 +340,13 @@ def initial_progress(setup: Setup) -> Progress:
     state = setup.program.init(*init_arguments(setup))
     if setup.own_keys:
         placement, common = setup.program.placement, worker_keys.select(state, setup.own_keys)
-        own = placement.map(worker_keys.initial)(
-            common, placement.scatter(np.array(setup.workers, np.int32))
-        )
+        workers = placement.scatter(np.array(setup.workers, np.int32))
+        own = placement.map(worker_keys.initial)(common, workers)
         state = worker_keys.replaced(state, own)
     lost = {worker: 1 for worker in range(num_workers) if worker not in setup.workers}
     shares = Shares.initial(setup.config) if setup.config.communication.balance else None
-    return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost, shares=shares)
+    sent = traffic.Traffic.zero(num_workers)
+    return Progress(state, epoch=0, traffic=sent, seconds=0.0, isolated=lost, shares=shares)
 
 
 def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
@@ -361,7 +356,7 @@ def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     if (averages := steps <= step.sums_until).any():
         sending = traffic.select_rounds(rounds, ~averages | step.completes_gradient(steps))
     found = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
-    if config["share_statistics"] and (turns := setup.turns):
+    if config.communication.share_statistics and (turns := setup.turns):
         found += statistics.count_traffic(turns, rounds, state.model_state)
     if step.shared:
         leaves = step.shared_leaves(state.model_state)

@@ -8,7 +8,7 @@ docs/changes.md is the user's view of this.
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -82,7 +82,7 @@ class Identity:
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
         self.totals = Totals()
-        if self.is_own or own.is_own(config["protocol"]) or config.has_own_compressor:
+        if self.is_own or own.is_own(config.communication.protocol) or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)
 
     def parts(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
@@ -100,7 +100,7 @@ class Identity:
         A part among the `stored` ones is also accepted if it is that of the task as it is written, as
         before release 0.11.0.
         """
-        key = batch_size, self.config.training.workers, self.config["strict_task"]
+        key = batch_size, self.config.training.workers, self.config.data.strict_task
         found = self._once(self._plain_model, batch_size, key=key)
         if stored is None or found.items() <= stored.items():
             return found
@@ -109,12 +109,13 @@ class Identity:
     def of_communication(self) -> Parts:
         """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
         config, found = self.config, Parts()
-        is_own = {"protocol": own.is_own(config["protocol"]), "compressor": config.has_own_compressor}
-        if names := [name for name in is_own if is_own[name]]:
+        names = ["protocol"] if own.is_own(config.communication.protocol) else []
+        names += ["compressor"] if config.has_own_compressor else []
+        if names:
             key = config.compiled(), *config.select(config.spec.traced).values()
             found[" or ".join(names)] = self._once(self._protocol, names, key=key)
         if config.has_own_graph:
-            graph = own.graph(config["graph"], config["task_dir"], config["workers"])
+            graph = own.graph(config.communication.graph, config.data.task_dir, config.training.workers)
             found["graph"] = f"{hash(graph):08x}"
         for name in ("peers", "controller", *own.RATES):
             if own.is_own(config[name]) and name not in config.unused:
@@ -143,7 +144,8 @@ class Identity:
         if name == "controller":
             return "replayed"
         if name != "peers":
-            return self._digest(own.function(name, self.config[name], self.config["task_dir"]), _COUNT)
+            schedule = own.function(name, self.config[name], self.config.data.task_dir)
+            return self._digest(schedule, _COUNT)
         draw = self.config.draw
         drawn = self._digest(lambda key, t: draw(jax.random.wrap_key_data(key), t), _KEY, _COUNT)
         return _joined(drawn, hash(draw.graph))
@@ -178,7 +180,7 @@ class Identity:
         return self._traces("init", self.frozen(), keys.run_key(0)).result
 
     def _plain_model(self, batch_size: int) -> Parts:
-        """Like `_model`, without `jax.jit` around loss and score, and with the default batches."""
+        """Digests the model without `jax.jit` around loss and score, and with the default batches."""
         task, plain = self._task, self
         unwrapped: dict[str, Any] = {
             name: getattr(function, "__wrapped__", function)
@@ -188,7 +190,7 @@ class Identity:
         if unwrapped:
             config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **unwrapped))
             plain = Identity(config, self._dataset, self.frozen, batches=self.data.batches)
-        found = plain._model(batch_size, Task.eval_batch_size if self.config["strict_task"] else None)
+        found = plain._model(batch_size, Task.eval_batch_size if self.config.data.strict_task else None)
         return self._model(batch_size) if INCOMPLETE in found.values() else found
 
     def _scored(self, size: int) -> PyTree:
@@ -209,9 +211,9 @@ class Identity:
         }
 
     def _of_optimizer(self) -> Parts:
-        config, task = self.config, self._task
-        rate = config["learning_rate"] if callable(task.optimizer) else None
-        key = rate, config["optimizer"], config["schedule"], config.own_optimizer_args
+        config, task, settings = self.config, self._task, self.config.optimization
+        rate = settings.learning_rate if callable(task.optimizer) else None
+        key = rate, settings.optimizer, settings.schedule, config.own_optimizer_args
         is_plain = task.wrapper is None and task.eval_params is None
         if not is_plain or (digest := self._once(self._optimizer, key=key)) == INCOMPLETE:
             digest = self._once(self._whole_step, key=(config.compiled(), *config.traced.values()))
@@ -221,9 +223,9 @@ class Identity:
         """Digests the task's optimizer and schedule alone, which fails if they need the loss."""
         config, task, (params, _) = self.config, self._task, self._initial_model
         found: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
-        if task.schedule is not None and config["schedule"] == custom.OWN:
+        if task.schedule is not None and config.optimization.schedule == custom.OWN:
             found.append(self._digest(task.schedule, _COUNT))
-        if config["optimizer"] == custom.OWN:
+        if config.optimization.optimizer == custom.OWN:
             found.append(self._digest(self._update, params, params, _VALUE))
         return _joined(*found)
 
@@ -232,7 +234,7 @@ class Identity:
         config, (params, _) = self.config, self._initial_model
 
         def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
-            rate = optimizer.learning_rate(config, config["learning_rate"], 1)
+            rate = optimizer.learning_rate(config, config.optimization.learning_rate, 1)
             local = functools.partial(optimizer.local_optimizer, config, rate, used)
             made = optimizer.wrapped(config, rate, used, local, optimizer_needs.stand_ins(value))
             first = made.init(params)
@@ -249,9 +251,8 @@ class Identity:
         return jax.tree.leaves([task.stacked(params), task.outputs_first(params)])
 
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
-        made = custom.optimizer(
-            self._task, self.config["learning_rate"], self.config.own_optimizer_args
-        )
+        rate = cast(float, self.config.optimization.learning_rate)
+        made = custom.optimizer(self._task, rate, self.config.own_optimizer_args)
         extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
         return (state := made.init(params)), made.update(grads, as_unknown(state), params, **extra)
 
@@ -264,15 +265,14 @@ class Identity:
         def step(params: PyTree, grads: PyTree, round: PyTree) -> PyTree:
             joined, worker = protocol.join(optax.sgd(0.5)), jax.lax.axis_index("workers")
             params, grads = jax.tree.map(lambda one: one[worker], (params, grads))
-            return (state := joined.init(params)), joined.update(
-                grads, as_unknown(state), params, round=round
-            )
+            state = joined.init(params)
+            return state, joined.update(grads, as_unknown(state), params, round=round)
 
         count, round = config.training.workers, jax.eval_shape(config.draw, keys.run_key(0), 1)
         params = jax.tree.map(
             lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._initial_model[0]
         )
-        is_spec = isinstance(own.find(names[0], config[names[0]], config["task_dir"], object), Spec)
+        is_spec = isinstance(own.find(names[0], config[names[0]], config.data.task_dir, object), Spec)
         return _joined(self._digest(step, params, params, round), self._traffic() if is_spec else "")
 
     def _traffic(self) -> str:
@@ -289,4 +289,5 @@ def _joined(*values: object) -> str:
     digests = [one for one in values if isinstance(one, str)]
     if INCOMPLETE in digests:
         return INCOMPLETE
-    return INCOMPLETE * any(one.startswith(INCOMPLETE) for one in digests) + hashing.of_text(values)
+    prefix = INCOMPLETE if any(one.startswith(INCOMPLETE) for one in digests) else ""
+    return prefix + hashing.of_text(values)

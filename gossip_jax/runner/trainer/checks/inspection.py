@@ -71,7 +71,7 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     traced, listed = TracedLoss(gradient, first), {metric.name for metric in task.metrics}
     streams = traced.effects(()).streams if worker_keys.paths_of_keys(model[1]) else frozenset[str]()
     shared = traced.drifting(streams) if _shares_state(config, program) else ()
-    if shared and config["share_statistics"] is None:
+    if shared and config.communication.share_statistics is None:
         path = jax.tree_util.keystr(jax.tree.leaves_with_path(model[1])[shared[0]][0])
         raise ValueError(
             f"the task's loss reads state{path}, which depends on a worker's batch. Give "
@@ -85,12 +85,15 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
             arguments = program.frozen, *model, next(iter(by_shape.values())), keys.run_key(0)
             traced = TracedLoss(_in_evaluation_mode(task.score, *arguments), first)
         warnings += _as_score(config, traced.effects(listed))
-    if config["optimizer"] == OWN and (task.stacked or task.outputs_first):
+    if config.optimization.optimizer == OWN and (task.stacked or task.outputs_first):
         warnings.append(
             "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
             "only to a named one, as in Task(defaults={'optimizer': 'lamb'})"
         )
-    return Findings(model[0], loss, (*sorted(values),), sums, streams, shared, (*warnings,))
+    names = tuple(sorted(values))
+    return Findings(
+        model[0], loss, values=names, sums=sums, streams=streams, shared=shared, warnings=(*warnings,)
+    )
 
 
 def is_loss_default_score(task: Task) -> bool:
@@ -107,12 +110,12 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     """Returns the paths of the keys in a worker's state that must differ between workers."""
     state, step = program.worker_state, program.step
     found = {f".model_state{path}" for path in streams}
+    paths = worker_keys.paths_of_keys(state.opt_state)
     # Behind an all-reduce, other noise would make the replicas differ.
-    if (
-        paths := worker_keys.paths_of_keys(state.opt_state)
-    ) and not step.config.spec.averages_gradients:
+    if paths and not step.config.spec.averages_gradients:
         init = step.parts(optimizer.placeholders(step.config))[1].join(optax.identity()).init
-        bound = jax.make_jaxpr(init, axis_env=[("workers", step.config["workers"])], return_shape=True)
+        axes = [("workers", step.config.training.workers)]
+        bound = jax.make_jaxpr(init, axis_env=axes, return_shape=True)
         with retracing.anew():
             shared = worker_keys.paths_of_keys(bound(step.exchanged(state.params))[1])
         # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
@@ -123,8 +126,8 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
 
 def _shares_state(config: Resolved, program: Program) -> bool:
     """Returns whether the state that training reads may be averaged wherever the gradients are."""
-    is_wanted = config["strict_task"] and config["share_statistics"] is not False
-    return is_wanted and program.step.averages_until > 0 and config["workers"] > 1
+    is_wanted = config.data.strict_task and config.communication.share_statistics is not False
+    return is_wanted and program.step.averages_until > 0 and config.training.workers > 1
 
 
 def _in_evaluation_mode(score: LossAsScore, *arguments: PyTree) -> Trace:
@@ -153,7 +156,7 @@ def _as_score(config: Resolved, effects: Effects) -> list[str]:
         f"the task has no score, and its loss {does}: give it score=, a function that runs the model "
         f"in evaluation mode, or score=loss if the loss is the right score as it is"
     )
-    if config["strict_task"]:
+    if config.data.strict_task:
         raise ValueError(text)
     return [text]
 
@@ -198,8 +201,8 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     config.spec.count(stacked, params, **config.protocol_options)
     if config.exchanges_apart:
         protocol = config.spec.build(**config.protocol_options)
-        weights = config["worker_weights"]
-        is_weighted = weights == "examples" or (weights == "steps" and config["balance"])
+        weights = config.communication.worker_weights
+        is_weighted = weights == "examples" or (weights == "steps" and config.communication.balance)
         if protocol.place != "after" or (is_weighted and not protocol.allows_weights):
             raise ValueError(
                 f"{what}: can_overlap needs a protocol that goes after the optimizer, and "

@@ -44,7 +44,7 @@ class Batches:
     def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
         """Divides the data. `worker` is one whose stream this process can read. Raises ValueError."""
         if cursor := config.cursor:  # the run's own seed would give another split and order
-            held_out = config["validation_examples"] or cursor.validation_examples
+            held_out = config.data.validation_examples or cursor.validation_examples
             config = Resolved.unchecked(config, seed=cursor.seed, validation_examples=held_out)
         self.settings, self._worker = config.training, worker
         self._steps_before = cursor.steps if cursor else 0
@@ -107,7 +107,7 @@ class Batches:
         return jax.tree.map(lambda leaf: leaf.reshape(*places.shape, *leaf.shape[1:]), examples)
 
     def read_piece(self, worker: int, piece: int) -> PyTree:
-        """Like `read`, for the steps of a piece."""
+        """Returns a worker's batches for the steps of a piece. See `read`."""
         return self.read(worker, np.array(self.steps_of(piece)))
 
     def sketch(self, piece: int, batches: PyTree) -> sketches.Sketch:
@@ -171,7 +171,8 @@ class Batches:
 
 def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> np.ndarray:
     """Returns the shards with which a run continues the order of another number of workers."""
-    origin = dataclasses.replace(config["origin"], cursor=cursor)
+    assert config.training.origin is not None
+    origin = dataclasses.replace(config.training.origin, cursor=cursor)
     earlier = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)
     before = Batches(earlier, dataset)
     assert before.shards is not None

@@ -77,10 +77,11 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         (train, labels), np.asarray(ids), workers, how.shards, how.dirichlet_alpha, key
     )
     if settings.batch_size > total:
+        average = "" if is_equal else " on average"
         raise ValueError(
             f"{flag('batch_size', settings.batch_size)} takes {settings.local_batch} "
-            "examples from each worker, whose shard has "
-            f"{total // workers}{' on average' * (not is_equal)}: at most {total} can be taken in all"
+            f"examples from each worker, whose shard has {total // workers}{average}: at most "
+            f"{total} can be taken in all"
         )
     counts = None if labels is None else sharding.label_counts(labels)
     steps = settings.eval_every or total // settings.batch_size
@@ -124,10 +125,10 @@ def _hold_out_sparing_groups(
     """Returns the indices to train on, with an example of every group, and those to hold out."""
     order = data.shuffled(np.arange(data.number_of(examples)), key)
     ids = np.asarray(data.classes_of(examples, config.task.groups, order))
-    _, kept = np.unique(ids, return_index=True)
-    if not len(others := np.delete(order, kept)):
+    _, firsts = np.unique(ids, return_index=True)
+    if not len(others := np.delete(order, firsts)):
         raise ValueError(
             "every group has only one example, so none can be held out: give Dataset(validation=...)"
         )
-    train = np.concatenate([order[np.sort(kept)], others[count:]])
+    train = np.concatenate([order[np.sort(firsts)], others[count:]])
     return data.first(train, config.data.train_examples), others[:count]

@@ -53,7 +53,7 @@ class Evaluation(NamedTuple):
 
 
 class Exchange(NamedTuple):
-    """The bytes that exchanges apart from the steps add to a device's `Memory`, and to the host's."""
+    """The bytes that separately run exchanges add to a device's `Memory`, and to the host's."""
 
     held: int  # the protocol's state, and a correction
     running: int = 0  # the temporary memory of an exchange
@@ -93,7 +93,7 @@ def states_on_host(config: Resolved, group: ProcessGroup) -> int:
 
 @contextlib.contextmanager
 def with_task_remedy(task: str | None, frozen: PyTree) -> Iterator[None]:
-    """Adds the task's own way to save memory to a refusal."""
+    """Adds the task's own advice on saving memory to a refusal."""
     try:
         yield
     except DoesNotFitError as error:
@@ -129,7 +129,7 @@ def require_frozen_fit(frozen: PyTree, placement: gj.Placement, host: Host = UNS
 def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UNSHARED) -> None:
     sharing, copied, available = _room(placement, host)
     if (needed := size // _num_devices(placement) * sharing + copied) > available:
-        copy = f", of which {decimal(copied)} for the copy that is saved" * bool(copied)
+        copy = f", of which {decimal(copied)} for the copy that is saved" if copied else ""
         raise DoesNotFitError(
             f"out of memory: {what} need {decimal(needed)}{copy}, and {decimal(int(available))} are "
             f"available{_where(placement, host)}; use {_smaller_state(placement)}"
@@ -163,15 +163,14 @@ def free(placement: gj.Placement, host: Host, used: float) -> float:
 def _where(placement: gj.Placement, host: Host) -> str:
     if placement.devices[0].platform == "cpu":
         return _on_host(host)
-    is_much = host.on_device > 0.01 * memory_of(placement)[1]
-    return (
-        " on a device" + f", beside {decimal(host.on_device)} of this process's other arrays" * is_much
-    )
+    if host.on_device > 0.01 * memory_of(placement)[1]:
+        return f" on a device, beside {decimal(host.on_device)} of this process's other arrays"
+    return " on a device"
 
 
 def _on_host(host: Host) -> str:
     """Says why a process has less memory than its machine."""
-    text = " to this one of the machine's processes" * (host.share < memory.host_limit())
+    text = " to this one of the machine's processes" if host.share < memory.host_limit() else ""
     if memory.host_limit() < memory.physical():
         text += " under the job's limit (raise SLURM's --mem, the container's limit, or systemd's "
         text += "MemoryMax and MemoryHigh)"
@@ -220,7 +219,7 @@ def require_steps_fit(
 def require_evaluation_fit(
     held: int, needed: Evaluation, placement: gj.Placement, config: Resolved, host: Host = UNSHARED
 ) -> None:
-    """Like `require_steps_fit`, for an evaluation while each device holds `held` bytes."""
+    """Raises ValueError, naming a remedy, if an evaluation does not fit beside `held` bytes."""
     sharing, copied, available = _room(placement, host)
     fixed, activations = sharing * (held + needed.models) + copied, sharing * needed.activations
     if fixed + activations <= available:
@@ -280,14 +279,13 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
 def in_use(placement: gj.Placement, frozen: PyTree) -> int:
     """Returns the most bytes that other arrays take on a device, before a run has made its state."""
     used = max((one.memory_stats() or {}).get("bytes_in_use", 0) for one in _local_devices(placement))
-    return max(
-        used - on_device([one for one in jax.tree.leaves(frozen) if isinstance(one, jax.Array)]), 0
-    )
+    placed = [one for one in jax.tree.leaves(frozen) if isinstance(one, jax.Array)]
+    return max(used - on_device(placed), 0)
 
 
 @contextlib.contextmanager
 def refusal_of_compiler(what: str, remedy: str) -> Iterator[None]:
-    """A TPU's compiler gives no figure for a program that is too large, but fails."""
+    """Raises DoesNotFitError if compiling runs out of memory: a TPU's compiler gives no figure."""
     try:
         yield
     except jax.errors.JaxRuntimeError as error:
@@ -300,7 +298,8 @@ def refusal_of_compiler(what: str, remedy: str) -> Iterator[None]:
 def smaller_step(config: Resolved, placement: gj.Placement) -> str:
     """Names what would make a step need less memory, if the compiler has not said how much."""
     count = next(_micro_batches(config), None)
-    return f"{flag('accumulate', count)} or more, or " * bool(count) + _smaller_state(placement)
+    remedy = _smaller_state(placement)
+    return f"{flag('accumulate', count)} or more, or {remedy}" if count else remedy
 
 
 def _micro_batches(config: Resolved) -> Iterator[int]:

@@ -51,7 +51,7 @@ def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> s
     """Returns a line such as "devices: 4 x NVIDIA L4; 8 workers, 2 on each device"."""
     devices, groups = jax.devices(), len(placement.devices)
     used = groups if placement.mesh is None else placement.mesh.size
-    workers = f"{placement.num_workers} worker{'s' * (placement.num_workers > 1)}"
+    workers = f"{placement.num_workers} worker{'s' if placement.num_workers > 1 else ''}"
     if used == 1:
         workers += " on it" if len(devices) == 1 else " on one device"
     elif used == groups:
@@ -166,7 +166,7 @@ class ShardedPlacement(gj.Placement):
         in_axes: int | Sequence[int | None] | None = 0,
         donate_argnums: int | Sequence[int] = (),
     ) -> Mapped:
-        """As `Placement.map`, with results that are sharded as `scatter` shards them."""
+        """Maps a function over the workers, and shards its results as `scatter` does."""
 
         def constrained(leaf: Any) -> Array:
             return jax.lax.with_sharding_constraint(leaf, self._spec(np.shape(leaf)))
@@ -188,7 +188,7 @@ class ShardedPlacement(gj.Placement):
         return jax.tree.map(lambda leaf: self._put(leaf, self._spec(np.shape(leaf))), tree)
 
     def share(self, tree: Any) -> Any:
-        """As `Placement.share`, but results of `shard` stay sharded."""
+        """Gives every worker the same values. Results of `shard` stay sharded."""
 
         def put(leaf: Any) -> Any:
             sharding = NamedSharding(self.mesh, self._spec(np.shape(leaf)))
@@ -207,16 +207,15 @@ class ShardedPlacement(gj.Placement):
         mesh = Mesh(row, (FSDP_AXIS,), axis_types=(AxisType.Auto,))
 
         def view(leaf: Array) -> Array:
-            shards: Any = {shard.device: shard.data for shard in leaf.addressable_shards}
+            shards = {shard.device: shard.data for shard in leaf.addressable_shards}
             sharding = NamedSharding(mesh, self._spec(leaf.shape))
-            return jax.make_array_from_single_device_arrays(
-                leaf.shape, sharding, [*map(shards.get, row)]
-            )
+            own = [shards[device] for device in row]
+            return jax.make_array_from_single_device_arrays(leaf.shape, sharding, own)
 
         return jax.tree.map(view, tree)
 
     def _spec(self, shape: Sequence[int]) -> PartitionSpec:
-        """Vectors, and arrays without a divisible axis, are replicated."""
+        """Shards the largest divisible axis. Vectors, and arrays without one, are replicated."""
         divisible = [axis for axis, size in enumerate(shape) if size % self.mesh.shape[FSDP_AXIS] == 0]
         if len(shape) < 2 or not divisible:
             return PartitionSpec()
@@ -230,7 +229,7 @@ def place_sharded(
     counts, devices = group.worker_counts(num_workers), []
     for process, local, count in zip(group.hosts or [0], devices_by_rank(group), counts, strict=True):
         if len(local) < (needed := count * devices_per_worker):
-            remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" * (local[0].platform == "cpu")
+            remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" if local[0].platform == "cpu" else ""
             raise ValueError(
                 f"{flag('devices_per_worker', devices_per_worker)} needs {needed} devices in process "
                 f"{process}, which has {len(local)}{remedy}"

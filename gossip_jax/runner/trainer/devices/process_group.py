@@ -86,15 +86,15 @@ class ProcessGroup:
         return [value]
 
     def barrier(self, name: str, value: Any = None) -> list[Any]:
-        """Like `all_gather`, after work of any length: it waits up to --progress-timeout."""
+        """Gathers a small value after work of any length: it waits up to --progress-timeout."""
         return [value]
 
     def post(self, value: Any, name: str) -> Callable[[], list[Any]]:
-        """Like `all_gather`, within an epoch and without waiting. The result waits for the values."""
+        """Sends a small value within an epoch, and returns a function that waits for all values."""
         return lambda: [value]
 
     def gather[Value](self, value: Value, kind: type[Value], name: str) -> list[Value]:
-        """Like `barrier`, for typed values of any size."""
+        """Returns a typed value of any size from each process. It waits as long as `barrier`."""
         if self.size == 1:
             return [value]
         rest = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
@@ -218,11 +218,9 @@ class Polls:
         self._step, self._waited, self._busy_steps = step, 0.0, 0
         if self._group.size > 1:
             pace = max((one.seconds / one.steps for one in self.timings), default=math.inf)
-            slowest = max(
-                (one.busy_seconds / max(one.busy_steps, 1) for one in self.timings), default=0
-            )
+            busy = [one.busy_seconds / max(one.busy_steps, 1) for one in self.timings]
             interval = min(_AT_FIRST + self.seconds / 2, _SECONDS_BETWEEN)
-            self.next = step + max(round(max(interval, slowest) / pace), 1)
+            self.next = step + max(round(max([interval, *busy]) / pace), 1)
 
     def count(self, steps: int) -> None:
         """Notes steps that this process has taken without waiting."""
@@ -264,6 +262,6 @@ class Polls:
         seconds = float(votes[:, 1].max())
         # Rational, since `exp` may round differently on another machine.
         earlier = np.array(self.timings or 0) * (_MEMORY / (_MEMORY + seconds))
-        self.timings = [*map(Timing._make, (earlier + votes[:, 1:]).tolist())]
+        self.timings = [Timing(*row) for row in (earlier + votes[:, 1:]).tolist()]
         self.seconds += seconds
         return [PauseRequest(int(request)) for request in votes[:, 0]]

@@ -38,7 +38,7 @@ class Rows:
         return self._unflattened(leaf[indices] for leaf in self.leaves)
 
     def slice(self, start: ArrayLike, size: int) -> PyTree:
-        """Like `take` for consecutive examples, which need no gather."""
+        """Returns a batch of consecutive examples, which needs no gather."""
         return self._unflattened(lax.dynamic_slice_in_dim(leaf, start, size) for leaf in self.leaves)
 
     def _unflattened(self, leaves: Iterable[Array]) -> PyTree:

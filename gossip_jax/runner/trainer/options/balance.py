@@ -36,9 +36,8 @@ class Balancer:
         setup = self._setup
         if shares is not None and not self._is_replay:
             timings = polls.timings if polls.seconds >= _SECONDS_BEFORE_SHARES else []
-            wanted = np.array(
-                setup.config["shares"] or _measured(setup, shares.latest, active, timings)
-            )
+            given = setup.config.communication.shares
+            wanted = np.array(given or _measured(setup, shares.latest, active, timings))
             # If the fastest workers are lost or isolated, the next take every step.
             wanted = np.minimum(wanted, wanted[active].max()).tolist()
             if wanted != shares.latest.tolist():
@@ -146,11 +145,8 @@ def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:
             f"for process {slowest}, which is {ratio:.1f} times slower ({flag('balance', True)} helps)"
         )
     if for_slowest < waiting * 2 / 3:
-        remedy = (
-            (f"a longer {flag('overlap')} or {flag('period')}")
-            if settings.overlap
-            else f"{flag('overlap')} STEPS"
-        )
+        longer = f"a longer {flag('overlap')} or {flag('period')}"
+        remedy = longer if settings.overlap else f"{flag('overlap')} STEPS"
         causes.append(f"for the network ({remedy} helps)")
     return f"warning: the fastest process waits {waiting:.0%} of the time, {' and '.join(causes)}"
 

@@ -29,9 +29,8 @@ def after_decision(setup: Setup, progress: Progress) -> Progress:
     sent, count = np.zeros(setup.config.training.workers), len(setup.workers)
     sent[[*setup.workers]] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
     if step:  # all workers start equal
-        distance = float(
-            metrics.consensus_distance(mean_replica.select(sketches, setup.rows(progress.workers)))
-        )
+        active = mean_replica.select(sketches, setup.rows(progress.workers))
+        distance = float(metrics.consensus_distance(active))
         progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, sent))
 
     def cost(p: float) -> float:
@@ -40,13 +39,13 @@ def after_decision(setup: Setup, progress: Progress) -> Progress:
         rounds = rounds if setup.are_all_there else restrict_to(rounds, setup.workers)
         return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
 
-    began = setup.steps_after(progress.epoch - (not progress.offset))
+    began = setup.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
     control.decide(
         step,
         distance,
-        (sum(map(float, progress.loss.sums)), progress.loss.steps, began),
-        float(progress.traffic.bytes_sent.mean()),
-        cost,
-        lambda values: setup.group.barrier(f"the decision after step {step}", values)[0],
+        epoch_loss=(sum(map(float, progress.loss.sums)), progress.loss.steps, began),
+        bytes_sent=float(progress.traffic.bytes_sent.mean()),
+        cost=cost,
+        agreed=lambda values: setup.group.barrier(f"the decision after step {step}", values)[0],
     )
     return progress

@@ -15,9 +15,8 @@ from gossip_jax.runner.trainer.update.optimizer import nodes_of
 
 def next_departure(setup: Setup, progress: Progress) -> float:
     """Returns the next step after which a run with corrections isolates a worker, or else infinity."""
-    later = [
-        since - 1 for since in progress.isolated.values() if since - 1 > setup.steps_done(progress)
-    ]
+    done = setup.steps_done(progress)
+    later = [since - 1 for since in progress.isolated.values() if since - 1 > done]
     return min(later) if later and nodes_of(progress.state.opt_state, is_correction) else math.inf
 
 

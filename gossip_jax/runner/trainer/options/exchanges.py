@@ -21,7 +21,8 @@ from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Schedule
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
-from gossip_jax.runner.trainer.update.step import FROZEN, SeparateState, Traced
+from gossip_jax.runner.trainer.update.optimizer import as_arguments
+from gossip_jax.runner.trainer.update.step import SeparateState, Traced
 from gossip_jax.runner.util import awake, xla
 
 Waiting = Callable[[], AbstractContextManager[None]]
@@ -44,15 +45,20 @@ class Exchanges:
     """
 
     def __init__(
-        self, setup: Setup, plan: Plan, replicas: Replicas, apart: SeparateState, shares: Shares | None
+        self,
+        setup: Setup,
+        plan: Plan,
+        replicas: Replicas,
+        separate: SeparateState,
+        shares: Shares | None,
     ):
-        """Takes the results of `split`, and compiles what is new. `apart` is donated."""
+        """Compiles the exchange for the results of `split`, if that is new. `separate` is donated."""
         self._setup, self._program, self._plan = setup, setup.program, plan
-        self._delay, placement = setup.config["overlap"], setup.program.placement
+        self._delay, placement = setup.config.communication.overlap, setup.program.placement
         self._place = layout.beside(placement, setup.group) if self._delay else placement
-        held = capacity.on_device(apart)
-        self._state = layout.move(apart.state, placement, self._place)
-        self._correction = apart.correction
+        held = capacity.on_device(separate)
+        self._state = layout.move(separate.state, placement, self._place)
+        self._correction = separate.correction
         self._flight: Future[Params] | None = None
         self._copy_into = setup.program.jit(_copy_into, donate_argnums=0, keep_unused=True)
         self._add = setup.program.jit(optax.apply_updates, donate_argnums=0)
@@ -146,8 +152,7 @@ class Exchanges:
 
     def _settings(self, step: int) -> Traced:
         """Returns the traced settings at a step."""
-        traced = {name: value for name, value in self._setup.traced.items() if name != FROZEN}
-        index = step - self._plan.first_step
+        traced, index = as_arguments(self._setup.config.traced), step - self._plan.first_step
         return traced | {name: values[index] for name, values in self._plan.varying.items()}
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
@@ -155,9 +160,8 @@ class Exchanges:
             self._copy_into.lower(self._correction, params).compile()
             self._add.lower(params, self._correction).compile()
         place = self._place
-        own = place.scatter(
-            (layout.move(params, self._program.placement, place, copies=True), self._state)
-        )
+        moved = layout.move(params, self._program.placement, place, copies=True)
+        own = place.scatter((moved, self._state))
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         platform = place.devices[0].platform
         options = xla.compiler_options(platform) | xla.least_memory(platform)
@@ -180,10 +184,9 @@ class Exchanging(Wrapper):
         """See `Steps`."""
         program, planned, exchange = self._program, self._plan, carry.exchange
         if isinstance(exchange, Scheduled):  # its round may be silent by now, if workers were lost
-            exchange = (
-                InFlight(carry.step + self._delay) if planned.communicates_at(carry.step) else None
-            )
-            if exchange:
+            exchange = None
+            if planned.communicates_at(carry.step):
+                exchange = InFlight(carry.step + self._delay)
                 self._exchanges.start(program.from_steps(carry.state.params), carry.step, carry.shares)
         change = planned.next_round(carry.step)
         change = min(change, exchange.due) if exchange else change
@@ -236,42 +239,40 @@ class Sharing(Wrapper):
 
 def split(setup: Setup, state: WorkerState) -> tuple[Replicas, SeparateState]:
     """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds."""
-    apart = state.opt_state[1]
+    separate = state.opt_state[1]
     if setup.program.step.correcting is None:
-        return Replicas(state.params, None), apart
-    return Replicas(state.params, apart.state), apart._replace(state=None)
+        return Replicas(state.params, None), separate
+    return Replicas(state.params, separate.state), separate._replace(state=None)
 
 
-def _joined(state: WorkerState, replicas: Replicas, apart: SeparateState) -> WorkerState:
-    """Inverts `split`."""
-    apart = apart if replicas.drift is None else apart._replace(state=replicas.drift)
-    return state._replace(params=replicas.params, opt_state=(state.opt_state[0], apart))
+def _joined(state: WorkerState, replicas: Replicas, separate: SeparateState) -> WorkerState:
+    """Puts the results of `split` back into a state."""
+    separate = separate if replicas.drift is None else separate._replace(state=replicas.drift)
+    return state._replace(params=replicas.params, opt_state=(state.opt_state[0], separate))
 
 
 def ended(setup: Setup, progress: Progress) -> Progress:
-    """Returns a run as it is if no step follows, with `progress` intact as its `before_end`.
+    """Completes a run's pending exchange, for when no step follows. All processes must call it.
 
-    All processes must call it.
+    The result holds `progress` intact as its `before_end`.
     """
     if progress.exchange is None:
         return progress
     (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
-    (replicas, apart), scatter = split(setup, progress.state), setup.program.placement.scatter
-    replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, apart.state)))
-    exchanges = Exchanges(
-        setup, planned, replicas, apart._replace(state=protocol_state), progress.shares
-    )
+    (replicas, separate), scatter = split(setup, progress.state), setup.program.placement.scatter
+    replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, separate.state)))
+    copied = separate._replace(state=protocol_state)
+    exchanges = Exchanges(setup, planned, replicas, copied, progress.shares)
     setup.group.barrier("the last exchange")
     began = awake.seconds()
     if isinstance(progress.exchange, InFlight):
         replicas = exchanges.apply(replicas, progress.exchange, step, progress.shares)
     elif planned.communicates_at(step):
         replicas = exchanges.run(replicas, step, progress.shares)
-    progress = progress._replace(
-        mean=None, scores=None, seconds=progress.seconds + awake.seconds() - began
-    )
+    seconds = progress.seconds + awake.seconds() - began
+    progress = progress._replace(mean=None, scores=None, seconds=seconds)
     return progress._replace(
-        state=_joined(progress.state, replicas, apart),
+        state=_joined(progress.state, replicas, separate),
         traffic=progress.traffic + plan.sent(setup, planned, exchanges.ran),
         exchange=None,
         before_end=progress,

@@ -36,10 +36,10 @@ def sampled(config: Resolved, present: Sequence[int], steps: np.ndarray) -> np.n
     others. Only if none of it is present does another worker take part.
     """
     periods, index = np.unique(np.maximum(steps - 1, 0) // config.sync_period, return_inverse=True)
-    found = np.zeros((len(periods), config["workers"]), bool)
-    count = num_sampled(config["participation"], config["workers"])
+    found = np.zeros((len(periods), config.training.workers), bool)
+    count = num_sampled(config.communication.participation, config.training.workers)
     for row, period in zip(found, periods.tolist(), strict=True):
-        seed = np.random.SeedSequence(config["seed"], spawn_key=(Purpose.PARTICIPATION, period))
+        seed = np.random.SeedSequence(config.training.seed, spawn_key=(Purpose.PARTICIPATION, period))
         order = np.random.default_rng(seed).permutation(len(row))
         is_present = np.isin(order, present)
         row[order[is_present][: max(is_present[:count].sum(), 1)]] = True

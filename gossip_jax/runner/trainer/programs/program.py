@@ -114,6 +114,7 @@ class Program:
         traces: Traces,
         placement: gj.Placement,
         frozen: Any = None,
+        *,
         is_uniform: bool = True,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
@@ -149,10 +150,10 @@ class Program:
         def learner(frozen: PyTree) -> Learner:  # a method's cycle would keep arrays alive
             return layout.data_parallel(placement, traces.learner(frozen))
 
-        self.step = Step(compiled, learner, updates_per_epoch, usage, values, shared)
+        self.step = Step(compiled, learner, updates_per_epoch, usage, values=values, shared=shared)
         # A user's protocol has no complete trace, so its programs are never reused. The cache key
         # leaves out the task object, which would keep its data alive.
-        is_own = own.is_own(compiled["protocol"]) or compiled.has_own_compressor
+        is_own = own.is_own(compiled.communication.protocol) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
         self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values, shared)
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
@@ -204,9 +205,8 @@ class Program:
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
         arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
         options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
-        return compiled_once(self.cache, ("model", trace.code), mapped, *arguments, options=options)(
-            *arguments
-        )
+        program = compiled_once(self.cache, ("model", trace.code), mapped, *arguments, options=options)
+        return program(*arguments)
 
     @functools.cached_property
     def scorer(self) -> Scorer:

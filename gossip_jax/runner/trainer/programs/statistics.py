@@ -33,7 +33,7 @@ def check(config: Resolved, turns: Turns | None) -> None:
             f"train: {flag('share_statistics', True)} needs a protocol that synchronises all workers "
             f"periodically, such as local_sgd or diloco; got {config.spec.name}"
         )
-    if config.skips_steps or config["on_nan"] in ("isolate", "restart"):
+    if config.skips_steps or config.faults.on_nan in ("isolate", "restart"):
         raise ValueError(
             f"train: {flag('share_statistics', True)} needs all workers: leave out "
             f"{flag('drop_rate')}, {flag('pace')} and {flag('on_nan')}"

@@ -71,22 +71,17 @@ class EpochMetrics(NamedTuple):
         values["mean_updates"] = None if self.other_bytes_sent_per_worker is None else step
         by_worker, measured = values.pop("worker_scores") or {}, values.pop("measurements") or {}
         speed = values.pop("speed") or {}
-        return (
-            _flat(values)
-            | measured
-            | {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
-            | speed
-        )
+        of_workers = {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
+        return _flat(values) | measured | of_workers | speed
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> EpochMetrics:
-        """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
+        """Reads values by their stored names. Raises KeyError if a value is missing or unknown."""
         values = cls._field_defaults | flat
         values["mean_age"] = flat["updates"] - values.pop("mean_updates", flat["updates"])
         names = [name for name in flat if name.startswith(_OF_WORKERS)]
-        values["worker_scores"] = {
-            one.removeprefix(_OF_WORKERS): values.pop(one) for one in names
-        } or None
+        by_worker = {one.removeprefix(_OF_WORKERS): values.pop(one) for one in names}
+        values["worker_scores"] = by_worker or None
         names = [name for name in flat if name.startswith(_MEASURED) and name not in cls._fields]
         values["measurements"] = {name: values.pop(name) for name in names} or None
         values["speed"] = {name: values.pop(name) for name in flat if name.startswith(_SPEED)} or None
@@ -117,7 +112,7 @@ class Result(NamedTuple):
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> Result:
-        """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
+        """Reads values by their stored names. Raises KeyError if a value is missing or unknown."""
         values = cls._field_defaults | flat
         return cls(**_divided(values, cls._fields, ("rank0_", "aggregate_", "worker_")))
 

@@ -43,7 +43,8 @@ class Shares:
     @classmethod
     def initial(cls, config: Resolved) -> Shares:
         """Returns those of `--shares`, or equal ones."""
-        return cls(((0, config.communication.shares or (full_share(config),) * config["workers"]),))
+        shares = config.communication.shares or (full_share(config),) * config.training.workers
+        return cls(history=((0, shares),))
 
     @property
     def latest(self) -> np.ndarray:
@@ -129,7 +130,7 @@ class EpochLoss(NamedTuple):
 
     @property
     def means(self) -> dict[str, float]:
-        """Likewise for the measurements."""
+        """The mean of each measurement over workers and steps."""
         return {name: self._mean(sums) for name, sums in (self.measurements or {}).items()}
 
     def _mean(self, sums: tuple[str, ...]) -> float:
@@ -221,8 +222,7 @@ def bytes_of_mean(
 
     The parameters take a ring all-reduce in float32 or wider, and the model states an all-gather.
     """
-    wide = sum(
-        math.prod(one.shape) * max(one.dtype.itemsize, 4) for one in jax.tree.leaves(state.params)
-    )
+    leaves = jax.tree.leaves(state.params)
+    wide = sum(math.prod(one.shape) * max(one.dtype.itemsize, 4) for one in leaves)
     summed = 0 if are_params_equal else 2 * wide
     return (num_processes - 1) * (summed + num_workers * num_bytes(state.model_state))

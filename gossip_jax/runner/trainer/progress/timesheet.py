@@ -1,9 +1,11 @@
 """Measures where each process's time goes, and how fast a run trains, between two validations."""
 
 import contextlib
+import operator
 from collections.abc import Sequence
 from typing import NamedTuple, override
 
+import jax
 import numpy as np
 
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
@@ -27,7 +29,7 @@ class Timesheet(Stopwatch):
     """The stopwatch of a process, whose phases are the `ACTIVITIES`.
 
     A wait at one of the group's barriers counts as waiting for peers, in whichever activity it occurs.
-    Runs that train together share a timesheet, and are told apart by a number, `run`.
+    Runs that train together share a timesheet, and are identified by a number, `run`.
 
     Attributes:
       of_workers: in an asynchronous run, each worker's `totals`, which are reported as a process's.
@@ -64,7 +66,7 @@ class Timesheet(Stopwatch):
     def add(self, run: int, work: Work) -> None:
         """Counts steps that a run has taken."""
         earlier = self._work.get(run, Work())
-        self._work[run] = Work._make(one + other for one, other in zip(earlier, work, strict=True))
+        self._work[run] = jax.tree.map(operator.add, earlier, work)
 
     def report(self, run: int, totals: Sequence[Sequence[float]]) -> Speed | None:
         """Returns a run's speed since its last report, or None if it has taken no step since.
@@ -79,7 +81,7 @@ class Timesheet(Stopwatch):
         before, self._reported[run] = self._reported.get(run, (0, 0)), now
         of_processes, of_workers = (np.maximum(now[index] - before[index], 0) for index in (0, 1))
         if self.of_workers:  # the driver scores and saves for all of them, while they train
-            seconds = of_workers + of_processes * [one in ("scoring", "saving") for one in ACTIVITIES]
+            seconds = of_workers + of_processes * np.isin(ACTIVITIES, ("scoring", "saving"))
         else:
             seconds = np.full((self._group.num_processes, len(ACTIVITIES)), np.nan)
             seconds[[*self._group.processes]] = of_processes

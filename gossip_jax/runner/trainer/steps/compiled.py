@@ -25,6 +25,9 @@ from gossip_jax.runner.trainer.update.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.util import awake, xla
 
+_OVER_INDICES = Indexed(rows=None, indices=0)  # pyright: ignore[reportArgumentType]
+"""The `in_axes` of runs that train together on the same resident examples."""
+
 
 class Compiled(abc.ABC):
     """Compiled steps. They serve all runs with the same `Program` and shapes.
@@ -65,14 +68,16 @@ class Compiled(abc.ABC):
     def _launch(
         self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
     ) -> tuple[WorkerState, Tally, int]:
-        """Starts the first of some steps of a block, or more, and says how many. It donates `state`."""
+        """Launches one or more steps, and returns the state, the tally and the number of steps.
+
+        `state` is donated.
+        """
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         assert block.inputs is not None
-        indices = range(
-            carry.step - block.steps.start, min(limit, block.steps.stop) - block.steps.start
-        )
+        first = block.steps.start
+        indices = range(carry.step - first, min(limit, block.steps.stop) - first)
         try:
             state, tally, count = self._launch(
                 carry.state, carry.tally, block.inputs, indices, block.communicates[indices.start]
@@ -115,7 +120,7 @@ class Compiled(abc.ABC):
         """
         placement, first, last = self._placement, [0] * len(stacked), [None] * num_indices
         if self._is_group:
-            axes = (Indexed._make((None, 0)) if isinstance(one, Indexed) else 0 for one in stacked)
+            axes = (_OVER_INDICES if isinstance(one, Indexed) else 0 for one in stacked)
             function = jax.vmap(function, (*axes, OVER_RUNS, *last))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
         held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
@@ -134,7 +139,7 @@ class Compiled(abc.ABC):
         return jax.tree.map(self._placed, results) if self._has_empty_leaves else results
 
     def _placed(self, leaf: jax.Array) -> jax.Array:
-        """JAX replicates empty results, but the next program takes them stacked."""
+        """Stacks an empty result as the next program takes it, since JAX replicates those."""
         return leaf if leaf.size else self._placement.scatter(np.empty(leaf.shape, leaf.dtype))
 
     def _memory(self, state: WorkerState, inputs: Inputs) -> Memory | None:
@@ -174,7 +179,7 @@ class Fused(Compiled):
     @property
     @override
     def may_skip(self) -> bool:
-        """All processes must launch a program that holds collectives."""
+        """Whether there is a single process, since all must launch a program with collectives."""
         return not self._placement.has_several_processes
 
 
@@ -241,7 +246,10 @@ class Split(Compiled):
 
     @contextlib.contextmanager
     def observed(self, on_gradient: Callable[[jax.Array], object]) -> Iterator[None]:
-        """Meanwhile passes on each step's loss, which is ready when the step's gradient is."""
+        """Calls `on_gradient` with each step's loss while the context is open.
+
+        The loss is ready when the step's gradient is.
+        """
         self._on_gradient = on_gradient
         try:
             yield

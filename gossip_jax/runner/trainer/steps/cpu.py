@@ -44,7 +44,10 @@ class InPlace(Split):
 
     @override
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
-        """XLA copies a device's only row of the state before it updates it, but not a loop's carry."""
+        """Returns the update in a loop of one turn, so that it works in place.
+
+        XLA copies a device's only row of the state before it updates it, but not a loop's carry.
+        """
         update = super()._update(counts)
 
         def in_a_loop(
@@ -185,7 +188,7 @@ def _put(total: Gradient, found: Gradient, row: Array, micro_batch: Array, adds:
         return jnp.where(micro_batch > 0, stacked[row][None] + new, new)
 
     if adds:
-        found = Gradient._make((*jax.tree.map(added, total[:-1], found[:-1]), found.model_state))
+        found = total.plus(found, added)
     return jax.tree.map(
         lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, found
     )

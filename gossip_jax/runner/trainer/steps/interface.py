@@ -22,7 +22,7 @@ class Carry(NamedTuple):
     step: int  # the number of steps that have been started
     shares: Shares | None = None  # see `Progress`
     exchange: exchange_state.ExchangeState = None  # likewise
-    exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran apart from them
+    exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran separately
 
 
 class Inputs(NamedTuple):

@@ -45,9 +45,7 @@ def _operations(equation: JaxprEqn) -> int:
     size = sum(math.prod(getattr(result.aval, "shape", ())) for result in equation.outvars)
     if equation.primitive.name not in ("dot_general", "conv_general_dilated"):
         return size
-    shape, numbers = (
-        [*getattr(equation.invars[1].aval, "shape", ())],
-        equation.params["dimension_numbers"],
-    )
+    shape = [*getattr(equation.invars[1].aval, "shape", ())]
+    numbers = equation.params["dimension_numbers"]
     summed = numbers[0][1] if equation.primitive.name == "dot_general" else numbers.rhs_spec[1:]
     return size * math.prod(shape[one] for one in summed)

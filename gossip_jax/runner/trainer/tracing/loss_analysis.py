@@ -123,7 +123,7 @@ def _origins(jaxpr: Jaxpr) -> list[int | None]:
 
 
 def _repeated(equation: JaxprEqn) -> list[int | None]:
-    """Like `_origins`, for one equation. The list is empty if all results are computed."""
+    """Returns the `_origins` of one equation's results. The list is empty if all are computed."""
     if equation.primitive.name in _COPIES:
         return [0]
     params, by_body = equation.params, []

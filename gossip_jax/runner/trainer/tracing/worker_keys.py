@@ -35,7 +35,7 @@ def select(tree: PyTree, paths: Set[str]) -> dict[str, Array]:
 
 
 def replaced(tree: PyTree, by_path: dict[str, Array]) -> PyTree:
-    """Inverts `select`."""
+    """Returns a tree with other arrays at some paths."""
     return jax.tree.map_with_path(
         lambda path, leaf: by_path.get(jax.tree_util.keystr(path), leaf), tree
     )
@@ -54,5 +54,5 @@ def derived(tree: PyTree, worker: ArrayLike) -> PyTree:
 
 
 def initial(tree: PyTree, worker: Array) -> PyTree:
-    """Like `derived`, but worker 0 keeps the user's keys, and so draws what their own loop draws."""
+    """Returns a worker's first keys. Worker 0 gets the user's, and draws what their own loop draws."""
     return jax.tree.map(lambda old, new: jnp.where(worker == 0, old, new), tree, derived(tree, worker))

@@ -1,5 +1,6 @@
 """A worker's gradient of one step, summed over micro-batches."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -26,9 +27,10 @@ class Gradient(NamedTuple):
         values = jnp.zeros(num_values, jnp.float32) if num_values else None
         return cls(jnp.zeros((), float), _zeros(params), units, values, model_state)
 
-    def plus(self, later: Gradient) -> Gradient:
-        """Adds the next micro-batch."""
-        return Gradient._make((*jax.tree.map(jnp.add, self[:-1], later[:-1]), later.model_state))
+    def plus(self, later: Gradient, add: Callable[[Array, Array], Array] = jnp.add) -> Gradient:
+        """Adds the next micro-batch, and takes its model state."""
+        sums = jax.tree.map(add, self._replace(model_state=None), later._replace(model_state=None))
+        return sums._replace(model_state=later.model_state)
 
 
 def of_batch(
@@ -40,7 +42,7 @@ def of_batch(
 
     def add(carry: tuple[PyTree, PyTree], index: Array) -> tuple[tuple[PyTree, PyTree], Gradient]:
         total, state = carry
-        found = of_micro_batch(learner, micro_batches, params, state, batch, key, index)
+        found = of_micro_batch(learner, micro_batches, params, state, batch, key=key, index=index)
         carry = jax.tree.map(jnp.add, total, found.grads), found.model_state
         return carry, found._replace(grads=None, model_state=None)
 
@@ -87,19 +89,14 @@ def _backward(
     with jax.named_scope("gradient"):
         (loss, (new_state, named)), grads = learner.gradient(params, model_state, batch, key)
     values = jnp.stack([named[name] for name in sorted(named)]) if named else None
-    found = Gradient(loss.astype(float), grads, None, values, new_state)
+    found = Gradient(loss.astype(float), grads, units=None, values=values, model_state=new_state)
     if learner.count is None:
         return found
     # A mean over nothing may be NaN, which multiplying by 0 would keep.
-    units, nothing = (
-        learner.count(batch),
-        jax.tree.map(jnp.zeros_like, found._replace(model_state=None)),
-    )
-    found = jax.tree.map(
-        lambda new, old: jnp.where(units > 0, new, old),
-        found,
-        nothing._replace(model_state=model_state),
-    )
+    units = learner.count(batch)
+    zeros = jax.tree.map(jnp.zeros_like, found._replace(model_state=None))
+    empty = zeros._replace(model_state=model_state)
+    found = jax.tree.map(lambda new, old: jnp.where(units > 0, new, old), found, empty)
     return found._replace(units=units)
 
 

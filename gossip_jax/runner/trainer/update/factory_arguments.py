@@ -28,9 +28,8 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
         theirs, arguments = spec.arguments(**options)
         found["protocol"] = own.defaults_of(theirs.make or theirs.factory) | arguments
     if config.has_own_compressor:
-        function, arguments = own.compressor_call(
-            config["compressor"], config["task_dir"], *config.sizes
-        )
+        reference = config["compressor"]
+        function, arguments = own.compressor_call(reference, config.data.task_dir, *config.sizes)
         found["compressor"] = own.defaults_of(function) | arguments
     return {
         setting: {name: _text(value) for name, value in arguments.items()}
@@ -58,10 +57,9 @@ def warnings(config: Resolved) -> Iterator[str]:
             yield f"without an effect, since {config['compressor']} has no such argument: {ignored}"
     if not isinstance(spec := config.spec, OwnSpec):
         return
-    theirs, name = spec.source.load()[0], config["protocol"]
-    if (config.skips_steps or config["on_nan"] in ("isolate", "restart")) and not states_dropout(
-        theirs
-    ):
+    theirs, name = spec.source.load()[0], config.communication.protocol
+    may_drop_out = config.skips_steps or config.faults.on_nan in ("isolate", "restart")
+    if may_drop_out and not states_dropout(theirs):
         yield (
             f"workers may drop out in this run ({flag('drop_rate')}, {flag('pace')}, "
             f"{flag('on_nan')}), and the Spec of {name} does not say that it is correct then: give it "

@@ -25,7 +25,7 @@ class Infinite(frozenset[str]):
 
     @classmethod
     def of(cls, has_infinity: WorkerState) -> Infinite:
-        """Takes the result of `infinities` for the initial state."""
+        """Returns the paths, given the result of `infinities` for the initial state."""
         names = {name for name, found in _leaves(has_infinity) if np.any(found)}
         if any(name.startswith(".params") for name in names):  # protocols keep copies of them
             names |= {name for name, _ in _leaves(has_infinity) if name.startswith(".opt_state")}
@@ -130,6 +130,6 @@ def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
 
 
 def _wide_row(row: int, leaf: Array) -> object:
-    """A counter becomes a Python number, so that multiplying it by a size cannot overflow."""
+    """Returns a row. A counter becomes a Python number, so that its products cannot overflow."""
     is_counter = leaf.ndim == 1 and jnp.issubdtype(leaf.dtype, jnp.number)
     return np.asarray(leaf)[row].item() if is_counter else leaf[row]

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Hashable, Mapping, Set
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -55,13 +55,7 @@ class Usage(NamedTuple):
 
 GRADIENTS_ONLY = Usage()
 _COUNTS = ("period", "warmup")  # the traced settings that are whole numbers
-_LOCAL = (
-    "learning_rate",
-    "warmup",
-    "clip",
-    "momentum",
-    "weight_decay",
-)  # not the protocol's
+_LOCAL = ("learning_rate", "warmup", "clip", "momentum", "weight_decay")  # not the protocol's
 
 
 def make_optimizer(
@@ -110,7 +104,10 @@ def make_parts(
 def decentralised(
     config: Resolved, local: optax.GradientTransformation, protocol: Protocol
 ) -> Optimizer:
-    """Combines both. A worker that is alone may use the optimizers that `decentralise` refuses."""
+    """Combines the local optimizer and the protocol.
+
+    A worker that is alone may use the optimizers that `decentralise` refuses.
+    """
     if is_alone(config):
         return protocol.join(local)
     return gj.decentralise(local, protocol, explicit_rounds=True)
@@ -119,7 +116,8 @@ def decentralised(
 def is_alone(config: Resolved) -> bool:
     """Returns whether only a worker's own optimizer changes its parameters."""
     needs_others = config.spec.needs_schedule or config.spec.averages_gradients
-    return config["protocol"] == "no_communication" or (config["workers"] == 1 and needs_others)
+    has_no_peers = config.training.workers == 1 and needs_others
+    return has_no_peers or config.communication.protocol == "no_communication"
 
 
 def like_a_number(scalar: Any) -> Any:
@@ -144,11 +142,12 @@ def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -
     """Returns the options of `Spec.build`, with the run's key and learning rate if it takes them."""
     spec, options, info = config.spec, config.protocol_options, config.communication.protocol_info
     if spec.needs_key:
-        options["key"] = gj.keys.run_key(config["seed"]) if key is None and config["seed"] else key
+        seed = config.training.seed
+        options["key"] = gj.keys.run_key(seed) if key is None and seed else key
     if callable(rate) and spec.follows_learning_rate:
         options["learning_rate"] = rate
     elif info is not None and info.needs_learning_rate:
-        is_known = config["schedule"] != OWN  # else it is inside the task's optimizer
+        is_known = config.optimization.schedule != OWN  # else it is inside the task's optimizer
         options["learning_rate"] = (lambda step: rate) if is_known else None
     elif info is None and spec.follows_learning_rate:
         options["learning_rate"] = 1.0  # a constant cancels
@@ -170,11 +169,11 @@ def learning_rate(
                 factors[step] = factor * factors.get(step, 1.0)
     rate = optax.piecewise_constant_schedule(peak, factors) if factors else peak
     end, decay = length.steps or length.epochs * updates_per_epoch, None
-    if config["schedule"] in optimizers.FINAL_RATES:
+    if settings.schedule in optimizers.FINAL_RATES:
         span = settings.decay_for
         start = None if span is None else max(end - optimizers.steps_of(span, end), 0)
-        decay = optimizers.Decay(config["schedule"], end, start, settings.final_rate)
-    rising = optimizers.steps_of(config["warmup"], end) if warmup is None else warmup
+        decay = optimizers.Decay(settings.schedule, end, start, settings.final_rate)
+    rising = optimizers.steps_of(settings.warmup or 0, end) if warmup is None else warmup
     return optimizers.schedule(rate, rising, decay)
 
 
@@ -189,36 +188,43 @@ def local_optimizer(
 
     The values in `traced` replace those of `config`.
     """
-    name, arguments = config["optimizer"], config["optimizer_args"]
-    momentum, clip = (like_a_number(traced.get(one, config[one])) for one in ("momentum", "clip"))
+    settings, name = config.optimization, cast(str, config.optimization.optimizer)
+    momentum = like_a_number(traced.get("momentum", settings.momentum))
+    clip = like_a_number(traced.get("clip", settings.clip))
     decay = {one: like_a_number(traced[one]) for one in traced.keys() & {"weight_decay"}}
 
     def made(rate: Any) -> Optimizer:
         if name == OWN:
             own = custom.optimizer(config.task.own(), rate, config.own_optimizer_args)
             return _called(optimizers.clipped(own, clip), usage.accepted, inputs)
-        stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
+        stacked = config.task.stacked if settings.layerwise and name in optimizers.LAYERWISE else None
         found = optimizers.make(
-            name, arguments, rate, momentum, clip, stacked, config.task.outputs_first, **decay
+            name,
+            settings.optimizer_args,
+            rate,
+            momentum,
+            clip,
+            stacked,
+            config.task.outputs_first,
+            **decay,
         )
         return _called(found, frozenset(), inputs)
 
-    form = "value" if name in optimizers.SCALAR_RATE_ONLY else "held"
-    form = usage.schedule if name == OWN else form
-    if not callable(rate) or form == "itself":
+    passing = "value" if name in optimizers.SCALAR_RATE_ONLY else "held"
+    passing = usage.schedule if name == OWN else passing
+    if not callable(rate) or passing == "itself":
         return made(rate)
 
     def at(count: Any) -> Optimizer:
         now = rate(count)
-        return made((lambda _: now) if form == "held" else like_a_number(now))
+        return made((lambda _: now) if passing == "held" else like_a_number(now))
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
         # An optimizer's own count stops while its worker skips steps.
         current = at(extra["round"].step - 1)
         if usage.injected:
-            new, old = (
-                worker_keys.select(one, usage.injected) for one in (current.init(params), state)
-            )
+            new = worker_keys.select(current.init(params), usage.injected)
+            old = worker_keys.select(state, usage.injected)
             state = worker_keys.replaced(state, optax.tree.cast_like(new, old))
         return current.update(updates, state, params)
 
@@ -270,7 +276,7 @@ def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs:
 
 def nodes_of(state: PyTree, is_wanted: Callable[[PyTree], bool]) -> list[PyTree]:
     """Returns the outermost parts of a state that pass a test."""
-    return [*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))]
+    return [node for node in jax.tree.leaves(state, is_leaf=is_wanted) if is_wanted(node)]
 
 
 def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -> PyTree:
@@ -294,8 +300,7 @@ def _schedule_free_params(params: PyTree, state: optax.contrib.ScheduleFreeState
         return isinstance(node, optax.MaskedNode)
 
     def evaluated(z: PyTree, leaf: PyTree) -> PyTree:
-        return (
-            leaf if is_masked(z) else optax.contrib.schedule_free_eval_params(state._replace(z=z), leaf)
-        )
+        own = state._replace(z=z)
+        return leaf if is_masked(z) else optax.contrib.schedule_free_eval_params(own, leaf)
 
     return jax.tree.map(evaluated, state.z, params, is_leaf=is_masked)

@@ -29,6 +29,7 @@ _MOVE_IT_OUT = (
     "Use all_reduce; or, for schedule_free, sam, MultiSteps or master weights, put that part around "
     "the protocol, as in Task(optimizer=optax.sgd, wrapper=optax.contrib.schedule_free)"
 )
+_MOVE_IT_IN = "Put that part into the task's optimizer"
 _NOT_AROUND = {
     "ApplyIfFiniteState": "each worker decides by itself whether to run the exchange, which deadlocks",
     "ConditionallyTransformState": "each worker decides by itself whether to run the exchange",
@@ -56,9 +57,9 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     custom.check_schedule(task)
     schedule = task.schedule and Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
     marks = jax.tree.flatten([config.task.stacked(params), config.task.outputs_first(params)])
-    usage = Usage(rate=config["learning_rate"], code=(schedule, *marks[0], marks[1]))
+    usage = Usage(rate=config.optimization.learning_rate, code=(schedule, *marks[0], marks[1]))
     if task.wrapper is None and task.eval_params is None:
-        if not config["plain_task"]:
+        if not config.data.plain_task:
             return Usage(code=Unique())
         if task.optimizer is None:
             return usage._replace(rate=None)
@@ -80,7 +81,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         own_state = traced.result[1]
         is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(params))
         usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
-    elif config["clip"]:  # the chain's first link is ours
+    elif config.optimization.clip:  # the chain's first link is ours
         own_state = own_state[1]
     usage = usage._replace(
         calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
@@ -112,9 +113,8 @@ def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inpu
         calls.append("grad_fn")
         return params
 
-    return {"value": value, "grad_fn": grad_fn} | {
-        one: objective(one) for one in ("value_fn", "obj_fn")
-    }
+    objectives = {name: objective(name) for name in ("value_fn", "obj_fn")}
+    return {"value": value, "grad_fn": grad_fn} | objectives
 
 
 def _trace(
@@ -132,9 +132,8 @@ def _trace(
         _require_same_shapes(updates, params, state, first)
         return updates, state
 
-    scalars = (
-        jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.result_type(float))
-    )
+    dtypes = loss.dtype, jnp.int32, jnp.result_type(float)
+    scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in dtypes)
     traced = Trace(step, *scalars, params, params)
     _, (reads_value, *_) = traced.part(True)
     return _Trace(traced.result, reads_value, (*calls,), traced.code)
@@ -144,10 +143,11 @@ def _of_optimizer(
     config: Resolved, usage: Usage, trace: Callable[[Usage], _Trace]
 ) -> tuple[Usage, _Trace]:
     """Gives the optimizer a schedule as such, or else its value, as `optax.inject_hyperparams` does."""
-    may_skip = config.skips_steps or config["balance"] or config["participation"] < 1
-    form = "held" if may_skip or config["asynchronous"] else "itself"
+    settings = config.communication
+    may_skip = config.skips_steps or settings.balance or settings.participation < 1
+    passing = "held" if may_skip or config.asynchrony.asynchronous else "itself"
     try:
-        return _with_accepted(usage._replace(schedule=form), "accepted", trace)
+        return _with_accepted(usage._replace(schedule=passing), "accepted", trace)
     except TypeError, ValueError:  # without a schedule, the same error comes again
         return _with_accepted(usage._replace(schedule="value"), "accepted", trace)
 
@@ -195,12 +195,11 @@ def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before:
 
 def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
     """Raises ValueError if the protocol or an option would change what the optimizer does."""
-    protocol = flag("protocol", config["protocol"])
+    protocol = flag("protocol", config.communication.protocol)
     if usage.accepted_by_wrapper is not None or usage.evaluated is not None:
         options = [flag(name) for name in ("asynchronous", "overlap", "balance") if config[name]]
-        options += [
-            (f"{flag('participation')} or {flag('worker_weights', 'examples')}")
-        ] * config.exchanges_apart
+        if config.exchanges_apart:
+            options.append(f"{flag('participation')} or {flag('worker_weights', 'examples')}")
         if options:
             raise ValueError(
                 f"{options[0]} exchanges the parameters outside the optimizer's step, so it does not "
@@ -218,25 +217,22 @@ def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, p
             f"the task's optimizer differentiates the loss itself, as sophia does. With {protocol} "
             f"that needs further all-reduces, whose bytes cannot be counted: use another protocol"
         )
-    whole = functools.partial(
-        optimizer.make_optimizer, config, config.traced, updates_per_epoch, None, usage
-    )
 
     @retracing.anew()
     def step(params: PyTree, value: Array, round: Round) -> PyTree:
-        made = whole(stand_ins(value))
+        inputs = stand_ins(value)
+        made = optimizer.make_optimizer(
+            config, config.traced, updates_per_epoch, usage=usage, inputs=inputs
+        )
         with _reworded(f"the task's optimizer does not work inside {protocol}", _MOVE_IT_OUT):
             state = made.init(params)
         if usage.is_around:
-            with _reworded(
-                f"the task's wrapper does not work around {protocol}",
-                "Put that part into the task's optimizer",
-            ):
+            with _reworded(f"the task's wrapper does not work around {protocol}", _MOVE_IT_IN):
                 made.update(params, state, params, round=round)
 
     value = jax.ShapeDtypeStruct((), usage.value_dtype or jnp.float32)
     round = jax.eval_shape(config.draw, keys.run_key(0), 1)
-    jax.make_jaxpr(step, axis_env=[("workers", config["workers"])])(params, value, round)
+    jax.make_jaxpr(step, axis_env=[("workers", config.training.workers)])(params, value, round)
 
 
 @contextlib.contextmanager
@@ -275,7 +271,7 @@ def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_per
         found = nodes_of(state, lambda node: is_inner(node) or is_wanted(node))
         return not all(map(is_inner, found))
 
-    what = f"the task's wrapper does not work around {flag('protocol', config['protocol'])}"
+    what = f"the task's wrapper does not work around {flag('protocol', config.communication.protocol)}"
     for name, reason in _NOT_AROUND.items():
         if has(lambda node, name=name: type(node).__name__ == name):
             raise ValueError(f"{what}: {reason}")
@@ -284,7 +280,8 @@ def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_per
         is_sam = isinstance(node, optax.contrib.SAMState) and node.cache is not None
         return is_sam or isinstance(node, optax.MultiStepsState)
 
-    takes_turns = config["routes"] == "in_turn" or (config["graph"], config["routes"]) == ("base", None)
+    graph, routes = config.communication.graph, config.communication.routes
+    takes_turns = routes == "in_turn" or (graph == "base" and routes is None)
     if (is_periodic or config["period"] > 1 or takes_turns) and has(discards_steps):
         raise ValueError(
             f"{what} with a period or with routes in turn: it discards the result of some steps, and "

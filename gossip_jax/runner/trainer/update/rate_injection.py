@@ -90,7 +90,7 @@ def require_known_rate(
         for path, node in nodes
         for _ in jax.tree.leaves(node)
     ]
-    what = f"{flag('protocol', config['protocol'])} follows the run's learning rate"
+    what = f"{flag('protocol', config.communication.protocol)} follows the run's learning rate"
     if any(map(operator.and_, is_rate, is_read)):
         raise ValueError(
             f"{what}, and the task's optimizer changes its rate by itself. Keep the schedule outside, "

@@ -86,7 +86,7 @@ class Shared(NamedTuple):
         return self.common | self.settings | _at(self.varying or {}, index)
 
 
-OVER_RUNS = Shared._make(None if name == "common" else 0 for name in Shared._fields)
+OVER_RUNS = Shared(rounds=0, absent=0, key=0, settings=0, common=None, varying=0)  # pyright: ignore[reportArgumentType]
 """The `in_axes` of runs that train together."""
 
 
@@ -139,7 +139,7 @@ class Step:
 
     @property
     def turns(self) -> Turns | None:
-        """None unless the protocol is periodic. For the steps of a run's period, see `Setup.turns`."""
+        """A periodic protocol's turns, with a placeholder period; `Setup.turns` has the run's own."""
         return self._parts[1].turns
 
     @property
@@ -165,7 +165,7 @@ class Step:
         """Returns the shapes of what the protocol exchanges, given those of the parameters."""
         if self.usage.is_around:
             params = optimizer_needs.inside_wrapper(self.config, self._parts[0], params)
-        further = self.usage.calls.count("grad_fn") * self.config.spec.averages_gradients
+        further = self.usage.calls.count("grad_fn") if self.config.spec.averages_gradients else 0
         return (params,) * (1 + further) if further else params
 
     def shared_leaves(self, model_state: PyTree) -> shared_state.Leaves:
@@ -186,7 +186,7 @@ class Step:
 
     def _ends_of_sums(self, count: int) -> np.ndarray | None:
         """Returns the first `count` steps at which a task's `optax.MultiSteps` updates, or None."""
-        if self.config["optimizer"] != OWN or self.usage.accepted_by_wrapper is not None:
+        if self.config.optimization.optimizer != OWN or self.usage.accepted_by_wrapper is not None:
             return None
         local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
         if (summing := _accumulation.as_multi_steps(local)) is None:
@@ -220,9 +220,8 @@ class Step:
         with equal_starts():
             state: PyTree = (_widened(made) if self.usage.is_around else made).init(params)
         if self.usage.evaluated is not None:
-            jax.eval_shape(
-                functools.partial(optimizer.eval_params, self.config, self.usage), params, state
-            )
+            model_of = functools.partial(optimizer.eval_params, self.config, self.usage)
+            jax.eval_shape(model_of, params, state)
             state = Trained(jax.tree.map(jnp.copy, params), state)
         if self.config.exchanges_apart:
             correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
@@ -233,9 +232,8 @@ class Step:
         self, traced: Traced, key: Array | None = None
     ) -> tuple[optax.ScalarOrSchedule, Protocol]:
         """Returns the learning rate and the protocol."""
-        return optimizer.make_parts(
-            self.config, _settings(traced), self.updates_per_epoch, key, self.usage
-        )
+        settings = _settings(traced)
+        return optimizer.make_parts(self.config, settings, self.updates_per_epoch, key, self.usage)
 
     @retracing.anew()
     def on_batch(
@@ -254,7 +252,9 @@ class Step:
             return accumulation.of_batch(learner, parts, params, state.model_state, batch, key)
 
         found = gradient_at(trained_params(state))
-        return self._apply(traced, run_key, state, found, round, False, gradient_at)
+        return self._apply(
+            traced, run_key, state, found, round, is_silent=False, gradient_at=gradient_at
+        )
 
     def take_step(
         self, state: WorkerState, tally: Tally, batches: PyTree, shared: Shared, index: Array
@@ -265,9 +265,8 @@ class Step:
         is_own = isinstance(self.config.spec, OwnSpec)  # it gets the round as it was drawn
         if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_own):
             update = training.by_route(update)
-        return _tallied(
-            update, state, tally, batch_at(batches, index), _at(shared.rounds, index), shared
-        )
+        batch, round = batch_at(batches, index), _at(shared.rounds, index)
+        return _tallied(update, state, tally, batch, round=round, shared=shared)
 
     def take_steps(
         self,
@@ -279,12 +278,11 @@ class Step:
         stop: Array,
     ) -> tuple[WorkerState, Tally]:
         """Takes the steps of a block from `start` to before `stop`, in a compiled loop."""
-        return lax.fori_loop(
-            start,
-            stop,
-            lambda index, carry: self.take_step(carry[0], carry[1], batches, shared, index),
-            (state, tally),
-        )
+
+        def body(index: Array, carry: tuple[WorkerState, Tally]) -> tuple[WorkerState, Tally]:
+            return self.take_step(*carry, batches, shared, index)
+
+        return lax.fori_loop(start, stop, body, (state, tally))
 
     def no_gradient(self, state: WorkerState, shared: Shared) -> Gradient:
         """Returns a zero gradient, to which those of a step's micro-batches are added."""
@@ -343,9 +341,10 @@ class Step:
             round = round.replace(num_routes=counts or range(1))
 
         def apply(state: WorkerState, found: Gradient, round: gj.Round, key: Array):
-            return self._apply(shared.traced_at(index), shared.key, state, found, round, counts is None)
+            traced = shared.traced_at(index)
+            return self._apply(traced, shared.key, state, found, round, is_silent=counts is None)
 
-        return _tallied(apply, state, tally, gradient, round, shared)
+        return _tallied(apply, state, tally, gradient, round=round, shared=shared)
 
     @retracing.anew()
     def exchange(
@@ -366,9 +365,8 @@ class Step:
         exchanged, state = gj.overlap.exchange(protocol, snapshot, state, round, weights)
         if not self.config.communication.overlap:
             return exchanged, state
-        return optax.tree.where(
-            is_at_once, exchanged, gj.overlap.correction(snapshot, exchanged)
-        ), state
+        correction = gj.overlap.correction(snapshot, exchanged)
+        return optax.tree.where(is_at_once, exchanged, correction), state
 
     @retracing.anew()
     def learn(self, state: PyTree, pull: PyTree, weight: Array, step: Array, traced: Traced) -> PyTree:
@@ -379,7 +377,7 @@ class Step:
 
     def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
         """Returns the gradient's norms that `--layer-metrics` records; none without that flag."""
-        is_wanted = self.config["layer_metrics"]
+        is_wanted = self.config.training.layer_metrics
         return measurements.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
 
     def _apply(
@@ -450,15 +448,13 @@ class Step:
         Returns:
           The result with the loss of all batches, and the weight of this worker's gradient in the mean.
         """
-        is_counted = found.units is not None and self.config["plain_task"]
+        is_counted = found.units is not None and self.config.data.plain_task
         if not self.averages_until or not (is_counted or self.usage.value_dtype):
             return found, None
         units = found.units if is_counted else jnp.float32(1)
         assert units is not None
-        sums = exchange.varying(
-            (units, accumulation.scaled((found.loss, found.values), units)), "workers"
-        )
-        mean_units, sums = self._if_averaged(round, _mean, sums)
+        own = units, accumulation.scaled((found.loss, found.values), units)
+        mean_units, sums = self._if_averaged(round, _mean, exchange.varying(own, "workers"))
         (loss, values), weight = accumulation.ratio((sums, units), mean_units)
         weight = jnp.where(mean_units > 0, weight, 1)  # also a step without units has a mean state
         return found._replace(loss=loss, values=values), weight if is_counted else None
@@ -485,13 +481,14 @@ class Step:
     def _optimizer(
         self, traced: Traced, key: Array | None, inputs: Inputs, join: optimizer.Join
     ) -> Optimizer:
+        settings, length = _settings(traced), self.updates_per_epoch
         return optimizer.make_optimizer(
-            self.config, _settings(traced), self.updates_per_epoch, key, self.usage, inputs, join
+            self.config, settings, length, key=key, usage=self.usage, inputs=inputs, join=join
         )
 
 
 def _between_exchanges(protocol: Protocol) -> optax.GradientTransformation:
-    """Returns what a step runs of a protocol whose exchanges are apart from the steps."""
+    """Returns what a step runs of a protocol whose exchanges run outside the steps."""
     if (correcting := protocol.correcting) is None:
         return optax.identity()
 
@@ -513,6 +510,9 @@ def _widened(made: optax.GradientTransformation) -> Optimizer:
     """Starts the state in the dtypes that steps give it: with 16-bit parameters, they may be wider."""
     made = optax.with_extra_args_support(made)
 
+    def cast_like(old: Array, new: jax.ShapeDtypeStruct) -> Array:
+        return old if jnp.result_type(old) == new.dtype else jnp.asarray(old, new.dtype)
+
     def init(params: PyTree) -> PyTree:
         state = made.init(params)
         if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
@@ -520,13 +520,7 @@ def _widened(made: optax.GradientTransformation) -> Optimizer:
         update = functools.partial(made.update, round=silent_round(1, 1))
         for _ in range(2):  # one part may widen another in the next step
             _, after = jax.eval_shape(update, params, state, params)
-            state = jax.tree.map(
-                lambda old, new: (
-                    old if jnp.result_type(old) == new.dtype else jnp.asarray(old, new.dtype)
-                ),
-                state,
-                after,
-            )
+            state = jax.tree.map(cast_like, state, after)
         return state
 
     return Optimizer(init, made.update)

@@ -29,7 +29,7 @@ def test_each_exchange_takes_effect_once_and_on_time_however_the_workers_change(
         run=lambda replicas, of_step, shares: applied.update({of_step: step}) or replicas,
     )
     setup = SimpleNamespace(
-        program=SimpleNamespace(of_all=lambda tree: tree, for_steps=lambda tree: tree),
+        program=SimpleNamespace(from_steps=lambda tree: tree, for_steps=lambda tree: tree),
         config=SimpleNamespace(communication=SimpleNamespace(overlap=delay)),
     )
     inner = SimpleNamespace(take=lambda carry, block, limit: carry._replace(step=limit))
