@@ -70,7 +70,7 @@ def _form(
     is_first_state = are_states_equal or not setup.config.averages_statistics
     sent = setup.worker_state if common is None else setup.worker_state._replace(params=())
     cost = bytes_of_mean(sent, len(setup.workers), setup.group.size) if setup.group.spans_hosts else 0
-    if may_skip and cost and not setup.bill.can_afford(cost, progress.traffic):
+    if may_skip and cost and not setup.other_bytes.can_afford(cost, progress.traffic):
         return None
     _count_bytes(setup, sent._replace(params=()))
     model_state, weights = state.model_state, setup.mean_weights(progress)
@@ -93,7 +93,7 @@ def _form(
 def _count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None:
     """Counts the bytes of a mean between hosts, given what it reads of one worker's state."""
     if setup.group.spans_hosts:
-        setup.bill.add(bytes_of_mean(sent, len(setup.workers), setup.group.size, is_coded))
+        setup.other_bytes.add(bytes_of_mean(sent, len(setup.workers), setup.group.size, is_coded))
 
 
 def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:

@@ -44,7 +44,8 @@ class Shares:
     @classmethod
     def initial(cls, config: Resolved) -> Shares:
         """Returns those of `--shares`, or equal ones."""
-        return cls(((0, config.communication.shares or (full_share(config),) * config["workers"]),))
+        shares = config.communication.shares or (full_share(config),) * config.training.workers
+        return cls(history=((0, shares),))
 
     @property
     def latest(self) -> np.ndarray:
@@ -131,7 +132,7 @@ class EpochLoss(NamedTuple):
 
     @property
     def means(self) -> dict[str, float]:
-        """Likewise for the measurements."""
+        """The mean of each measurement over workers and steps."""
         return {name: self._mean(sums) for name, sums in (self.measurements or {}).items()}
 
     def _mean(self, sums: tuple[str, ...]) -> float:
@@ -191,7 +192,7 @@ MEAN_SHARE = 0.1
 
 
 @dataclasses.dataclass
-class Bill:
+class OtherBytes:
     """The bytes of evaluations, of checkpoints and of workers that join. All processes count alike.
 
     Attributes:

@@ -20,10 +20,13 @@ from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.trainer.devices.capacity import Memory, on_device
 from gossip_jax.runner.trainer.devices.resident import Indexed
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
-from gossip_jax.runner.trainer.tracing.traces import Keep
+from gossip_jax.runner.trainer.tracing.traces import Cache
 from gossip_jax.runner.trainer.update.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.util import awake, xla
+
+_OVER_INDICES = Indexed(rows=None, indices=0)  # pyright: ignore[reportArgumentType]
+"""The `in_axes` of runs that train together on the same resident examples."""
 
 
 class Compiled(abc.ABC):
@@ -44,10 +47,10 @@ class Compiled(abc.ABC):
         state: WorkerState,
         tally: Tally,
         inputs: Inputs,
-        keep: Keep = lambda name, make: make(),
+        cache: Cache = lambda name, make: make(),
     ):
-        """Compiles for such arguments, or shapes with shardings, unless `keep` has the programs."""
-        self._keep = keep
+        """Compiles the programs for these shapes and shardings, or takes them from the cache."""
+        self._cache = cache
         self._step, self._placement, self._is_group = step, placement, bool(inputs.shared.key.ndim)
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         sharding = inputs.shared.settings["learning_rate"].sharding
@@ -55,7 +58,7 @@ class Compiled(abc.ABC):
         self._has_empty_leaves = any(0 in leaf.shape for leaf in jax.tree.leaves(state))
         self.programs: dict[str, jax.stages.Compiled] = {}
         self._compile_all(state, tally, inputs)
-        self.memory: Memory | None = keep("memory", lambda: self._memory(state, inputs))
+        self.memory: Memory | None = cache("memory", lambda: self._memory(state, inputs))
 
     @abc.abstractmethod
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
@@ -65,14 +68,16 @@ class Compiled(abc.ABC):
     def _launch(
         self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
     ) -> tuple[WorkerState, Tally, int]:
-        """Starts the first of some steps of a block, or more, and says how many. It donates `state`."""
+        """Launches one or more steps, and returns the state, the tally and the number of steps.
+
+        `state` is donated.
+        """
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         assert block.inputs is not None
-        indices = range(
-            carry.step - block.steps.start, min(limit, block.steps.stop) - block.steps.start
-        )
+        first = block.steps.start
+        indices = range(carry.step - first, min(limit, block.steps.stop) - first)
         try:
             state, tally, count = self._launch(
                 carry.state, carry.tally, block.inputs, indices, block.communicates[indices.start]
@@ -115,7 +120,7 @@ class Compiled(abc.ABC):
         """
         placement, first, last = self._placement, [0] * len(stacked), [None] * num_indices
         if self._is_group:
-            axes = (Indexed._make((None, 0)) if isinstance(one, Indexed) else 0 for one in stacked)
+            axes = (_OVER_INDICES if isinstance(one, Indexed) else 0 for one in stacked)
             function = jax.vmap(function, (*axes, OVER_RUNS, *last))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
         held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
@@ -126,7 +131,7 @@ class Compiled(abc.ABC):
 
     def _add(self, name: str, mapped: Mapped, *arguments: PyTree) -> jax.stages.Compiled:
         options = xla.compiler_options(self._placement.devices[0].platform)
-        self.programs[name] = self._keep(name, lambda: mapped.lower(*arguments).compile(options))
+        self.programs[name] = self._cache(name, lambda: mapped.lower(*arguments).compile(options))
         return self.programs[name]
 
     def _run(self, name: str, *arguments: PyTree) -> PyTree:
@@ -134,7 +139,7 @@ class Compiled(abc.ABC):
         return jax.tree.map(self._placed, results) if self._has_empty_leaves else results
 
     def _placed(self, leaf: jax.Array) -> jax.Array:
-        """JAX replicates empty results, but the next program takes them stacked."""
+        """Stacks an empty result as the next program takes it, since JAX replicates those."""
         return leaf if leaf.size else self._placement.scatter(np.empty(leaf.shape, leaf.dtype))
 
     def _memory(self, state: WorkerState, inputs: Inputs) -> Memory | None:
@@ -174,7 +179,7 @@ class Fused(Compiled):
     @property
     @override
     def may_skip(self) -> bool:
-        """All processes must launch a program that holds collectives."""
+        """Whether there is a single process, since all must launch a program with collectives."""
         return not self._placement.has_several_processes
 
 
@@ -183,7 +188,7 @@ class Single(Fused):
 
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
-        self._compile("step", self._step.whole, (state, tally, inputs.batches), inputs.shared, 1)
+        self._compile("step", self._step.take_step, (state, tally, inputs.batches), inputs.shared, 1)
 
     @override
     def _launch(
@@ -210,7 +215,7 @@ class Looped(Fused):
 
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
-        self._compile("steps", self._step.several, (state, tally, inputs.batches), inputs.shared, 2)
+        self._compile("steps", self._step.take_steps, (state, tally, inputs.batches), inputs.shared, 2)
 
     @override
     def _launch(
@@ -241,7 +246,10 @@ class Split(Compiled):
 
     @contextlib.contextmanager
     def observed(self, on_gradient: Callable[[jax.Array], object]) -> Iterator[None]:
-        """Meanwhile passes on each step's loss, which is ready when the step's gradient is."""
+        """Calls `on_gradient` with each step's loss while the context is open.
+
+        The loss is ready when the step's gradient is.
+        """
         self._on_gradient = on_gradient
         try:
             yield

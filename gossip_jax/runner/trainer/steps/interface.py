@@ -22,7 +22,7 @@ class Carry(NamedTuple):
     step: int  # the number of steps that have been started
     shares: Shares | None = None  # see `Progress`
     exchange: exchange_state.ExchangeState = None  # likewise
-    exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran apart from them
+    exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran separately
 
 
 class Inputs(NamedTuple):
@@ -30,6 +30,14 @@ class Inputs(NamedTuple):
 
     batches: PyTree  # [W, K, B, ...], or `Indexed`
     shared: Shared
+
+
+class BlockLayout(NamedTuple):
+    """The size of the blocks, and where their examples are."""
+
+    max_steps: int
+    max_bytes: int  # that are sent for one worker, unless a single step needs more
+    is_resident: bool = False  # whether the shards stay on the devices, and blocks hold indices
 
 
 class Block(NamedTuple):
