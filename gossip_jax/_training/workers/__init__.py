@@ -380,7 +380,7 @@ class Placement:
     def gather(self, tree: Any) -> Any:
         """Copies stacked values to the host of every process, as NumPy arrays [W, ...]."""
         if not self.has_several_processes:
-            return jax.device_get(jax.tree.map(_alias, tree))
+            return jax.device_get(jax.tree.map(_to_fetch, tree))
 
         def rows(bucket: list[jax.Array]) -> np.ndarray:
             return jax.device_get(self.share(_join_rows(bucket) if len(bucket) > 1 else bucket[0]))
@@ -418,13 +418,20 @@ def _copies(leaves: list[Any], number: int) -> list[Any]:
     return [jnp.broadcast_to(leaf, (number, *jnp.shape(leaf))) for leaf in leaves]
 
 
-def _alias(leaf: Any) -> Any:
-    """A new array on the same buffers. JAX caches an array's host copy for as long as it lives."""
+def _to_fetch(leaf: Any) -> Any:
+    """Returns the same values for `jax.device_get`, which keeps its copy as long as an array lives."""
     if not isinstance(leaf, jax.Array):
         return leaf
-    # In jax 0.10.1, `addressable_shards` would put the array into a reference cycle.
-    parts = [*map(leaf.addressable_data, range(len(leaf.sharding.addressable_devices)))]
-    return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, parts)
+    places = leaf.sharding.addressable_devices_indices_map(leaf.shape)
+    # `addressable_shards` would put the array into a reference cycle.
+    parts = [*map(leaf.addressable_data, range(len(places)))]
+    is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+    if is_key or len(parts) == 1 or next(iter(places)).platform != "cpu":
+        return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, parts)
+    joined = np.empty(leaf.shape, leaf.dtype)  # JAX would pass each shard to a thread, and wait for it
+    for place, part in zip(places.values(), parts, strict=True):
+        joined[place] = part
+    return joined
 
 
 def _put_local_shards(leaf: Any, sharding: NamedSharding) -> Any:

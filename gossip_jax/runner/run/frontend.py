@@ -30,6 +30,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_it
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.compilation import ahead
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.profiling import profile
@@ -211,17 +212,20 @@ def prepare(
         log.info(layout.describe(setup.program.placement, group))
     for line in factory_arguments.describe(setup.config):
         log.info(line)
-    for warning in (
-        *(factory_arguments.warnings(setup.config) if is_new else ()),
-        *advice.warnings(setup),
-    ):
-        log.warning(warning)
-    # The previous first process may be about to exit, or hang for good.
-    if directory.writes and not held.enter_context(lock_directory(out, patience=group.lock_timeout)):
-        log.warning(f"a process that was lost still holds {out}")
-    if is_new:
-        directory.make()
-    return Run.open(setup, directory, flags)
+    with ahead.compiling(setup):
+        for warning in (
+            *(factory_arguments.warnings(setup.config) if is_new else ()),
+            *advice.warnings(setup),
+        ):
+            log.warning(warning)
+        # The previous first process may be about to exit, or hang for good.
+        if directory.writes and not held.enter_context(
+            lock_directory(out, patience=group.lock_timeout)
+        ):
+            log.warning(f"a process that was lost still holds {out}")
+        if is_new:
+            directory.make()
+        return Run.open(setup, directory, flags)
 
 
 def _begun(out: Path, group: ProcessGroup) -> dict[str, Any] | None:

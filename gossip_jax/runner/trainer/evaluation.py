@@ -106,6 +106,7 @@ def measure(
         speed=_speed(setup, progress, scored),
     )
     # Forming the mean again is costly across processes. In a single one, its memory counts for more.
+    is_last = progress.epoch == setup.config.training.epochs
     holds_mean = setup.program.placement.has_several_processes or is_last
     progress = progress._replace(mean=mean if holds_mean else None, scores=None if reported else scored)
     return Epoch(progress._replace(metrics=measured), measured)

@@ -77,7 +77,7 @@ def _form(
     weights = None if weights is None else weights[progress.workers]
     if placement.has_several_processes:  # in a few messages, however many leaves it has
         model_state = placement.gather(model_state)
-    if is_first_state:
+    if is_first_state or not jax.tree.leaves(model_state):
         model_state = row_of(setup, model_state, rows[0])
     else:
         model_state = metrics.mean_replica(select(model_state, rows), weights)
@@ -145,11 +145,10 @@ def _exact_mean(
     setup: Setup, stacked: list[Array], weights: np.ndarray | None
 ) -> tuple[list[Array], float]:
     """Returns the mean of stacked arrays, and their consensus distance."""
-    placement, both = setup.program.placement, _mean_and_distance
+    placement = setup.program.placement
     # Across processes, the metrics join arrays into few messages, for which they must not be traced.
-    if not placement.has_several_processes:
-        both = setup.program.jit(both, static_argnums=2)
-    mean, distance = both(stacked, weights, setup.group.spans_hosts or weights is not None)
+    measure = _mean_and_distance if placement.has_several_processes else _in_one_program
+    mean, distance = measure(stacked, weights, setup.group.spans_hosts or weights is not None)
     return _placed(setup, placement, mean), float(distance)
 
 
@@ -158,6 +157,9 @@ def _mean_and_distance(
 ) -> tuple[list[Array], Array]:
     mean = jax.block_until_ready(metrics.mean_replica(stacked, weights))
     return mean, metrics.consensus_distance(stacked, mean if reuses_mean else None)
+
+
+_in_one_program = jax.jit(_mean_and_distance, static_argnums=2)
 
 
 def _coded_mean(

@@ -75,15 +75,15 @@ def draw(setup: Setup, first_step: int, num_steps: int, p: float | None = None) 
     return _draw_each([setup], first_step, num_steps, p)[0]
 
 
-def form_of_rounds(setup: Setup) -> Hashable:
+def signature_of_rounds(setup: Setup) -> Hashable:
     """Returns all that a program knows of a run's rounds when it is compiled."""
     if not setup.config.spec.needs_schedule:
         return None
-    return _form(_schedule_of(setup, np.arange(1), None)[0])
+    return _signature(_schedule_of(setup, np.arange(1), None)[0])
 
 
 @functools.lru_cache(maxsize=8)
-def _form(schedule: gj.CommunicationSchedule) -> Hashable:
+def _signature(schedule: gj.CommunicationSchedule) -> Hashable:
     return signature(jax.eval_shape(lambda: schedule(keys.run_key(0), 1)))
 
 
@@ -121,13 +121,13 @@ def _schedule_of(
     setup: Setup, steps: np.ndarray, p: float | None
 ) -> tuple[gj.CommunicationSchedule, np.ndarray | None]:
     """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
-    config = setup.config
+    config, own_p = setup.config, setup.config.communication.p
     each = setup.control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
-    if config["peers"] not in ("uniform", "pairing"):
+    if config.communication.peers not in ("uniform", "pairing"):
         return setup.draw, each
     # One program serves every p and every period. Only at 1 may `pairing` take other routes.
-    schedule = config.schedule(1.0 if each is None and config["p"] == 1 else 0.5, 1)
-    each = np.where(steps % setup.draw.period, 0, config["p"] if each is None else each)
+    schedule = config.schedule(1.0 if each is None and own_p == 1 else 0.5, 1)
+    each = np.where(steps % setup.draw.period, 0, cast(float, own_p) if each is None else each)
     return schedule, each.astype(np.float32)
 
 
@@ -138,7 +138,7 @@ def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
         try:
             gj.Round(peer, rounds.step, rounds.graph)
         except ValueError as error:
-            raise ValueError(f"{flag('peers', config['peers'])}: {error}") from error
+            raise ValueError(f"{flag('peers', config.communication.peers)}: {error}") from error
 
 
 @functools.lru_cache(maxsize=8)
@@ -165,7 +165,7 @@ def of_next_epoch(
     began, length, last = setup.steps_after(epoch - 1), setup.steps_after(1), setup.steps_after(epoch)
     first = began
     if config.is_controlled:  # the p of later steps is not decided yet
-        first, length = setup.steps_done(runs[0]), min(length, config["control_every"])
+        first, length = setup.steps_done(runs[0]), min(length, config.communication.control_every)
         last = int(min(last, setup.control.next_decision(first)))
     for setup, progress, rounds in zip(
         setups, runs, _draw_each(setups, first, 1 + length), strict=True
@@ -231,13 +231,14 @@ def _varying(setup: Setup, progress: Progress, steps: np.ndarray) -> dict[str, n
     if "gain" not in config.spec.traced:
         return found
     if (value := config["gain"]) is None:
-        p = control.at("p", steps)
-        value = gain.derive(
-            config, config["p"] if p is None else p, config["alpha"] if alpha is None else alpha
-        )
+        if (p := control.at("p", steps)) is None:
+            p = cast(float, config.communication.p)
+        value = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
     # Contacts with lost and isolated workers are dropped, so the others exchange less often.
     gone = (steps[:, None] >= [*progress.isolated.values()]).sum(axis=1)
-    return found | {"gain": (value * (1 - gone / max(config["workers"] - 1, 1))).astype(np.float32)}
+    return found | {
+        "gain": (value * (1 - gone / max(config.training.workers - 1, 1))).astype(np.float32)
+    }
 
 
 def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:

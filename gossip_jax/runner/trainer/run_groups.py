@@ -32,7 +32,7 @@ from gossip_jax.runner.util import xla
 
 _MAY_DIFFER = {
     *("seed", "shards", "dirichlet_alpha", "init_from", "origin", "on_nan", "derived_defaults"),
-    *("p", "alpha", "period", "peers", "graph", "routes"),  # as far as the rounds keep their form
+    *("p", "alpha", "period", "peers", "graph", "routes"),  # as far as the rounds keep their signature
     *("momentum", "optimizer_args"),  # as far as the program stays the same
 }
 _MOST_BY_DEFAULT = 64  # larger groups would keep a first result waiting for little gain
@@ -46,8 +46,8 @@ def kind_of(setup: Setup) -> Hashable | None:
         return None
     free = _MAY_DIFFER | config.traced.keys()
     settings = {name: value for name, value in config.settings().items() if name not in free}
-    shapes = plan.form_of_rounds(setup), signature(setup.batches.batch)
-    averaged = config["share_statistics"] and config["period"]  # the host times that for all runs
+    shapes = plan.signature_of_rounds(setup), signature(setup.batches.batch)
+    averaged = config.communication.share_statistics and config["period"]  # timed for all runs alike
     sizes = setup.updates_per_epoch, data.number_of(setup.validation)
     program = config.compiled(), setup.program.step.usage._replace(code=())
     return config.source, program, repr(settings), shapes, sizes, averaged, config.varies("alpha")
@@ -59,7 +59,7 @@ def default_size(setup: Setup) -> int:
     Code on the host may keep a state from call to call, so runs with a stream, a source or a controller
     of the user's train alone.
     """
-    if not setup.batches.is_in_memory or setup.config["controller"] is not None:
+    if not setup.batches.is_in_memory or setup.config.communication.controller is not None:
         return 1
     count = setup.program.workload(setup.batches.batch).workers_at_once
     return min(max(count // setup.program.placement.workers_per_device, 1), _MOST_BY_DEFAULT)

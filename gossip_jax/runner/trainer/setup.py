@@ -326,7 +326,7 @@ def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
 
 def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:
     """Returns the arguments of `Program.init`, on the devices."""
-    return setup.program.placement.share((keys.derive(setup.key, Purpose.INITIALISE), setup.traced))
+    return setup.program.placement.share((setup.key, setup.traced))
 
 
 def infinite(setup: Setup) -> measurements.Infinite:

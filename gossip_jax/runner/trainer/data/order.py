@@ -1,5 +1,6 @@
 """The order in which each worker reads the examples of its shard."""
 
+import copy
 from collections.abc import Iterable
 
 import numpy as np
@@ -44,6 +45,12 @@ class Order:
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
         self._epochs: dict[int, tuple[int, np.ndarray]] = {}  # each worker's latest, and its places
         self._passes: dict[int, tuple[int, np.ndarray]] = {}  # likewise
+
+    def copy(self) -> Order:
+        """Returns the same order, for use in another thread."""
+        other = copy.copy(self)
+        other._epochs, other._passes = {}, {}
+        return other
 
     def epoch_of(self, step: int) -> int:
         """Returns the epoch of a step, counted from 1."""

@@ -12,6 +12,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, TrainingConfig, own
 from gossip_jax.runner.config.config import FIELDS
@@ -186,7 +187,7 @@ class Program:
         return self._code, self.gradient(batch).code, *counts
 
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
-        """Returns the stacked initial state of all workers."""
+        """Returns the stacked initial state of all workers, given the run's key."""
         model = self.init_model(key, traced)
         init = compiled_once(self.cache, ("state", self._code), self._init, *model, traced)
         return init(*model, traced)
@@ -195,7 +196,8 @@ class Program:
         """Returns the stacked initial parameters and model state, without the optimizer's state."""
         trace, learner = self.initial_model, self.learner
 
-        def init(constants: list[Array] | None, frozen: PyTree, key: Array) -> Model:
+        def init(constants: list[Array] | None, frozen: PyTree, run_key: Array) -> Model:
+            key = keys.derive(run_key, Purpose.INITIALISE)
             if constants is None:
                 return learner(frozen).init(key)
             return trace(frozen, key, constants=constants)
@@ -242,7 +244,7 @@ class Program:
 
         @retracing.anew()
         def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
-            model = self.learner(traced.get(FROZEN)).init(key)
+            model = self.learner(traced.get(FROZEN)).init(keys.derive(key, Purpose.INITIALISE))
             return measurements.infinities(self.step.init(*model, traced))
 
         if self._infinite is None:

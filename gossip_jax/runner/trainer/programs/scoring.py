@@ -129,10 +129,10 @@ class Scorer:
         frozen: PyTree,
         model: Model,
         metrics: Sequence[Metric],
-        keep: Cache,
+        cache: Cache,
     ):
         """`local` holds this process's workers and `frozen`. `model` has the shapes of a replica."""
-        self._traces, self._model, self._keep, learner = traces, model, keep, traces.learner
+        self._traces, self._model, self._cache, learner = traces, model, cache, traces.learner
         self._rows, self._frozen, self.metrics = local.workers_per_device, frozen, metrics
         self._learner, self.workers = learner(frozen), local
         self._devices = dataclasses.replace(local, num_workers=len(local.devices))
@@ -202,7 +202,7 @@ class Scorer:
     def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
         """Like `of_one` on a batch, with a bound on the rounding error in place of each score."""
         trace = self._traces("score", self._frozen, *self._model, batch)
-        errors = self._keep(
+        errors = self._cache(
             ("rounding", trace.code), lambda: jax.jit(functools.partial(rounding_bounds.errors, trace))
         )
         frozen, model = (layout.on_local_worker(self._devices, one) for one in (self._frozen, model))
@@ -214,7 +214,7 @@ class Scorer:
         """Compiles, and returns a device's memory for the first batch, and its length."""
         batch = data.read(data.take(examples, slice(self._batch_size(data.number_of(examples)))))
         key = "memory", self._code(batch)
-        temporary = self._keep(key, functools.partial(self._temporary_bytes, batch))
+        temporary = self._cache(key, functools.partial(self._temporary_bytes, batch))
         return temporary + capacity.num_bytes(batch), data.number_of(batch)
 
     def _temporary_bytes(self, batch: PyTree) -> int:
@@ -271,7 +271,7 @@ class Scorer:
         return self._copy(layout.for_all_workers(self._devices, model))
 
     def _program(self, models: Model, batches: PyTree, batch: PyTree) -> jax.stages.Compiled:
-        return compiled_once(self._keep, self._code(batch), self._score, models, batches, self._frozen)
+        return compiled_once(self._cache, self._code(batch), self._score, models, batches, self._frozen)
 
     def _code(self, batch: PyTree) -> Hashable:
         scores = self._traces("score", self._frozen, *self._model, batch)

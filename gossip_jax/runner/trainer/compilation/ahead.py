@@ -1,0 +1,45 @@
+"""Compiles a run's small programs in a second thread, while its state is initialised or read.
+
+The thread calls the functions that the loop will call, and discards their results and their errors.
+So it can only fill caches, and a run is the same without it.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import jax
+
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.data.order import Order
+from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.setup import Setup
+
+
+@contextlib.contextmanager
+def compiling(setup: Setup) -> Iterator[None]:
+    """Compiles the programs that draw rounds, shuffle and score. The context's end waits for that."""
+    # Two large compilations at once would raise the peak of memory, and delay a stop or an error.
+    is_small = not setup.is_large and setup.program.frozen is None
+    with ThreadPoolExecutor(1) as thread:
+        if is_small and not setup.config.asynchrony.asynchronous:
+            thread.submit(_compile, setup, setup.batches.order.copy(), jax.config.values)
+        yield
+
+
+def _compile(setup: Setup, order: Order, settings: dict[str, Any]) -> None:
+    """Calls no schedule or source of a user, which may expect to run in the caller's thread."""
+    if jax.config.values != settings:  # the caller is in a context of JAX, which holds for its thread
+        return
+    config, program = setup.config, setup.program
+    if not (config.has_own_peers or config.varies("p")):
+        plan.draw(setup, first_step=0, num_steps=1)
+    if setup.batches.is_in_memory:
+        order.shuffle(setup.local_workers, epoch=1)
+    for examples in (setup.validation, setup.test):
+        if not isinstance(examples, data.LazyExamples):
+            batches = scoring.batches_of(program.learner(program.frozen), examples)
+            for batch in (batches[0], batches[-1]):
+                program.scorer.activation_bytes(batch)
