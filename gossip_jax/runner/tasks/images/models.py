@@ -7,16 +7,14 @@ A model computes in the dtype of its input. Its parameters and the statistics of
 """
 
 import functools
-import math
 from collections.abc import Callable
 
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
-from jax import Array, lax
+from jax import Array
 from jax.nn.initializers import Initializer
 
-from gossip_jax._base.axis import is_on_cpu
 from gossip_jax._base.wire import at_least_float32
 from gossip_jax.runner.tasks.images.convolution import convolve
 from gossip_jax.runner.tasks.images.dense import multiply
@@ -25,9 +23,6 @@ _GROUPS = 32
 
 _he_normal = nn.initializers.variance_scaling(2.0, "fan_in", "normal")
 _uniform_by_fan_in = nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform")  # ±1/√fan_in
-
-_MOMENTUM, _EPSILON = 0.9, 1e-5
-_Arrays = tuple[Array, ...]
 
 
 class MLP(nn.Module):
@@ -151,11 +146,7 @@ class EvoNormS0(nn.Module):
 
 def _normed_relu(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
     """A new batch norm and ReLU. Unlike in PyTorch, the running variance has no factor n / (n - 1)."""
-    if train and is_on_cpu() and x.dtype != jnp.bfloat16:
-        return nn.relu(BatchNorm(scale_init)(x))
-    norm = nn.BatchNorm(
-        not train, momentum=_MOMENTUM, epsilon=_EPSILON, dtype=x.dtype, scale_init=scale_init
-    )
+    norm = nn.BatchNorm(not train, momentum=0.9, epsilon=1e-5, dtype=x.dtype, scale_init=scale_init)
     return nn.relu(norm(x))
 
 
@@ -237,57 +228,3 @@ _IMAGE_MODELS = {
 def make_model(name: str, num_classes: int, width: int, dropout: float = MLP.dropout) -> nn.Module:
     """Returns a model by its value of `--model`. Only the MLP uses `width` and `dropout`."""
     return MLP(num_classes, width, dropout) if name == "mlp" else _IMAGE_MODELS[name](num_classes)
-
-
-class BatchNorm(nn.Module):
-    """`flax.linen.BatchNorm` in training. The same name gives its variables the same paths.
-
-    XLA's CPU backend does not vectorise a sum over leading axes. Here each such sum, also in the
-    gradient, is a product with a vector of ones, which takes a seventh of the time.
-    """
-
-    scale_init: Initializer = nn.initializers.ones
-
-    @nn.compact
-    def __call__(self, x: Array) -> Array:
-        """Maps [..., channels] to the same shape, and updates the running statistics."""
-        shape = x.shape[-1:]
-        scale = self.param("scale", self.scale_init, shape)
-        bias = self.param("bias", nn.initializers.zeros, shape)
-        running_mean = self.variable("batch_stats", "mean", jnp.zeros, shape)
-        running_var = self.variable("batch_stats", "var", jnp.ones, shape)
-        rows, mean, var = _normalised(x.reshape(-1, *shape), scale, bias)
-        if not self.is_initializing():
-            for running, new in ((running_mean, mean), (running_var, var)):
-                running.value = _MOMENTUM * running.value + (1 - _MOMENTUM) * lax.stop_gradient(new)
-        return rows.reshape(x.shape)
-
-
-def _column_means(rows: Array) -> Array:
-    """Adds a few slices first, so that XLA need not write out the expression that gives the rows."""
-    first, *others = jnp.unstack(rows.reshape(-1, math.gcd(len(rows), 8), rows.shape[1]), axis=1)
-    return jnp.ones(len(first), rows.dtype) @ sum(others, first) / len(rows)
-
-
-def _norm_forward(rows: Array, scale: Array, bias: Array) -> tuple[_Arrays, _Arrays]:
-    mean = _column_means(rows)
-    var = jnp.maximum(_column_means(jnp.square(rows)) - jnp.square(mean), 0)
-    factor = scale * lax.rsqrt(var + _EPSILON)
-    return (rows * factor[None] + (bias - mean * factor)[None], mean, var), (rows, scale, mean, var)
-
-
-def _norm_backward(residuals: _Arrays, cotangents: _Arrays) -> _Arrays:
-    (rows, scale, mean, var), cotangent = residuals, cotangents[0]
-    inverse, centred = lax.rsqrt(var + _EPSILON), rows - mean[None]
-    shift, slope = _column_means(cotangent), _column_means(cotangent * centred) * inverse
-    of_rows = (scale * inverse)[None] * (cotangent - shift[None] - centred * (slope * inverse)[None])
-    return of_rows, len(rows) * slope, len(rows) * shift
-
-
-@jax.custom_vjp
-def _normalised(rows: Array, scale: Array, bias: Array) -> _Arrays:
-    """Returns the normalised rows; and their mean and variance, which have no gradient."""
-    return _norm_forward(rows, scale, bias)[0]
-
-
-_normalised.defvjp(_norm_forward, _norm_backward)
