@@ -220,8 +220,8 @@ def with_gpus_that_cannot_be_divided(file, out):
     table(file, out, "--rows", "A", "--seeds", "1", "--epochs", "1", "--jobs", "auto")
 
 
-def test_auto_falls_back_to_one_job(file, fork, tmp_path):
+def test_gpus_that_cannot_be_divided_are_an_error(file, fork, tmp_path):
     command = fork(with_gpus_that_cannot_be_divided, file, tmp_path)
-    assert command.wait() == 0, command.output
-    assert "trying all 2 GPU devices" in command.output
-    assert len(all_figures(tmp_path)) == 3
+    assert command.wait() == 2, command.output
+    assert "error: a job should have 1 GPU device" in command.output
+    assert not all_figures(tmp_path)

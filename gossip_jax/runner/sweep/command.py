@@ -8,12 +8,13 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
 
 from rich.console import Console
 
 from gossip_jax.runner.run.display import cell_of, has_bars
-from gossip_jax.runner.sweep.devices import Devices, Needs, footprint
+from gossip_jax.runner.sweep.devices import Devices, Needs, Share, footprint
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import (
     RESUME_HINT,
@@ -65,8 +66,8 @@ def train(
         options.prepare(max_workers)
         return make_plan()
 
-    if options.num_jobs != 1 and (divisions := _divisions(options, start)):
-        outlook = _train_in_jobs(options, max_workers, make_plan, divisions, console, deadline)
+    if options.num_jobs != 1 and len(shares := _shares(options, start)) > 1:
+        outlook = _train_in_jobs(options, max_workers, make_plan, shares, console, deadline)
     else:
         plan = start()
         with Interrupts(console, resume, is_call) as interrupts:
@@ -106,11 +107,8 @@ def train_here(
     return outlook
 
 
-def _divisions(options: SweepOptions, start: Callable[[], Plan]) -> list[list[Job]]:
-    """Returns the ways to divide the devices, to be tried in turn; none for one job in this process.
-
-    With `auto`, several jobs that fail give way to one with all devices. A single job on several
-    accelerators gives way to one on each half, since one of the halves may be healthy.
+def _shares(options: SweepOptions, start: Callable[[], Plan]) -> list[Share]:
+    """Returns the devices of each job. With fewer than two jobs, this process trains alone.
 
     Args:
       options: the command's flags.
@@ -119,7 +117,6 @@ def _divisions(options: SweepOptions, start: Callable[[], Plan]) -> list[list[Jo
     Raises:
       ValueError, Failed: the input is bad.
     """
-    is_auto = options.num_jobs == "auto"
 
     def survey() -> tuple[Devices, Needs] | Failure:
         try:
@@ -135,19 +132,14 @@ def _divisions(options: SweepOptions, start: Callable[[], Plan]) -> list[list[Jo
     except children.ChildEndedError as error:
         found = Failure("", (), str(error), exit_code(error.code or 1))
     if isinstance(found, Failure):
-        if not is_auto or found.is_final:
+        if options.num_jobs != "auto" or found.is_final:
             raise Failed([found])
         log.warning(f"{flag('jobs', 'auto')} takes one job: {found.cause}")
         return []
     devices, needs = found
     shares = devices.divide(options.num_jobs, needs)
-    jobs, whole = [*map(Job, shares)], [*map(Job, devices.divide(1, needs))]
     log.info(f"jobs on the {devices}: {'; '.join(share.name for share in shares)}")
-    if len(jobs) > 1:
-        return [jobs, whole] if is_auto else [jobs]
-    if is_auto and devices.platform != "cpu" and devices.chips > 1 and needs.runs:
-        return [whole, [*map(Job, devices.divide(2, needs._replace(runs=2)))], whole]
-    return []
+    return shares
 
 
 def _needs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
@@ -165,13 +157,13 @@ def _train_in_jobs(
     options: SweepOptions,
     max_workers: int,
     make_plan: Callable[[], Plan],
-    divisions: Sequence[Sequence[Job]],
+    shares: Sequence[Share],
     console: Console,
     deadline: float,
 ) -> Outlook:
     command, draws_bars = secrets.token_hex(8), has_bars(console)  # a job's output is a pipe
 
-    def work(job: Job, send: Report) -> None:
+    def work(job: Job, skipped: Collection[Path], send: Report) -> None:
         os.environ.update(job.share.variables)
         own, quiet = make_console(), Console(quiet=True, force_terminal=False)
         try:
@@ -193,20 +185,13 @@ def _train_in_jobs(
 
         with Interrupts(quiet, RESUME_HINT) as interrupts:
             shown = quiet if draws_bars else own
-            of_job = command, job.skipped, max(map(len, divisions))
             wanted = dataclasses.replace(options, runs_at_once=1) if job.trains_one_by_one else options
-            Sweep(plan, wanted, shown, report, deadline, should_stop, *of_job).run()
+            Sweep(
+                plan, wanted, shown, report, deadline, should_stop, command, skipped, len(shares)
+            ).run()
 
     outlook = Outlook()
-    pool = Pool(work, outlook, console, deadline)
-    pool.run(divisions[0], has_alternative=len(divisions) > 1)
-    for number, jobs in enumerate(divisions[1:], 2):
-        is_spent = jobs[0].is_done or jobs[0].is_retired or time.monotonic() >= deadline
-        if is_spent or all(failure.is_final for failure in outlook.failures):
-            break
-        names = " and ".join(job.share.name for job in jobs)
-        log.info(f"{flag('jobs', 'auto')}: after these failures, trying {names}")
-        pool.run(jobs, has_alternative=number < len(divisions))
+    Pool(work, [*map(Job, shares)], outlook, console, deadline).run()
     outlook.look_for_records(asks_server=True)
     if stopped := [one for one in outlook.failures if not one.runs and one.is_final]:
         raise Failed(stopped)

@@ -181,16 +181,6 @@ class Outlook:
         unresolved = {id(one) for record, one in last.items() if record not in self._recovered}
         return [one for one in self._failures if id(one) in unresolved or not one.runs]
 
-    @property
-    def hopeless(self) -> set[Path]:
-        """The records of the runs that would fail on any device."""
-        return {run.record for one in self._failures if one.is_final for run in one.runs}
-
-    def excuse(self, failures: Sequence[Failure]) -> None:
-        """Forgets failures that were not those of their runs."""
-        excused = {*map(id, failures)}
-        self._failures = [one for one in self._failures if id(one) not in excused]
-
     def require_success(self) -> None:
         """Raises Failed if there are `failures`."""
         if failures := self.failures:

@@ -3,9 +3,9 @@
 The processes divide the runs by claims, as separate commands do. They are forked, which saves their
 imports, so the parent must have no JAX backend and no thread.
 
-An error does not tell whether the run or the device has caused it. So every job may try a failed run
-once, and a job is retired only when others have finished runs that failed in it. Until that is
-known, a job that keeps failing rests. All take the runs in one order, so its failed runs come next.
+An error does not tell whether the run or the device has caused it. So a job ends after three failures
+in a row, and a broken device cannot fail a whole table. The last job continues, so that broken runs
+cannot keep the others from training.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from multiprocessing.connection import wait
 from multiprocessing.context import ForkProcess
 from pathlib import Path
@@ -42,10 +42,9 @@ from gossip_jax.runner.util.interrupts import SAVING, Interrupted, StopRequest, 
 from gossip_jax.runner.util.messages import log, progress, redirected
 
 FAILURES_IN_A_ROW = 3
-"""After so many, a job rests."""
+"""After so many, a job ends."""
 
 POLL_INTERVAL = 0.1  # seconds
-_PROOFS = 2  # of its failed runs that others must finish; with one, it may have been chance
 
 
 @dataclasses.dataclass(eq=False)
@@ -54,55 +53,24 @@ class Job:
 
     Attributes:
       share: the devices.
-      skipped: the records of the runs that it does not try again.
-      streak: its failures since it last finished a run.
-      is_done: whether it has seen all runs end, or the deadline pass.
-      is_retired: whether it gets no more runs.
+      failures: its failures since it last finished a run.
+      has_failed: whether its present process has reported a failure in training.
       trains_one_by_one: whether a process has died in a group, so that no run could be blamed.
     """
 
     share: Share
-    skipped: set[Path] = dataclasses.field(default_factory=set)
-    streak: list[Failure] = dataclasses.field(default_factory=list)
-    is_done: bool = False
-    is_retired: bool = False
+    failures: list[Failure] = dataclasses.field(default_factory=list)
+    has_failed: bool = False
     trains_one_by_one: bool = False
-    _died_in: set[Path] = dataclasses.field(default_factory=set)
-
-    def note_death(self, failure: Failure) -> None:
-        """Notes that its process was killed. That may be chance, so it tries those runs once more."""
-        records = {run.record for run in failure.runs}
-        if records & self._died_in:
-            self.skipped |= records
-        else:
-            self._died_in |= records
-            self.streak.append(failure)
-
-    @property
-    def must_rest(self) -> bool:
-        """Whether its last failure has completed another series."""
-        return bool(self.streak) and len(self.streak) % FAILURES_IN_A_ROW == 0
-
-    @property
-    def is_at_fault(self) -> bool:
-        """Whether it keeps failing, before any run or in runs that others can finish."""
-        if sum(not one.runs for one in self.streak) >= FAILURES_IN_A_ROW:
-            return True
-        proofs = sum(any(run.has_record for run in one.runs) for one in self.streak)
-        return len(self.streak) >= FAILURES_IN_A_ROW and proofs >= _PROOFS
-
-    def is_cleared_by(self, jobs: Sequence[Job]) -> bool:
-        """Returns whether all runs of its last series have finished, or failed in other jobs too."""
-        series = self.streak[-FAILURES_IN_A_ROW:]
-        in_doubt = {run.record for one in series for run in one.runs if not run.has_record}
-        return in_doubt <= {path for job in jobs if job is not self for path in job.skipped}
 
 
 class Pool:
     """Keeps a process running for each job, shows their runs, and passes signals on.
 
     Args:
-      work: the function of a job's process, which reports events. It returns once a run has failed.
+      work: the function of a job's process. It gets the job, the records of the runs to leave out, and
+        a function for its events. It returns once a run has failed.
+      jobs: on separate devices.
       outlook: gets all events.
       console: shows them.
       deadline: a time of `time.monotonic`, after which no process starts.
@@ -110,45 +78,36 @@ class Pool:
 
     def __init__(
         self,
-        work: Callable[[Job, Report], object],
+        work: Callable[[Job, Collection[Path], Report], object],
+        jobs: Sequence[Job],
         outlook: Outlook,
         console: Console,
         deadline: float,
     ):
         self._work, self._outlook, self._console, self._deadline = work, outlook, console, deadline
         self._request, self._signals, self._said = StopRequest(), list[int](), set[str]()
-        self._jobs: Sequence[Job] = ()
-        self._running: dict[Job, Process] = {}
-        self._has_failed: set[Job] = set()  # in its present process
-        self._has_finished_a_run = False
-        self._stopped: list[tuple[Job, Failure]] = []  # the failures without runs
+        self._jobs, self._running = jobs, dict[Job, Process]()
+        self._skipped: set[Path] = set()  # the records of the runs that no new process tries
+        self._killed: set[Path] = set()  # of those whose process has died once
+        self._ended: dict[Job, Failure] = {}  # the jobs that get no more runs, with the reason
+        self._is_done = False  # whether a job has seen all runs end, or the deadline pass
 
-    def run(self, jobs: Sequence[Job], has_alternative: bool) -> None:
-        """Returns when each job is done or retired.
-
-        Args:
-          jobs: on separate devices.
-          has_alternative: whether the caller can divide the devices in another way. If so, this also
-            returns when a single job rests, or when all rest before any has finished a run.
+    def run(self) -> None:
+        """Returns when all jobs have ended.
 
         Raises:
           Interrupted: a signal arrived, and all have saved their runs.
           Failed: a second one arrived.
         """
-        self._jobs, self._has_finished_a_run = jobs, False
-        self._outlook.excuse([failure for _, failure in self._stopped])
-        self._stopped = []
         with children.noting_signals(self._signals), RunsProgress(self._console) as shown:
             try:
-                for job in jobs:
+                for job in self._jobs:
                     self._start(job)
                 while self._running:
                     wait([pipe for one in self._running.values() for pipe in one.pipes], POLL_INTERVAL)
                     self._pass_signals_on()
                     for job in [*self._running]:
                         self._follow(job)
-                    gives_way = has_alternative and (len(jobs) == 1 or not self._has_finished_a_run)
-                    self._judge_idle_jobs(gives_way)
                     training = [one for _, one in sorted(self._outlook.training.items())]
                     shown.show([(one.label, one.status) for one in training], self._outlook.summary)
             finally:
@@ -156,25 +115,19 @@ class Pool:
                     process.close()
         if self._request.signal:
             raise Interrupted(self._request.signal, RESUME_HINT)
-        if any(job.is_done for job in jobs):  # so the others have failed for reasons of their own
-            self._outlook.excuse([failure for _, failure in self._stopped])
-            for job, failure in self._stopped:
-                if job.is_retired:
-                    self._say_retired(job, failure)
+        for job, failure in self._ended.items():
+            if failure.is_final and self._is_done:
+                self._say_ended(job, failure)
+            elif not (failure.runs or self._is_done):  # no other job has done its work
+                self._outlook.add(failure)
 
     def _start(self, job: Job) -> None:
-        if job.is_done or job.is_retired or self._request.signal:
-            return
-        if job.streak and time.monotonic() >= self._deadline:
-            job.is_done = True
-            return
-        job.skipped |= self._outlook.hopeless
-        self._has_failed.discard(job)
-        self._running[job] = Process(functools.partial(self._work, job))
+        job.has_failed = False
+        self._running[job] = Process(functools.partial(self._work, job, self._skipped))
         self._outlook.processes = len(self._running)
 
     def _follow(self, job: Job) -> None:
-        """Takes a process's events. If it has ended, its job is done, starts again or rests."""
+        """Takes a process's events. If it has ended, its job ends too or starts another."""
         process, number = self._running[job], self._jobs.index(job)
         code = process.exitcode  # before the pipes are read, so that nothing is missed
         for event in process.read():
@@ -184,22 +137,17 @@ class Pool:
         self._running.pop(job).close()
         training = self._outlook.training.get(number)
         self._outlook.add(Ended(), number)
-        if self._request.signal or job.is_retired:
+        if self._request.signal or job in self._ended:
             return
-        if job not in self._has_failed and (code != 0 or training is not None):
+        if not job.has_failed:
+            if code == 0 and training is None:
+                self._is_done = True
+                return
             label, runs, _ = training or ("", (), None)
-            failure = Failure(label, runs, f"its process {children.how_it_ended(code)}", 1)
-            if len(runs) > 1:
-                job.trains_one_by_one = True
-                self._say(f"{failure.warning(job.share.name)}; now training one run at a time there")
-            else:
-                job.note_death(failure)
-                self._report(job, failure)
-            if not runs:
-                self._say(f"warning: {job.share.name}: {failure.cause}")
-        elif job not in self._has_failed:
-            job.is_done = True
-        if not (job.must_rest or job.is_at_fault):
+            self._note_death(job, Failure(label, runs, f"its process {children.how_it_ended(code)}", 1))
+        if len(job.failures) >= FAILURES_IN_A_ROW and (self._running or not job.failures[-1].runs):
+            self._end(job, job.failures[-1])
+        elif time.monotonic() < self._deadline:
             self._start(job)
 
     def _take(self, job: Job, event: Event) -> None:
@@ -207,43 +155,43 @@ class Pool:
             case Note(text, is_common):
                 self._say(text, is_common)
             case Failure(runs=[]):
-                job.is_retired = True
-                self._report(job, event)
-                if not event.is_final:  # bad input stops all jobs, and is reported once at the end
-                    self._say_retired(job, event)
+                self._end(job, event)
             case Failure(runs=runs):
-                job.skipped |= {run.record for run in runs}
+                self._skipped |= {run.record for run in runs}
                 if event.is_in_training:
-                    job.streak.append(event)
-                    self._has_failed.add(job)
+                    job.failures.append(event)
+                    job.has_failed = True
                 self._report(job, event)
             case _:
                 if event == Ended(is_finished=True):
-                    job.streak, self._has_finished_a_run = [], True
+                    job.failures.clear()
                 self._outlook.add(event, self._jobs.index(job))
+
+    def _note_death(self, job: Job, failure: Failure) -> None:
+        """Notes that a process has died. That may be chance, so its run is tried once more."""
+        if len(failure.runs) > 1:
+            job.trains_one_by_one = True
+            self._say(f"{failure.warning(job.share.name)}; now training one run at a time there")
+            return
+        job.failures.append(failure)
+        if failure.runs:
+            record = failure.runs[0].record
+            (self._skipped if record in self._killed else self._killed).add(record)
+            self._report(job, failure)
+        else:
+            self._say(f"warning: {job.share.name}: {failure.cause}")
 
     def _report(self, job: Job, failure: Failure) -> None:
         self._outlook.add(failure)
-        if failure.runs:
-            self._say(failure.warning("" if failure.is_final else job.share.name), failure.is_final)
-        else:
-            self._stopped.append((job, failure))
+        self._say(failure.warning("" if failure.is_final else job.share.name), failure.is_final)
 
-    def _judge_idle_jobs(self, gives_way: bool) -> None:
-        """Retires the jobs that are at fault, and wakes those that rest for no reason."""
-        idle = [job for job in self._jobs if job not in self._running and not job.is_retired]
-        is_stuck = not self._running
-        for job in idle:
-            may_wake = not gives_way and (is_stuck or job.is_cleared_by(self._jobs))
-            if job.is_at_fault:  # asked last, since a record may appear between the two
-                job.is_retired = True
-                self._outlook.excuse([failure for failure in job.streak if failure.runs])
-                self._say_retired(job, job.streak[-1])
-            elif may_wake:
-                self._start(job)
+    def _end(self, job: Job, failure: Failure) -> None:
+        self._ended[job] = failure
+        if not failure.is_final:  # bad input stops all jobs, and is reported once at the end
+            self._say_ended(job, failure)
 
-    def _say_retired(self, job: Job, failure: Failure) -> None:
-        self._say(f"warning: {job.share.name} gets no more runs: {failure.cause}", is_common=True)
+    def _say_ended(self, job: Job, failure: Failure) -> None:
+        self._say(f"warning: {job.share.name} gets no more runs: {failure.cause}")
 
     def _say(self, line: str, is_common: bool = False) -> None:
         if not (is_common and line in self._said):

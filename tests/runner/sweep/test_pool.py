@@ -20,11 +20,11 @@ pytestmark = pytest.mark.slow
 RUNS = 10
 
 
-def work(folder, fails, job, send):
+def work(folder, fails, job, skipped, send):
     """Trains as a sweep does. `fails(gpu, run)` says whether a run fails, or ends the process."""
     gpu, runs = int(job.share.name[-1]), [Entry(folder / f"{n}.json", "", "") for n in range(RUNS)]
     print("error: a task's own line")
-    while missing := [run for run in runs if not (run.has_record or run.record in job.skipped)]:
+    while missing := [run for run in runs if not (run.has_record or run.record in skipped)]:
         for run in missing:
             with contextlib.suppress(FileExistsError):
                 os.symlink(job.share.name, claim := run.record.with_suffix(".claim"))
@@ -34,7 +34,7 @@ def work(folder, fails, job, send):
             continue
         if not run.has_record:
             send(Training(run.record.stem, [run]))
-            (folder / f"tried-{gpu}-{run.record.stem}").touch()
+            (folder / f"tried-{gpu}-{run.record.stem}-{os.getpid()}").touch()
             if how := fails(folder, gpu, int(run.record.stem)):
                 claim.unlink()
                 if how == "dies":
@@ -45,40 +45,66 @@ def work(folder, fails, job, send):
             send(Ended(is_finished=True))
 
 
-def pool(folder, fails):
+class Shown(io.StringIO):
+    """A console's file, which leaves a mark in a folder when a job has ended."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self._folder = folder
+
+    def write(self, text):
+        if "no more runs" in text:
+            (self._folder / "ended").touch()
+        return super().write(text)
+
+
+def pool(folder, work):
     jobs = [Job(Share(Devices("gpu", 1), {}, f"GPU {number}")) for number in range(2)]
-    outlook, shown = Outlook(), io.StringIO()
-    Pool(functools.partial(work, folder, fails), outlook, Console(file=shown), math.inf).run(
-        jobs, False
-    )
+    outlook, shown = Outlook(), Shown(folder)
+    Pool(work, jobs, outlook, Console(file=shown), math.inf).run()
     print(shown.getvalue())
     print("failed:", sorted(failure.label for failure in outlook.failures))
 
 
+def output_of(fork, folder, fails, how):
+    command = fork(pool, folder, functools.partial(work, folder, functools.partial(fails, how)))
+    assert command.wait() == 0, command.output
+    return command.output
+
+
 def bad_gpu(how, folder, gpu, run):
-    while gpu == 0 and len([*folder.glob("tried-1-*")]) < FAILURES_IN_A_ROW:  # its first run is long
+    while gpu == 0 and not (folder / "ended").exists():  # its first run is long
         time.sleep(0.01)
     return gpu == 1 and how
 
 
 @pytest.mark.parametrize("how", ["raises", "dies"])
-def test_a_job_that_keeps_failing_is_retired_by_name_and_loses_no_run(how, fork, tmp_path):
-    command = fork(pool, tmp_path, functools.partial(bad_gpu, how))
-    assert command.wait() == 0, command.output
-    assert "failed: []" in command.output
-    assert "GPU 1 gets no more runs" in command.output
-    assert "error: a task's own line" in command.output
+def test_a_job_ends_after_three_failures_in_a_row_and_is_named(how, fork, tmp_path):
+    output = output_of(fork, tmp_path, bad_gpu, how)
+    assert "failed: []" in output
+    assert "GPU 1 gets no more runs" in output
+    assert "error: a task's own line" in output
     assert [len([*tmp_path.glob(one)]) for one in ("*.json", "tried-1-*")] == [RUNS, FAILURES_IN_A_ROW]
 
 
 def bad_runs(how, folder, gpu, run):
-    return run < 4 and how
+    return run < 8 and how
 
 
 @pytest.mark.parametrize("how", ["raises", "dies"])
-def test_runs_that_fail_in_every_job_retire_none_and_spare_the_others(how, fork, tmp_path):
-    command = fork(pool, tmp_path, functools.partial(bad_runs, how))
+def test_the_last_job_trains_the_runs_behind_many_that_fail(how, fork, tmp_path):
+    assert f"failed: {[*'01234567']}" in output_of(fork, tmp_path, bad_runs, how)
+    assert sorted(path.stem for path in tmp_path.glob("*.json")) == ["8", "9"]
+
+
+def cannot_start(gpus, job, skipped, send):
+    if int(job.share.name[-1]) in gpus:
+        os._exit(3)
+
+
+@pytest.mark.parametrize(("gpus", "failed"), [([1], []), ([0, 1], ["", ""])])
+def test_jobs_that_cannot_start_are_an_error_only_if_none_can(gpus, failed, fork, tmp_path):
+    command = fork(pool, tmp_path, functools.partial(cannot_start, gpus))
     assert command.wait() == 0, command.output
-    assert "failed: ['0', '1', '2', '3']" in command.output
-    assert "no more runs" not in command.output
-    assert len([*tmp_path.glob("*.json")]) == RUNS - 4
+    assert f"failed: {failed}" in command.output
+    assert command.output.count("gets no more runs") == len(gpus)
