@@ -40,11 +40,8 @@ _calls = contextvars.ContextVar[list[tuple[Round, object]] | None]("calls", defa
 
 def exchanges_once(step: Callable[[], object], round: Round) -> bool:
     """Traces a step. Returns whether it sends once, over this very round and in no conditional."""
-    token = _calls.set(calls := [])
-    try:
+    with _calls.set(calls := []):
         step()
-    finally:
-        _calls.reset(token)
     offered = [*map(id, jax.tree.leaves(round))], round.graph, get_opaque_trace_state()
     return [([*map(id, jax.tree.leaves(one))], one.graph, trace) for one, trace in calls] == [offered]
 

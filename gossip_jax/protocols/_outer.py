@@ -272,11 +272,8 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
 @contextlib.contextmanager
 def equal_starts() -> Iterator[None]:
     """Tells `common_start` that the replicas are equal, so that it sends nothing."""
-    token = _are_equal.set(True)
-    try:
+    with _are_equal.set(True):
         yield
-    finally:
-        _are_equal.reset(token)
 
 
 def updated_params(params: Any, updates: Any) -> Any:

@@ -37,11 +37,8 @@ def watched[**P, T](update: Callable[P, T]) -> Callable[P, T]:
     """Wraps the `update` of a user's own combination of a local optimizer and a protocol."""
 
     def watching(*arguments: P.args, **extra_args: P.kwargs) -> T:
-        token = _step.set(_Step())
-        try:
+        with _step.set(_Step()):
             return update(*arguments, **extra_args)
-        finally:
-            _step.reset(token)
 
     return watching
 

@@ -11,7 +11,6 @@ import threading
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from types import FrameType
 from typing import BinaryIO
 
 import numpy as np
@@ -38,7 +37,7 @@ from gossip_jax.runner.util.files import (
     sync,
     utf8_path,
 )
-from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.interrupts import handling, stop_signals
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
@@ -323,20 +322,13 @@ def _clear_leftovers(directory: Path, prefix: str) -> None:
                 )
 
 
-@contextlib.contextmanager
-def _deleted_on_signal(folder: Path) -> Iterator[None]:
+def _deleted_on_signal(folder: Path) -> contextlib.AbstractContextManager[None]:
     """Deletes a folder before a signal that nothing handles, such as SIGTERM, ends the process."""
 
-    def end(number: int, frame: FrameType | None) -> None:
+    def end(number: int) -> None:
         shutil.rmtree(folder, ignore_errors=True)
         os._exit(128 + number)
 
     is_main = threading.current_thread() is threading.main_thread()  # no other may set a handler
     numbers = [one for one in stop_signals() if is_main and signal.getsignal(one) == signal.SIG_DFL]
-    for number in numbers:
-        signal.signal(number, end)
-    try:
-        yield
-    finally:
-        for number in numbers:
-            signal.signal(number, signal.SIG_DFL)
+    return handling(numbers, end)

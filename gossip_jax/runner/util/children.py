@@ -9,13 +9,13 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import NoReturn
 
 import jax
 
-from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.interrupts import handling, stop_signals
 
 OnStage = Callable[[str], object]
 """Called with the name of each stage as it begins, such as "the check of diloco"."""
@@ -41,21 +41,17 @@ def how_it_ended(code: int) -> str:
     return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
 
 
-def ask[T](
-    function: Callable[[], T], what: str, timeout: float | None = None, on_cpu: bool = False
-) -> T:
+def ask[T](function: Callable[[], T], what: str, on_cpu: bool = False) -> T:
     """Returns a function's result from a forked process, so that this one gets no JAX backend.
 
     Args:
       function: its result must be picklable.
       what: names the work in messages, such as "the import of task.py".
-      timeout: in seconds. Default: no limit.
       on_cpu: keeps the child off the accelerators, which other processes may hold.
 
     Raises:
       ValueError: the function raised that or an OSError, with this message.
       ChildEndedError: the child exited or was killed, or has printed another exception.
-      TimeoutError: it took too long, and was killed.
     """
 
     def call(_: OnStage) -> T:
@@ -63,11 +59,15 @@ def ask[T](
             jax.config.update("jax_platforms", "cpu")
         return function()
 
-    return ask_in_stages(call, what, timeout)
+    return ask_in_stages(call, what, timeout=None)
 
 
 def ask_in_stages[T](function: Callable[[OnStage], T], stage: str, timeout: float | None) -> T:
-    """Like `ask`, for a function that announces further stages. Each has the whole timeout."""
+    """Like `ask`, for a function that announces further stages.
+
+    Raises:
+      TimeoutError: a stage took more than `timeout` seconds, and the child was killed.
+    """
     reader, writer = multiprocessing.Pipe(duplex=False)
     flush_output()
     if not (child := os.fork()):
@@ -152,15 +152,6 @@ class Output:
         self._reader.close()
 
 
-@contextlib.contextmanager
-def noting_signals(received: list[int]) -> Iterator[None]:
+def noting_signals(received: list[int]) -> contextlib.AbstractContextManager[None]:
     """Only appends the stop signals to a list, for a parent that passes them on."""
-    old_handlers = {
-        number: signal.signal(number, lambda number, _: received.append(number))
-        for number in stop_signals()
-    }
-    try:
-        yield
-    finally:
-        for number, handler in old_handlers.items():
-            signal.signal(number, handler or signal.SIG_DFL)
+    return handling(stop_signals(), received.append)

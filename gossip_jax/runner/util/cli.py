@@ -19,7 +19,7 @@ from tyro.constructors import PrimitiveConstructorSpec
 from gossip_jax.runner.util import plugins, xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
-from gossip_jax.runner.util.messages import log
+from gossip_jax.runner.util.messages import ignoring_broken_pipe, log
 from gossip_jax.runner.util.xla import is_out_of_memory, is_runtime_failure
 
 IntOrAuto = Annotated[
@@ -62,21 +62,14 @@ class BrokenPipeSafeStream:
 
     def write(self, text: str) -> int:
         """Writes the text."""
-        with self._ignoring_broken_pipe():
+        with ignoring_broken_pipe(self._stream):
             self._stream.write(text)
         return len(text)
 
     def flush(self) -> None:
         """Flushes the stream."""
-        with self._ignoring_broken_pipe():
+        with ignoring_broken_pipe(self._stream):
             self._stream.flush()
-
-    @contextlib.contextmanager
-    def _ignoring_broken_pipe(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError:  # redirect it: Python flushes the buffer again at exit
-            os.dup2(os.open(os.devnull, os.O_WRONLY), self._stream.fileno())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)

@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 
 from rich.console import Console
@@ -36,6 +37,17 @@ def stop_signals() -> list[signal.Signals]:
         one for one in (signal.SIGHUP, *WARNING_SIGNALS) if signal.getsignal(one) != signal.SIG_IGN
     ]
     return [signal.SIGINT, signal.SIGTERM, *optional]
+
+
+@contextlib.contextmanager
+def handling(numbers: Iterable[int], handle: Callable[[int], object]) -> Iterator[None]:
+    """Calls a function with the number of each of these signals, and then restores their handlers."""
+    old_handlers = {one: signal.signal(one, lambda number, _: handle(number)) for one in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in old_handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
 
 
 def exit_code(code: int) -> int:

@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from typing import IO
 
 from rich.console import Console
 
@@ -38,10 +39,17 @@ class _Handler(logging.Handler):
 
 def announce(text: str, stream: str = "stdout") -> None:
     """Prints a line at once. Once the reader of the stream is gone, its output is discarded."""
+    with ignoring_broken_pipe(file := getattr(sys, stream)):
+        print(text, file=file, flush=True)
+
+
+@contextlib.contextmanager
+def ignoring_broken_pipe(stream: IO[str]) -> Iterator[None]:
+    """Discards this and all later output of a stream if writing to it fails."""
     try:
-        print(text, file=getattr(sys, stream), flush=True)
+        yield
     except OSError:  # redirect it: Python flushes the buffer again at exit
-        os.dup2(os.open(os.devnull, os.O_WRONLY), getattr(sys, stream).fileno())
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 log = logging.getLogger("gossip_jax.run")
@@ -63,11 +71,10 @@ def redirected(logger: logging.Logger, to: Show | Console) -> Iterator[None]:
     show = functools.partial(to.print, soft_wrap=True) if isinstance(to, Console) else to
     handler = _HANDLERS[logger]
     handler.shows.append(show)
-    token = handler.own.set(show)
     try:
-        yield
+        with handler.own.set(show):
+            yield
     finally:
-        handler.own.reset(token)
         handler.shows.remove(show)
 
 
