@@ -22,6 +22,7 @@ from gossip_jax.runner.util.address import (
     listening_addresses,
 )
 from gossip_jax.runner.util.cli import make_console, reported
+from gossip_jax.runner.util.errors import os_errors_prefixed
 from gossip_jax.runner.util.interrupts import WARNING_SIGNALS
 from gossip_jax.runner.util.messages import announce
 
@@ -80,10 +81,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _standalone_addresses(given: str, trust_network: bool) -> list[Address]:
     if ":" not in given:
         return [Address(ALL_INTERFACES, Address.parse(f"localhost:{given}").port)]
-    try:
+    with os_errors_prefixed(f"launch: --coordinator-only {given}"):
         return listening_addresses(Address.parse(given), trust_network)
-    except OSError as error:
-        raise OSError(f"launch: --coordinator-only {given}: {error.strerror}") from error
 
 
 def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[list[str]]:

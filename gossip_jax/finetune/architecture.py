@@ -12,6 +12,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax.finetune import hub, nf4
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 
 MAX_LAYERS = 4096
@@ -169,10 +170,8 @@ def read(folder: Path) -> Architecture:
             f"{flag('adapter')}"
         )
     config = hub.read_json(path)
-    try:
+    with prefixed(path):
         return parse(config)
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from error
 
 
 def parse(config: Mapping[str, Any]) -> Architecture:

@@ -21,6 +21,7 @@ from gossip_jax.finetune.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.records import turns, unused
 from gossip_jax.runner.tasks.records.formats import Chat, Completion
 from gossip_jax.runner.tasks.records.turns import REASONING, Message
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 
 _BATCH = 32  # examples encoded in parallel
@@ -119,10 +120,8 @@ class Encoder:
         return render(record, self._render) if record.messages else (record, "", [])
 
     def _render(self, chat: Chat, to_answer: bool = False) -> str:
-        try:
+        with prefixed(chat.place):
             return self.template.render(chat.messages, chat.variables, to_answer)
-        except ValueError as error:
-            raise ValueError(f"{chat.place}: {error}") from error
 
     def _counted(self, record: Chat | Completion, text: str, tokens: list[int]) -> np.ndarray:
         """Which tokens count, bool [n]. One that spans the end of the prompt does, as in TRL."""
@@ -130,11 +129,11 @@ class Encoder:
             return np.ones(len(tokens), bool)
         if isinstance(record, Completion):
             prompt = self.tokenizer.started(self.tokenizer.encode(text[: len(record.prompt)]))
-            return np.arange(len(tokens)) >= _common_length(prompt, tokens)
+            return np.arange(len(tokens)) >= common_length(prompt, tokens)
         counts = np.full(len(tokens), self.counts_all)
         for start, end in self._answers(record, text, are_wanted=not self.counts_all):
             prompt, answered = self.tokenizer.encode_all([text[:start], text[:end]])
-            counts[_common_length(prompt, tokens) : len(answered)] = not self.counts_all
+            counts[common_length(prompt, tokens) : len(answered)] = not self.counts_all
         return counts
 
     def _answers(self, chat: Chat, text: str, are_wanted: bool = True) -> Iterator[tuple[int, int]]:
@@ -230,12 +229,6 @@ def _answered_at_once(chat: Chat, index: int) -> Chat:
     """Returns the chat without the turns between an index and the user's next one."""
     later = itertools.dropwhile(lambda turn: turn["role"] != "user", chat.messages[index + 1 :])
     return chat._replace(messages=[*chat.messages[: index + 1], *later])
-
-
-def _common_length(first: list[int], second: list[int]) -> int:
-    """The number of tokens with which both lists begin."""
-    pairs = zip(first, second, strict=False)
-    return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
 
 
 class Rendered(NamedTuple):
@@ -370,7 +363,7 @@ _REWRITES: list[Callable[[Message], Message]] = [
 """Other spellings of a turn with the same meaning."""
 
 
-def common_length(first: str, second: str) -> int:
-    """Returns the length of the longest prefix of both texts."""
+def common_length(first: str | list[int], second: str | list[int]) -> int:
+    """Returns the length of the longest prefix of both texts, or of both lists of tokens."""
     ends = range(1, len(first) + 1)
-    return bisect.bisect(ends, False, key=lambda end: not second.startswith(first[:end]))
+    return bisect.bisect(ends, False, key=lambda end: first[:end] != second[:end])

@@ -21,6 +21,7 @@ import msgspec
 import numpy as np
 from jax import Array
 
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 
 BLOCK = 64
@@ -139,7 +140,5 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
 
 def parse_state(state: np.ndarray) -> _State:
     """Decodes a weight's tensor `STATE`. Raises ValueError if that is damaged."""
-    try:
+    with prefixed("its quant_state is invalid", msgspec.DecodeError):
         return msgspec.json.decode(state.tobytes(), type=_State)
-    except msgspec.DecodeError as error:
-        raise ValueError(f"its quant_state is invalid: {error}") from error

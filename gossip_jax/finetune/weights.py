@@ -20,6 +20,7 @@ from gossip_jax.finetune import hub, llama, nf4
 from gossip_jax.finetune.architecture import Architecture
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.messages import Reporter
 
 SINGLE = "model.safetensors"
@@ -197,10 +198,8 @@ class Checkpoint:
 
     @contextlib.contextmanager
     def _reading(self, name: str) -> Iterator[None]:
-        try:
+        with prefixed(f"{self._stored[name].file}: {name} cannot be read"):
             yield
-        except ValueError as error:
-            raise ValueError(f"{self._stored[name].file}: {name} cannot be read: {error}") from error
 
     def _matching(self, found: dict[str, Tensor]) -> dict[str, Tensor]:
         problem = f"the weights in {self._folder} do not match {hub.CONFIG}"

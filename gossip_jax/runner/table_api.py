@@ -31,6 +31,7 @@ from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag, in_python
 
 _Path = str | os.PathLike[str]
@@ -236,11 +237,9 @@ def _source_of(table: TableSource, task: Task | str | None) -> Source:
             content, name = _for_other_task(content, task_name), f"{name}-{task_name}"
         kept = {key: one for key, one in shared.items() if not (replaced and key in _OF_A_TASK)}
         content["settings"] = kept | {"task": task}
-    try:
+    with prefixed(f"table {name}", TypeError, ValueError):
         content = _Converter().table(content)
         text = tomli_w.dumps(content)
-    except (TypeError, ValueError) as error:
-        raise ValueError(f"table {name}: {error}") from error
     return Source(name, text, directory, content=content)
 
 

@@ -53,11 +53,8 @@ def has_momentum(config: Config) -> bool:
 
 def settings(config: Config) -> tuple[str, ...]:
     """Returns the names of the settings of a protocol's outer optimizer, if it has one."""
-    return (
-        ()
-        if (outer := _OUTER.get(config["protocol"])) is None
-        else (outer.learning_rate, outer.momentum)
-    )
+    outer = _OUTER.get(config["protocol"])
+    return () if outer is None else (outer.learning_rate, outer.momentum)
 
 
 def derive(config: Config, num_steps: int) -> dict[str, float]:

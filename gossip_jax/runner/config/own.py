@@ -12,6 +12,7 @@ from gossip_jax._base.signatures import parameters_of
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.util import retracing
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 
 RATES = ("p", "alpha")
@@ -114,10 +115,8 @@ def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
     with loading.user_code(what := flag("graph", reference)):
         found = _called(found, num_workers) if callable(found) and not isinstance(found, Set) else found
     if isinstance(found, list | tuple | Set) or hasattr(found, "edges") or getattr(found, "ndim", 0):
-        try:
+        with prefixed(what):
             found = gj.graphs.from_edges(len(getattr(found, "nodes", range(num_workers))), found)
-        except ValueError as error:
-            raise ValueError(f"{what}: {error}") from error
     if not isinstance(found, gj.Graph):
         raise ValueError(
             f"{what} must be a gossip_jax.Graph, a networkx graph, a list of edges, a mixing matrix, "

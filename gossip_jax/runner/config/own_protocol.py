@@ -21,6 +21,7 @@ from gossip_jax.protocols.diloco import compressor_from_options
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords, retracing
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic, point_to_point, unknown
@@ -125,10 +126,8 @@ class ProtocolInfo:
             "needs_learning_rate": needs_rate,
             "keeps_learning_rate": rate is not None,
         }
-        try:
+        with prefixed(flag("protocol", source.reference)):
             return cls.from_json(found)
-        except ValueError as error:
-            raise ValueError(f"{flag('protocol', source.reference)}: {error}") from error
 
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values, without the fields that have their defaults."""
@@ -138,10 +137,8 @@ class ProtocolInfo:
     @classmethod
     def from_json(cls, content: object) -> ProtocolInfo:
         """Inverts `to_json`, or raises ValueError."""
-        try:
+        with prefixed("the protocol's Spec is invalid", msgspec.ValidationError):
             info = msgspec.convert(content, cls)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"the protocol's Spec is invalid: {error}") from error
         known = {option.name for spec in SPECS.values() for option in spec.options}
         if unknown := {*info.options} - known:
             raise ValueError(f"the protocol's Spec is invalid: there is no option {min(unknown)!r}")

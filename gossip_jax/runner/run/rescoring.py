@@ -12,6 +12,7 @@ from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
@@ -35,12 +36,8 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
             raise ValueError(f"the task has other frozen parameters than the run in {run} had")
         examples, found = getattr(setup, split), dict[int | None, dict[str, float]]()
         for worker, arrays in model.replicas():
-            try:
+            with prefixed(f"the task has another model than the run in {run}"):
                 state = leaves.to_tree(arrays, setup.worker_state._replace(opt_state=()))
-            except ValueError as error:
-                raise ValueError(
-                    f"the task has another model than the run in {run}: {error}"
-                ) from error
             log.info("scoring the mean replica" if worker is None else f"scoring worker {worker}")
             replica = state.params, state.model_state
             if worker is None:

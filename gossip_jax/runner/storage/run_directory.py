@@ -24,6 +24,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import files, ownership, strict_json
+from gossip_jax.runner.util.errors import os_errors_prefixed
 from gossip_jax.runner.util.files import LOCK, exists, make_directory, reason, write_atomically
 from gossip_jax.runner.util.spelling import either, flag
 
@@ -85,10 +86,8 @@ def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:
         return True
     make_directory(path, flag("out"))
     marker = path / f"{LOCK}-{secrets.token_hex(8)}"
-    try:
+    with os_errors_prefixed(f"{flag('out', path)} cannot be used"):
         marker.touch()
-    except OSError as error:
-        raise OSError(f"{flag('out', path)} cannot be used: {error.strerror}") from error
     names = group.barrier("the run's directory", marker.name)
     is_first = not any((path / name).exists() for name in names[: group.rank])
     group.barrier("the owners of the run's directories")
@@ -329,11 +328,8 @@ class RunDirectory:
         if self._is_stale or not self.writes:
             return
         path = self.path / "metrics.jsonl"
-        try:
-            with path.open("a", encoding="utf-8") as file:
-                file.write(strict_json.dumps(metrics.flat()) + "\n")
-        except OSError as error:
-            raise OSError(f"{path} cannot be written: {error.strerror}") from error
+        with os_errors_prefixed(f"{path} cannot be written"), path.open("a", encoding="utf-8") as file:
+            file.write(strict_json.dumps(metrics.flat()) + "\n")
 
     def write_result(self, record: Record) -> None:
         """Writes `result.json` atomically, which marks the run as finished."""

@@ -25,6 +25,7 @@ from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
@@ -63,7 +64,8 @@ class TrainedModel:
         self._is_foreign = not (task or self._may_import(task_dir))
         if self._is_foreign:
             self._source = None
-        try:
+        incomplete = f"the checkpoints of {run} have incomplete metadata"
+        with prefixed(incomplete, KeyError, IndexError, TypeError, AttributeError):
             self._checkpoint = self._select_checkpoint(best)
             notes = self._checkpoint.notes
             self.position = self._checkpoint.position
@@ -80,8 +82,6 @@ class TrainedModel:
             active = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
             self.workers = self._held(active)
             self.is_scored_mean = worker is None and self.workers == active
-        except (KeyError, IndexError, TypeError, AttributeError) as error:
-            raise ValueError(f"the checkpoints of {run} have incomplete metadata: {error}") from error
 
     @property
     def task(self) -> Task | None:
@@ -383,13 +383,9 @@ class TrainedModel:
 
         with jax.enable_x64(self.has_x64):
             like = jax.eval_shape(init, jax.random.key(0), self._frozen if needs_frozen else None)
-        try:
+        changed = f"the task {source.reference} has changed since {self._checkpoint.path} was written"
+        with prefixed(changed):
             found = leaves.to_tree(self._arrays, like)
-        except ValueError as error:
-            raise ValueError(
-                f"the task {source.reference} has changed since {self._checkpoint.path} was written: "
-                f"{error}"
-            ) from error
         return found.params, found.model_state
 
 

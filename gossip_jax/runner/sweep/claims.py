@@ -11,6 +11,7 @@ import collections
 import contextlib
 import errno
 import functools
+import operator
 import os
 import socket
 import threading
@@ -119,12 +120,8 @@ class Claim:
             found, _ = _read(self._file)
         except FileNotFoundError:
             return False
-        own = self._holder
-        return found is None or (found.machine, found.pid, found.command) == (
-            own.machine,
-            own.pid,
-            own.command,
-        )
+        process_of = operator.attrgetter("machine", "pid", "command")
+        return found is None or process_of(found) == process_of(self._holder)
 
     def _is_last(self) -> bool:
         number = int(self._file.name)

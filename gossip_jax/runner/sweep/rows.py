@@ -32,7 +32,7 @@ from gossip_jax.runner.storage.migrations.settings import (
 from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, value_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.update import factory_arguments
-from gossip_jax.runner.util import escaping, keywords
+from gossip_jax.runner.util import errors, escaping, keywords
 from gossip_jax.runner.util.spelling import flag
 
 Settings = Mapping[str, Any]
@@ -282,13 +282,9 @@ def require_known(given: Collection[str], known: Collection[str]) -> None:
         raise ValueError(f"there is no {key!r}; {hint}")
 
 
-@contextlib.contextmanager
-def prefixed(where: str) -> Iterator[None]:
+def prefixed(where: str) -> contextlib.AbstractContextManager[None]:
     """Adds the place to the message of an error."""
-    try:
-        yield
-    except (OverflowError, ValueError) as error:
-        raise ValueError(f"{escaping.one_line(where)}: {error}") from error
+    return errors.prefixed(escaping.one_line(where), OverflowError, ValueError)
 
 
 def _flat(settings: Settings) -> dict[str, Any]:

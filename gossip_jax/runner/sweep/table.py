@@ -179,6 +179,10 @@ class Row:
             )
         return values
 
+    def is_meant(self, name: str | None, by: Row) -> bool:
+        """Returns whether another row means this one by a name: its label, or its origin and values."""
+        return self.label == name or (self.origin == name and {*self.expanded} <= {*by.expanded})
+
     def at(self, choice: Choice) -> Row:
         """Returns the row with the values of a choice. Raises ValueError if they are not allowed."""
         if not (self.grid and self.configure):
@@ -246,11 +250,7 @@ class Table:
     def baseline_of(self, row: Row) -> str | None:
         """Returns the label of a row's baseline: of an expanded one, that with the row's values."""
         name = row.baseline or self.baseline
-        for other in self.rows:
-            is_alike = other.origin == name and {*other.expanded} <= {*row.expanded}
-            if is_alike or other.label == name:
-                return other.label
-        return None
+        return next((other.label for other in self.rows if other.is_meant(name, by=row)), None)
 
     def source_of(self, row: Row) -> Row | None:
         """Returns the row that a row's `init_from` names: of an expanded one, that with its values.
@@ -264,8 +264,7 @@ class Table:
         if not any(name in (one.label, one.origin) for one in self.rows):
             return None
         for other in itertools.takewhile(lambda one: one.label != row.label, self.rows):
-            is_alike = other.origin == name and {*other.expanded} <= {*row.expanded}
-            if is_alike or other.label == name:
+            if other.is_meant(name, by=row):
                 return other
         raise ValueError(
             f"row {row.label} starts from {name}, so that row must stand before it, and be expanded "

@@ -31,6 +31,7 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.util import keywords, memory, retracing
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 
 OWN = "task"
@@ -140,12 +141,9 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
     for name in ("test", "validation"):
         if name in arrays and task.count is not None and not _has_units(task, arrays[name]):
             raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
-    try:
+    rule = f"the about of {source.reference} must be a dict of JSON values"
+    with prefixed(rule, TypeError, ValueError):
         json.dumps(about := dict(dataset.about))
-    except (TypeError, ValueError) as error:
-        raise ValueError(
-            f"the about of {source.reference} must be a dict of JSON values: {error}"
-        ) from error
     if "sha256" not in about:  # processes compare this, with the description
         if about:
             hashed.append(np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8))

@@ -16,6 +16,7 @@ from typing import Any
 
 import filelock
 
+from gossip_jax.runner.util.errors import os_errors_prefixed
 from gossip_jax.runner.util.spelling import flag
 
 LOCK = ".lock"
@@ -63,10 +64,8 @@ def lock_directory(directory: Path, patience: float | None = None) -> Iterator[b
       OSError: the directory cannot be created or written to.
     """
     require_local(directory, flag("out"))
-    try:
+    with os_errors_prefixed(f"{flag('out', directory)} cannot be used"):
         directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise OSError(f"{flag('out', directory)} cannot be used: {error.strerror}") from error
     with locked(directory / LOCK, patience or 0.0) as is_acquired:
         if patience is None and not is_acquired:
             raise ValueError(
@@ -151,20 +150,16 @@ def is_partial(name: str, of: str) -> bool:
 def require_writable(directory: Path) -> None:
     """Creates the directory of --out. Raises OSError if it is read-only, and ValueError for a URL."""
     require_local(directory, flag("out"))
-    try:
+    with os_errors_prefixed(f"{flag('out', directory)} cannot be used"):
         directory.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=directory).close()
-    except OSError as error:
-        raise OSError(f"{flag('out', directory)} cannot be used: {error.strerror}") from error
 
 
 def make_directory(path: Path, flag: str) -> None:
     """Creates a directory if it is missing. Errors (OSError; ValueError for a URL) name `flag`."""
     require_local(path, flag)
-    try:
+    with os_errors_prefixed(f"{flag} {path} cannot be made"):
         path.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise OSError(f"{flag} {path} cannot be made: {error.strerror}") from error
 
 
 def require_renames(directory: Path, what: str) -> None:

@@ -23,6 +23,7 @@ from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.tasks import hashing, loading, registry, sketches
 from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util.errors import prefixed
 
 _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 _CORNER = 32  # the values along each axis of a frozen array that were summed
@@ -47,12 +48,10 @@ def upgrade_result(content: Any, run: Path, config: Callable[[], Resolved]) -> d
     if not isinstance(content, dict) or "format" in content or "rank0_accuracy" not in content:
         return None
     record = {"format": 1, "settings": config().settings(), "result": content}
-    try:
+    with prefixed(f"the run of release 0.1.0 in {run} is damaged", KeyError, TypeError, ValueError):
         stored, lines = strict_json.read(run / "config.json"), (run / "metrics.jsonl").read_bytes()
         starts = [{name: stored[name] for name in _PROVENANCE_OF_0_1_0}, *stored["resumed"]]
         return record | {"metrics": [*map(strict_json.loads, lines.splitlines())], "provenance": starts}
-    except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"the run of release 0.1.0 in {run} is damaged: {error}") from error
 
 
 def upgrade_claim(content: bytes) -> bytes:

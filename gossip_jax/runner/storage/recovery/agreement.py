@@ -10,6 +10,7 @@ import xxhash
 from jax.typing import ArrayLike
 
 from gossip_jax.runner.storage import leaves
+from gossip_jax.runner.tasks.hashing import on_host
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.interrupts import Stopped
@@ -68,7 +69,7 @@ def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> Non
                 refuse(group, f"{text}: {remedy}", [process])
     if not (unequal := [name for name in every[first] if len({one[name] for one in every}) > 1]):
         return
-    sketches = [_sketch(_on_host(own[name])) for name in unequal]
+    sketches = [_sketch(on_host(own[name])) for name in unequal]
     gathered = group.gather(sketches, list[tuple[float, list[float]]], "the model's values")
     for process, found in zip(group.processes, gathered, strict=True):
         for name, (allowed, ours), (_, theirs) in zip(unequal, gathered[first], found, strict=True):
@@ -77,16 +78,11 @@ def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> Non
                 refuse(group, f"{text}: {remedy}", [process])
 
 
-def _on_host(leaf: Leaf) -> np.ndarray:
-    is_key = isinstance(leaf, jax.Array) and leaves.is_key(leaf)
-    return np.asarray(jax.random.key_data(jnp.asarray(leaf)) if is_key else leaf)
-
-
 def _summary(leaf: Leaf) -> tuple[str, int]:
     """Returns the dtype and shape, and a checksum of the values."""
     if isinstance(leaf, jax.ShapeDtypeStruct):
         return f"{leaf.dtype}{[*leaf.shape]}", 0
-    array = _on_host(leaf)
+    array = on_host(leaf)
     return f"{array.dtype}{[*array.shape]}", xxhash.xxh32_intdigest(packing.as_bytes(array).data)
 
 

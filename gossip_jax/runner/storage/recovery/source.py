@@ -33,6 +33,7 @@ from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.data.order import has_epochs
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.files import brief, exists, sync, write_atomically
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
@@ -144,10 +145,8 @@ class Source:
         directory, total = RunDirectory(folder), _about_held(folder).get("workers")
         if self._group.size > 1 and not (total or directory.has_config):  # it had no part in that run
             return
-        try:
+        with prefixed(flag("init_from")):
             total = total or directory.read_config().training.workers
-        except ValueError as error:
-            raise ValueError(f"{flag('init_from')}: {error}") from error
         found = history.on_disk(
             checkpoints := directory.checkpoints,
             self._process,

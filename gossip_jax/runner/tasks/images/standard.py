@@ -28,6 +28,7 @@ import numpy as np
 
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.data import Examples
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.files import brief
 
 IDX = {
@@ -127,10 +128,8 @@ def _in_folder(folder: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
     for name, path in _paths_in(folder, names).items():
         with path.open("rb") as stream:
             source = gzip.GzipFile(fileobj=stream) if stream.peek(2).startswith(b"\x1f\x8b") else stream
-            try:
+            with prefixed(f"{path.name} is damaged", gzip.BadGzipFile, EOFError, zlib.error):
                 yield name, _limited(path.name, source)
-            except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-                raise ValueError(f"{path.name} is damaged: {error}") from error
 
 
 def _in_archive(path: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
