@@ -69,7 +69,7 @@ def test_the_same_command_then_gives_the_records_of_an_undisturbed_one(fork, tmp
     for name, text in own.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    flags = ["--jobs", "auto", "--report", "--download", "--data-dir", str(tmp_path / "data")]
+    flags = ["--jobs", "2", "--report", "--download", "--data-dir", str(tmp_path / "data")]
     with serving(tmp_path / "mirror", monkeypatch) as mirror:
         mirror.answer = answer
         calm = fork(thesis, tmp_path, "calm", "--data-dir", str(mirror.root))
