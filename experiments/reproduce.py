@@ -1,6 +1,8 @@
 """`python -m experiments.reproduce`: runs the tables by priority, within a time budget."""
 
+import atexit
 import dataclasses
+import gc
 import shlex
 import time
 from collections.abc import Iterator, Sequence
@@ -61,7 +63,8 @@ def main() -> None:
     options = tyro.cli(Options, prog="python -m experiments.reproduce")
     deadline = time.monotonic() + 60 * options.minutes
     console = make_console()
-    memory.freeze_gc()
+    gc.freeze()  # exempts the imported modules from garbage collection
+    atexit.register(gc.freeze)  # which skips the collection at exit
     memory.reuse_freed_blocks()
     with reported(ValueError, OSError, kept=options.out):
         options.check()

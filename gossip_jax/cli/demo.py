@@ -64,7 +64,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     console = make_console()
     out = options.out or new_path("demo")
     cache.use()
-    memory.freeze_gc()
     memory.reuse_freed_blocks()
     with reported(ValueError, OSError):
         require_devices()

@@ -39,7 +39,6 @@ def run(
 ) -> None:
     """Runs a table. A project passes `find` to look its tables up by name."""
     console = make_console()
-    memory.freeze_gc()
     memory.reuse_freed_blocks()
     with reported(ValueError, OSError, kept=options.out):
         _, outlook = table_api.train_table(Source.read(find(options.table)), options, console)

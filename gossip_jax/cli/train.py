@@ -88,7 +88,6 @@ def run(
     If the processes are scheduled, they were given no ID: the scheduler numbers and restarts them.
     `largest_kept` goes to `memory.reuse_freed_blocks`.
     """
-    memory.freeze_gc()
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())

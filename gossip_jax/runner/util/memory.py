@@ -1,10 +1,8 @@
-"""Host memory: its limit, and settings of the garbage collector and of glibc's allocator."""
+"""Host memory: its limit, and settings of glibc's allocator."""
 
-import atexit
 import contextlib
 import ctypes
 import functools
-import gc
 import os
 import re
 import resource
@@ -20,12 +18,6 @@ _LARGEST_KEPT_BEFORE_GLIBC_2_35 = 2**25
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 # With their controllers. Above memory.high, the kernel throttles a process almost to a standstill.
 _LIMIT_FILES = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
-
-
-def freeze_gc() -> None:
-    """Exempts the imported modules from garbage collection, and skips the collection at exit."""
-    gc.freeze()
-    atexit.register(gc.freeze)
 
 
 def reuse_freed_blocks(largest: int = LARGEST_KEPT) -> None:
