@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.support import program_cache
 from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED
 
 # The Hugging Face client's sockets overflow at a timeout of 25 days, which may stand for "none".
@@ -48,17 +49,15 @@ import pytest
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
-_COMPILATION_CACHE = Path(__file__).parents[1] / ".pytest_cache" / "jax"
 # Compilation dominates the tests, so they share a persistent cache. Commands that they start get a
 # temporary one, since a kill may leave truncated files.
 if "PYTEST_XDIST_WORKER" not in os.environ:
+    os.environ[program_cache.VARIABLE] = str(program_cache.root())  # before the user's cache is hidden
+    program_cache.empty_if_full()
     os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
     os.environ["XDG_STATE_HOME"] = os.path.join(os.environ["XDG_CACHE_HOME"], "state")
     atexit.register(shutil.rmtree, os.environ["XDG_CACHE_HOME"], ignore_errors=True)
-    # JAX's own size limit would scan the whole cache at every write.
-    if sum(file.stat().st_size for file in _COMPILATION_CACHE.glob("*")) > 2**30:
-        shutil.rmtree(_COMPILATION_CACHE)
-jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
+jax.config.update("jax_compilation_cache_dir", str(program_cache.folder()))
 # Even the smallest program loads several times faster than it compiles.
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)

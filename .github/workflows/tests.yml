@@ -36,6 +36,19 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
+      - name: Find the compilation cache of this processor
+        id: programs
+        run: |
+          folder=$(python -m tests.support.program_cache)
+          echo "folder=$folder" >> "$GITHUB_OUTPUT"
+          echo "key=programs-${folder##*/}-${{ strategy.job-index }}" >> "$GITHUB_OUTPUT"
+      # A saved cache never changes, so each run saves a new one and starts from the latest.
+      - uses: actions/cache@v4
+        if: matrix.target != 'gpu-compile'
+        with:
+          path: ${{ steps.programs.outputs.folder }}
+          key: ${{ steps.programs.outputs.key }}-${{ github.run_id }}
+          restore-keys: ${{ steps.programs.outputs.key }}-
       - run: make lint
         if: matrix.target == 'test' && matrix.python == '3.14'
       - run: make ${{ matrix.target }} PYTEST_FLAGS=--allowed-skips=${{ matrix.skips }}
