@@ -103,5 +103,7 @@ def test_a_run_replaces_a_killed_worker_resumes_and_ends_with_a_message_without_
     finally:
         command.kill()
     assert "resumed at" in errors.read_text()
-    assert re.search("has not answered.*--resume", errors.read_text().splitlines()[-1])
+    # The workers die with the head. If a checkpoint is due just then, their loss is noticed first.
+    causes = "head node at .* has not answered|all workers died before they had sent their state"
+    assert re.search(f"({causes}).*--resume", errors.read_text().splitlines()[-1])
     assert directory.last_metrics()[-1].scores["validation_loss_mean"] < 0.1
