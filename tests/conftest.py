@@ -126,6 +126,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_logfinish() -> None:
+    """Keeps the garbage collector from scanning again what a test has left in JAX's caches."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def fork(tmp_path_factory) -> Iterator[Callable[..., Any]]:
     """`fork(function, *arguments)` starts a process, and returns a `Forked`."""
@@ -147,6 +153,14 @@ def shared() -> Path:
     if not path.is_dir():
         pytest.skip(f"needs the folder of shared material, {path}")
     return path
+
+
+@pytest.fixture(scope="session")
+def mnist(shared) -> Any:
+    """MNIST as tensorflow-datasets has prepared it, which takes long to decode."""
+    from gossip_jax.runner.tasks.images import datasets
+
+    return datasets.load("mnist", shared / "data" / "tfds")
 
 
 @pytest.fixture
@@ -190,7 +204,7 @@ def few_programs() -> Iterator[None]:
     if _MAPS.exists() and _MAPS.read_bytes().count(b"\n") > _MOST_MAPS:
         _PROGRAMS.clear()
         jax.clear_caches()
-        gc.unfreeze()  # a command that a test calls freezes the programs of earlier tests
+        gc.unfreeze()  # the programs of earlier tests are frozen
         gc.collect()
         gc.freeze()
 
@@ -213,14 +227,19 @@ def _programs_kept(request, monkeypatch) -> None:
     monkeypatch.setattr("gossip_jax.runner.util.retracing.CALLS_BETWEEN_CLEARING", 2**62)
     if not request.node.get_closest_marker("frees_memory"):
         monkeypatch.setattr("gossip_jax.runner.run.caller.free_memory", lambda: None)
+        # Both walk the heap, which is far larger here than in a user's process.
+        monkeypatch.setattr("gossip_jax.runner.util.memory.trim", lambda: None)
+        monkeypatch.setattr(gc, "get_freeze_count", lambda: sys.maxsize)
 
 
 @pytest.fixture(autouse=True)
-def _nothing_of_earlier_tests() -> None:
+def _nothing_of_earlier_tests() -> Iterator[None]:
     """A test may patch the trainer's own code, which no key of a kept program covers."""
     from gossip_jax.runner.trainer.tracing import traces
 
     traces._results.cache_clear()
+    yield
+    traces._results.cache_clear()  # before they are frozen
 
 
 @pytest.fixture(scope="module")

@@ -63,8 +63,7 @@ def test_shards_are_disjoint_equal_and_the_whole_set(num_workers):
 
 
 @pytest.mark.slow
-def test_mnist_is_read_whole_and_has_the_statistics_of_the_thesis(shared):
-    mnist = datasets.load("mnist", shared / "data" / "tfds")
+def test_mnist_is_read_whole_and_has_the_statistics_of_the_thesis(mnist):
     assert mnist.train.image.shape == (60_000, 28, 28, 1)
     assert mnist.test.image.shape == (10_000, 28, 28, 1)
     # Of the original: 5,923 zeros and 6,742 ones among the training images (yann.lecun.com).

@@ -66,12 +66,11 @@ def test_the_files_hold_what_was_written_in_the_order_of_tensorflow_datasets(nam
 
 
 @pytest.mark.slow
-def test_mnist_is_the_same_from_either_source(shared, tmp_path):
+def test_mnist_is_the_same_from_either_source(mnist, tmp_path):
     hashing = import_if_built("tensorflow_datasets.core.hashing")
-    prepared = datasets.load("mnist", shared / "data" / "tfds")
     published = {}
     for split in SIZES:
-        examples = getattr(prepared, split)
+        examples = getattr(mnist, split)
         hasher = hashing.Hasher(split)
         back = np.argsort(sorted(range(len(examples.label)), key=hasher.hash_key))
         published[split] = Examples(examples.image[back], examples.label[back])
@@ -81,11 +80,11 @@ def test_mnist_is_the_same_from_either_source(shared, tmp_path):
     write(tmp_path, published, ".gz")
     found = datasets.load("mnist", tmp_path)
     for split in SIZES:
-        np.testing.assert_array_equal(getattr(found, split).image, getattr(prepared, split).image)
-        np.testing.assert_array_equal(getattr(found, split).label, getattr(prepared, split).label)
-    assert (found.mean, found.std, found.white) == (prepared.mean, prepared.std, prepared.white)
-    assert found.about == prepared.about
-    assert (found.num_classes, found.num_validation) == (10, prepared.num_validation)
+        np.testing.assert_array_equal(getattr(found, split).image, getattr(mnist, split).image)
+        np.testing.assert_array_equal(getattr(found, split).label, getattr(mnist, split).label)
+    assert (found.mean, found.std, found.white) == (mnist.mean, mnist.std, mnist.white)
+    assert found.about == mnist.about
+    assert (found.num_classes, found.num_validation) == (10, mnist.num_validation)
 
 
 def test_gzipped_files_and_dotted_names_give_the_same_data(arrays, files, tmp_path):
