@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.support import program_cache
 from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED
 
 # The Hugging Face client's sockets overflow at a timeout of 25 days, which may stand for "none".
@@ -48,17 +49,15 @@ import pytest
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
-_COMPILATION_CACHE = Path(__file__).parents[1] / ".pytest_cache" / "jax"
 # Compilation dominates the tests, so they share a persistent cache. Commands that they start get a
 # temporary one, since a kill may leave truncated files.
 if "PYTEST_XDIST_WORKER" not in os.environ:
+    os.environ[program_cache.VARIABLE] = str(program_cache.root())  # before the user's cache is hidden
+    program_cache.empty_if_full()
     os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
     os.environ["XDG_STATE_HOME"] = os.path.join(os.environ["XDG_CACHE_HOME"], "state")
     atexit.register(shutil.rmtree, os.environ["XDG_CACHE_HOME"], ignore_errors=True)
-    # JAX's own size limit would scan the whole cache at every write.
-    if sum(file.stat().st_size for file in _COMPILATION_CACHE.glob("*")) > 2**30:
-        shutil.rmtree(_COMPILATION_CACHE)
-jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
+jax.config.update("jax_compilation_cache_dir", str(program_cache.folder()))
 # Even the smallest program loads several times faster than it compiles.
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
@@ -127,6 +126,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_logfinish() -> None:
+    """Keeps the garbage collector from scanning again what a test has left in JAX's caches."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def fork(tmp_path_factory) -> Iterator[Callable[..., Any]]:
     """`fork(function, *arguments)` starts a process, and returns a `Forked`."""
@@ -148,6 +153,14 @@ def shared() -> Path:
     if not path.is_dir():
         pytest.skip(f"needs the folder of shared material, {path}")
     return path
+
+
+@pytest.fixture(scope="session")
+def mnist(shared) -> Any:
+    """MNIST as tensorflow-datasets has prepared it, which takes long to decode."""
+    from gossip_jax.runner.tasks.images import datasets
+
+    return datasets.load("mnist", shared / "data" / "tfds")
 
 
 @pytest.fixture
@@ -191,7 +204,7 @@ def few_programs() -> Iterator[None]:
     if _MAPS.exists() and _MAPS.read_bytes().count(b"\n") > _MOST_MAPS:
         _PROGRAMS.clear()
         jax.clear_caches()
-        gc.unfreeze()  # a command that a test calls freezes the programs of earlier tests
+        gc.unfreeze()  # the programs of earlier tests are frozen
         gc.collect()
         gc.freeze()
 
@@ -214,14 +227,19 @@ def _programs_kept(request, monkeypatch) -> None:
     monkeypatch.setattr("gossip_jax.runner.util.retracing.CALLS_BETWEEN_CLEARING", 2**62)
     if not request.node.get_closest_marker("frees_memory"):
         monkeypatch.setattr("gossip_jax.runner.run.caller.free_memory", lambda: None)
+        # Both walk the heap, which is far larger here than in a user's process.
+        monkeypatch.setattr("gossip_jax.runner.util.memory.trim", lambda: None)
+        monkeypatch.setattr(gc, "get_freeze_count", lambda: sys.maxsize)
 
 
 @pytest.fixture(autouse=True)
-def _nothing_of_earlier_tests() -> None:
+def _nothing_of_earlier_tests() -> Iterator[None]:
     """A test may patch the trainer's own code, which no key of a kept program covers."""
     from gossip_jax.runner.trainer.tracing import traces
 
     traces._results.cache_clear()
+    yield
+    traces._results.cache_clear()  # before they are frozen
 
 
 @pytest.fixture(scope="module")
