@@ -1,4 +1,4 @@
-"""Divides a host's devices and memory among `--jobs`. It has not run on GPUs or TPUs."""
+"""Divides a host's devices and memory among `--jobs`."""
 
 import contextlib
 import math
