@@ -105,8 +105,9 @@ class Result(NamedTuple):
     """The part of the bytes sent that the protocol's contacts need; None if it was not counted."""
     needed_share_of_all_reduce_bytes: float | None = None
     parameters: int | None = None  # the trained ones of a replica; None before release 0.11.0
-    is_mean_coded: bool = False
-    """Whether the mean replica is an estimate, because it travelled in the code of `--wire-bits`."""
+    is_mean_coded: bool | None = None
+    """Whether the mean replica is an estimate, because it travelled in the code of `--wire-bits`.
+    None before release 0.11.0, when it was always exact."""
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""
