@@ -126,9 +126,15 @@ def encode(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise, bits: int)
 
 def decode(own: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -> Blocks:
     """Estimates their blocks minus this side's own."""
+    levels = wrapped(_unpack(theirs, bits) - _unpack(own, bits), bits)
+    has_no_sign = levels == -(2 ** (bits - 1))
+    return jnp.where(has_no_sign, 0, levels).astype(jnp.float32) * step
+
+
+def wrapped(levels: Array, bits: int) -> Array:
+    """Returns the integers nearest to 0 that have the same low bits."""
     half = 2 ** (bits - 1)
-    levels = ((_unpack(theirs, bits) - _unpack(own, bits) + half) & (2 * half - 1)) - half
-    return jnp.where(levels == -half, 0, levels).astype(jnp.float32) * step  # that one has no sign
+    return ((levels + half) & (2 * half - 1)) - half
 
 
 def _unpack(codes: Codes, bits: int) -> Int32[Array, "B BLOCK"]:

@@ -54,8 +54,7 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     offset = (workers.worker().astype(jnp.float32) + 0.5) / count
     low_bits = total(_lattice.encode(weight * blocks, step, noise._replace(dither=offset), _BITS))
     expected = jnp.round(blocks * jnp.where(step > 0, count / step, 0)).astype(jnp.int32)
-    half = 2 ** (_BITS - 1)
-    levels = expected + ((low_bits.astype(jnp.int32) - expected + half) & (2 * half - 1)) - half
+    levels = expected + _lattice.wrapped(low_bits.astype(jnp.int32) - expected, _BITS)
 
     mean = _lattice.unrotate(levels.astype(jnp.float32) * (step / count), noise, own.shape)
     mean = jnp.where(step == 0, _finite.without_masks(own), mean)

@@ -23,6 +23,7 @@ from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.schedules.traffic import Traffic
@@ -135,10 +136,8 @@ def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
     """Raises ValueError if a user's schedule has drawn invalid peers. Traced ones were not checked."""
     if config.has_own_peers and rounds.peer is not None:
         peer = np.where(rounds.peer == np.arange(rounds.num_workers), -1, rounds.peer)
-        try:
+        with prefixed(flag("peers", config.communication.peers)):
             gj.Round(peer, rounds.step, rounds.graph)
-        except ValueError as error:
-            raise ValueError(f"{flag('peers', config.communication.peers)}: {error}") from error
 
 
 @functools.lru_cache(maxsize=8)
