@@ -103,7 +103,14 @@ def _plan(options: Options) -> Plan:
     warnings = options.warnings([row for table in tables for row in table.rows]) + matcher.warnings
     if jax.default_backend() == "cpu" and (unused := accelerator.find()):
         warnings.append(unused.warning)
-    return Plan(lambda: stages(options, tables), expected, tables, warnings, matcher.datasets)
+    return Plan(
+        lambda: stages(options, tables),
+        expected,
+        tables,
+        warnings,
+        matcher.datasets,
+        is_by_priority=True,
+    )
 
 
 def _write_report(options: Options) -> None:

@@ -13,7 +13,7 @@ from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.recovery.source import with_origin
 from gossip_jax.runner.sweep import claims, table_file
 from gossip_jax.runner.sweep.claims import Claims
-from gossip_jax.runner.sweep.outlook import Entry, Failure, Note, Report, is_bad_input
+from gossip_jax.runner.sweep.outlook import RESUME_HINT, Entry, Failure, Note, Report, is_bad_input
 from gossip_jax.runner.sweep.planned_run import Key, PlannedRun
 from gossip_jax.runner.sweep.table import Table, digest
 from gossip_jax.runner.tasks.data import Dataset
@@ -40,11 +40,12 @@ class Download:
 
     Attributes:
       error: why it has failed.
+      control: says why it makes no progress, unless another process has the claim.
     """
 
     def __init__(self, dataset: str, data_dir: Path | None, results: Path, command: str):
         self.error: Exception | None = None
-        self._stop, self._claims = threading.Event(), Claims(command)
+        self.control, self._claims = published.Control(), Claims(command)
         folder = results / "checkpoints" / f".{dataset}-{digest(str(data_dir))}.claims"
         # A daemon that nobody waits for, since a server may keep it in a system call.
         self._thread = threading.Thread(target=self._run, args=(dataset, data_dir, folder), daemon=True)
@@ -57,7 +58,7 @@ class Download:
 
     def stop(self) -> None:
         """Ends it without waiting."""
-        self._stop.set()
+        self.control.stop.set()
         self._claims.close()
 
     def _run(self, dataset: str, data_dir: Path | None, folder: Path) -> None:
@@ -66,14 +67,14 @@ class Download:
             while not (claim := self._claims.take(folder)):
                 if (cause := self._claims.failure(folder)) is not None:
                     raise OSError(cause)
-                if self._stop.wait(claims.POLL_INTERVAL):
+                if self.control.stop.wait(claims.POLL_INTERVAL):
                     raise OSError("the download was stopped")
-            published.download(dataset, data_dir, self._stop)  # after another process, it verifies
+            published.download(dataset, data_dir, self.control)  # after another process, it verifies
             claim.finish()
         except Exception as error:
             self.error = error
             if claim is not None:
-                claim.release() if self._stop.is_set() else claim.fail(str(error))
+                claim.release() if self.control.stop.is_set() else claim.fail(str(error))
 
 
 class Backlog:
@@ -131,7 +132,7 @@ class Backlog:
         """
         results, is_first = self._results, not self.known
         new = {run.key for run in runs} - self.known
-        if not (new or any(run.key in self.unchecked and not self.is_waiting(run) for run in runs)):
+        if not (new or any(run.key in self.unchecked and not self.awaited(run) for run in runs)):
             return
         finished = {run.key: run for run in runs if run.record(results) is not None}
         if is_first and (done := sum(run.has_record(results) for run in self.expected)):
@@ -183,10 +184,10 @@ class Backlog:
             ) from error
         return set_up(config, dataset, programs)
 
-    def is_waiting(self, run: PlannedRun) -> bool:
-        """Returns whether a run waits for a download that has not been collected yet."""
+    def awaited(self, run: PlannedRun) -> Download | None:
+        """Returns the download that a run waits for, until that has been collected."""
         download = self._downloads.get((run.config.data.dataset, run.config.data.data_dir))
-        return download is not None and run.key in self.unchecked and download not in self._collected
+        return download if run.key in self.unchecked and download not in self._collected else None
 
     def collect_downloads(self) -> None:
         """Lets `add` see the downloads that have ended."""
@@ -196,6 +197,20 @@ class Backlog:
     def has_news(self) -> bool:
         """Whether a download has ended since `collect_downloads`."""
         return any(one.has_ended for one in {*self._downloads.values()} - self._collected)
+
+    def give_up_downloads(self, is_idle: bool) -> None:
+        """At the deadline, fails the runs whose download is in trouble or has kept the process idle."""
+        for run in self.missing.values():
+            if (download := self.awaited(run)) and download.has_ended:
+                error = download.error
+            elif download and ((trouble := download.control.trouble) or is_idle):
+                trouble = f" ({trouble})" if trouble else ""
+                error = OSError(f"the time ended before the download did{trouble}; {RESUME_HINT}")
+            else:
+                continue
+            if error is not None:
+                self._unreadable[run.config.source] = error
+        self._give_up_unreadable()
 
     def close(self) -> None:
         """Stops the downloads."""

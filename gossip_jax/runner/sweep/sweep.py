@@ -27,7 +27,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import claims
-from gossip_jax.runner.sweep.backlog import Backlog, Datasets
+from gossip_jax.runner.sweep.backlog import Backlog, Datasets, Download
 from gossip_jax.runner.sweep.claims import Claim, ClaimLost, Claims
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Ended, Expected, Failure, Note, Report, Training
@@ -57,6 +57,8 @@ class Plan(NamedTuple):
     warnings: Sequence[str] = ()
     datasets: Datasets = {}  # noqa: RUF012
     """Those that have been read already."""
+    is_by_priority: bool = False
+    """Whether a run gives way when the data of an earlier one arrives."""
     callback: Callable[..., object] | None = None
     """See `runner.table`."""
 
@@ -110,7 +112,10 @@ class Sweep:
                 has_changed = backlog.has_news or before != (len(backlog.known), len(backlog.missing))
                 if not (backlog.missing or has_changed):
                     return
-                if (backlog.missing and self._is_stopped()) or not (has_changed or self._wait()):
+                is_stopped = bool(backlog.missing) and self._is_stopped()
+                if is_stopped or not (has_changed or self._wait()):
+                    if time.monotonic() >= self._deadline:
+                        backlog.give_up_downloads(is_idle=not is_stopped)
                     return
 
     def _is_stopped(self) -> bool:
@@ -134,7 +139,7 @@ class Sweep:
         """Waits until a run has ended, or there is one to train. Returns False if it is stopped."""
         backlog, count = self._backlog, len(self._backlog.missing)
         runs = backlog.missing.values()
-        for name in dict.fromkeys(run.config.task.name for run in runs if backlog.is_waiting(run)):
+        for name in dict.fromkeys(run.config.task.name for run in runs if backlog.awaited(run)):
             self._report(Note(f"waiting for the download of {name}", is_common=True))
         if others := len(backlog.missing.keys() - backlog.unchecked):
             text = f"waiting for {others} run{'s' * (others > 1)} of other processes"
@@ -149,13 +154,20 @@ class Sweep:
         """Trains the first runs that no process holds, and returns whether there were any."""
         backlog, results = self._backlog, self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
+        awaited = set[Download]()  # by more urgent runs
+
+        def must_stop() -> bool:
+            return self._is_stopped() or any(one.has_ended and not one.error for one in awaited)
+
         for batch in self._groups(runs):
             backlog.drop(run for run in batch if run.has_record(results))
+            if self._plan.is_by_priority and (download := backlog.awaited(batch[0])):
+                awaited.add(download)
             if self._is_stopped() or backlog.has_news:
                 continue
             if held := {run: claim for run in batch if (claim := self._claim(run))}:
                 try:
-                    self._train_or_give_up(held)
+                    self._train_or_give_up(held, must_stop)
                 finally:
                     for claim in held.values():
                         claim.release()
@@ -193,15 +205,17 @@ class Sweep:
         self._backlog.drop([run])
         return None
 
-    def _train_or_give_up(self, held: Mapping[PlannedRun, Claim]) -> None:
+    def _train_or_give_up(
+        self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]
+    ) -> None:
         """Trains runs together. If that fails, those that may be healthy resume from a checkpoint."""
         backlog, batches = self._backlog, [[*held]]
-        while batches and not self._is_stopped():
+        while batches and not must_stop():
             batch, is_finished = batches.pop(0), False
             label = backlog.label(batch)
             self._report(Training(label, backlog.entries(batch)))
             try:
-                is_finished = self._train({run: held[run] for run in batch})
+                is_finished = self._train({run: held[run] for run in batch}, must_stop)
             except Diverged as error:
                 (diverged,) = (
                     run for run in batch if run.checkpoints(self._results).path == error.checkpoints
@@ -233,7 +247,7 @@ class Sweep:
                 gc.collect()
             self._report(Ended(is_finished))
 
-    def _train(self, held: Mapping[PlannedRun, Claim]) -> bool:
+    def _train(self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]) -> bool:
         """Trains a run or a group to its records. Returns False if they are stopped and saved."""
         backlog, results, runs = self._backlog, self._results, [*held]
         label, entries = backlog.label(runs), backlog.entries(runs)
@@ -259,8 +273,7 @@ class Sweep:
                 log.info(line)
             shown = EpochProgress(self._console, label, group.setup, group.step, show)
             watch = Stopwatch("compiling")
-            finished = group.train(shown, None, watch.enter, self._is_stopped, callback, folders)
-            if not finished:
+            if not (finished := group.train(shown, None, watch.enter, must_stop, callback, folders)):
                 return False
         ended = zip(runs, finished, checkpoints, group.journals, group.progress, strict=True)
         for run, record, saved, journal, progress in ended:

@@ -46,7 +46,7 @@ def train(tmp_path):
         flags = {"download": True, "data_dir": tmp_path / "data"} | flags
         options = SweepOptions(out=tmp_path, backend="vmap", **flags)
         runs = options.runs(table, table.rows, range(options.seeds))
-        plan = sweep.Plan(lambda: [runs], lambda: runs)
+        plan = sweep.Plan(lambda: [runs], lambda: runs, is_by_priority=True)
         with ThreadPoolExecutor(1) as thread:
             console = Console(file=io.StringIO())
             outlook = thread.submit(command.train_here, options, plan, console, deadline).result()
@@ -116,7 +116,7 @@ def test_a_row_that_does_not_fit_its_downloaded_data_spares_the_others(train, mi
     assert (done, error_of(outlook)[1][:26]) == (["B0"], "A seed 0: --batch-size 800")
 
 
-def test_a_later_row_trains_during_a_download(train, mirror, monkeypatch):
+def test_a_later_row_trains_during_a_download_and_gives_way_after_it(train, mirror, monkeypatch):
     has_begun, epochs, threads = threading.Event(), [], []
 
     def answer(to, content):
@@ -137,10 +137,11 @@ def test_a_later_row_trains_during_a_download(train, mirror, monkeypatch):
     monkeypatch.setattr(published, "download", download)
     monkeypatch.setattr(sweep.EpochProgress, "update", update)
     assert train()[1] == ["A0", "B0"]
-    assert "".join(epochs) == "BBBAAA"
+    order = "".join(epochs)  # B may end its second epoch before it looks
+    assert order in ("BAAABB", "BBAAAB")
 
 
-def test_a_stalled_download_ends_at_the_deadline(train, mirror, monkeypatch):
+def test_a_stalled_download_ends_at_the_deadline_as_a_failure(train, mirror, monkeypatch):
     now, has_asked = [0.0], threading.Event()
 
     def sleep(_):
@@ -154,4 +155,5 @@ def test_a_stalled_download_ends_at_the_deadline(train, mirror, monkeypatch):
         outlook, done = train('A = { dataset = "mnist" }', deadline=5.0)
     finally:
         is_over.set()
-    assert (done, outlook.has_missing_runs, outlook.failures) == ([], True, [])
+    code, message = error_of(outlook)
+    assert (done, code, "the time ended before the download" in message) == ([], 2, True)

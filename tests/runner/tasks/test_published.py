@@ -123,12 +123,12 @@ def test_a_bad_server_still_gives_exactly_the_published_file(answers, mirror, tm
     assert (tmp_path / ARCHIVE).read_bytes() == (mirror.root / ARCHIVE).read_bytes()
 
 
-def test_a_stop_ends_the_attempts(mirror, tmp_path):
-    stop = threading.Event()
-    mirror.answer = lambda to, _: (stop.set(), to.send_error(503))
+def test_a_stop_ends_the_attempts_and_their_trouble_is_known(mirror, tmp_path):
+    control = published.Control()
+    mirror.answer = lambda to, _: (control.stop.set(), to.send_error(503))
     with pytest.raises(OSError, match="stopped"):
-        published.download("cifar10", tmp_path, stop)
-    assert len(mirror.requested) == 1
+        published.download("cifar10", tmp_path, control)
+    assert (len(mirror.requested), control.trouble) == (1, "HTTP 503 Service Unavailable")
 
 
 @pytest.mark.parametrize(("status", "says"), [(429, "retry after 600 s"), (404, "HTTP 404 Not Found")])

@@ -1,5 +1,6 @@
 """Downloads the files in which MNIST, Fashion-MNIST and CIFAR-10 were published."""
 
+import dataclasses
 import gzip
 import os
 import re
@@ -36,6 +37,14 @@ class File(NamedTuple):
         return path.is_file() and path.stat().st_size == self.size and checksum(path) == self.sha256
 
 
+@dataclasses.dataclass
+class Control:
+    """How another thread follows a download, and ends it."""
+
+    stop: threading.Event = dataclasses.field(default_factory=threading.Event)
+    trouble: str = ""  # why the last attempt failed; empty once bytes arrive again
+
+
 MIRROR = "GOSSIP_JAX_DATA_MIRROR"
 """The variable that names a mirror. It serves each file as MIRROR/DATASET/FILE."""
 
@@ -68,12 +77,11 @@ FILES = {
 }
 
 
-def download(dataset: str, data_dir: Path | None = None, stop: threading.Event | None = None) -> Path:
+def download(dataset: str, data_dir: Path | None = None, control: Control | None = None) -> Path:
     """Gives DATA_DIR/DATASET the published files, and returns that folder.
 
     Nothing there changes until all files are verified. Then any file that has one of their names, or
-    that would be read in their place, is set aside. Several processes may do this at once. Another
-    thread ends the download by setting `stop`.
+    that would be read in their place, is set aside. Several processes may do this at once.
 
     Raises:
       ValueError: `data_dir` is a URL.
@@ -87,7 +95,7 @@ def download(dataset: str, data_dir: Path | None = None, stop: threading.Event |
         try:
             if not file.is_in(folder):
                 tempfile.TemporaryFile(dir=folder).close()  # before a long download
-                contents[file] = _fetch(url, file, stop or threading.Event())
+                contents[file] = _fetch(url, file, control or Control())
         except OSError as error:
             raise OSError(
                 f"{_without_password(url)} cannot be downloaded to {folder}: {reason(error)}. "
@@ -106,7 +114,7 @@ def download(dataset: str, data_dir: Path | None = None, stop: threading.Event |
     return folder
 
 
-def _fetch(url: str, file: File, stop: threading.Event) -> bytes:
+def _fetch(url: str, file: File, control: Control) -> bytes:
     """Returns a file's verified content. Raises OSError if that fails, or the download is stopped."""
     import pooch  # slow to import
     import requests
@@ -114,7 +122,7 @@ def _fetch(url: str, file: File, stop: threading.Event) -> bytes:
     pooch.get_logger().setLevel("WARNING")  # it would print a mirror's password
 
     def attempt(url: str, path: str, _: object) -> None:
-        _require_running(stop)
+        _require_running(control)
         progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
         size, report = 0, Reporter()
         try:
@@ -124,12 +132,14 @@ def _fetch(url: str, file: File, stop: threading.Event) -> bytes:
                 # Some servers give a .gz file this header, and requests would then unpack the file.
                 response.raw.headers.discard("Content-Encoding")
                 for chunk in response.iter_content(2**16):
-                    _require_running(stop)
+                    _require_running(control)
                     if (size := size + copy.write(chunk)) > file.size:
                         raise OSError("it is longer than the published file")
+                    control.trouble = ""
                     report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
         except requests.RequestException as error:
-            progress.info(f"{file.name}: {_cause(error)}")
+            control.trouble = _cause(error)
+            progress.info(f"{file.name}: {control.trouble}")
             raise
 
     with tempfile.TemporaryDirectory() as staging:  # pooch would overwrite a user's file
@@ -137,13 +147,13 @@ def _fetch(url: str, file: File, stop: threading.Event) -> bytes:
         try:
             return Path(source.fetch(file.name, downloader=attempt)).read_bytes()  # pyright: ignore
         except requests.RequestException as error:
-            raise OSError(_cause(error)) from error
+            raise OSError(control.trouble) from error
         except ValueError as error:
             raise OSError("it has another SHA-256 than the published file") from error
 
 
-def _require_running(stop: threading.Event) -> None:
-    if stop.is_set():
+def _require_running(control: Control) -> None:
+    if control.stop.is_set():
         raise OSError("the download was stopped")
 
 
