@@ -335,7 +335,8 @@ class Loop:
         for launch in compiler.candidates(feed.batch, feed.plans[0].rounds):
             if not feed.use(launch.blocks):
                 continue
-            if steps := compiler.compile(launch, feed.batch, self._arguments(carry), exchange):
+            shapes = jax.tree.map(jax.ShapeDtypeStruct.like, self._arguments(carry))
+            if steps := compiler.compile(launch, feed.batch, shapes, exchange):
                 if not self._has_prepared and len(self._setups) == 1 and stays_on_devices(settings):
                     self._budget.place_validation()
                 return steps

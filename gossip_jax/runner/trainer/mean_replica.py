@@ -9,6 +9,7 @@ it reads the same memory and compiles nothing. Several processes compare checksu
 
 import functools
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -26,6 +27,7 @@ from gossip_jax._training import metrics
 from gossip_jax._training.training import WorkerState
 from gossip_jax.exchange import _lattice, _lattice_mean
 from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.programs.scoring import Model
 from gossip_jax.runner.trainer.progress.state import (
     MeanReplica,
     Progress,
@@ -66,7 +68,8 @@ def _form(
 ) -> MeanReplica | None:
     """Forms the mean replica; with `may_skip`, only if the run can afford its bytes."""
     placement, state, rows = setup.program.placement, progress.state, setup.rows(progress.workers)
-    common, are_states_equal = (_common_on_host if _uses_host(setup) else _common)(setup, progress)
+    compare = _common_on_host if _uses_host(setup) else _common
+    common, are_states_equal = compare(setup, (state.params, state.model_state), progress.workers)
     is_first_state = are_states_equal or not setup.config.averages_statistics
     sent = setup.worker_state if common is None else setup.worker_state._replace(params=())
     cost = bytes_of_mean(sent, len(setup.workers), setup.group.size) if setup.group.spans_hosts else 0
@@ -129,7 +132,7 @@ def _averaged(
         sent, found = WorkerState([shapes[index] for index in part], (), ()), None
         if may_code and any(map(_lattice.is_coded, sent.params)):
             _count_bytes(setup, sent, is_coded=True)
-            found = _coded_mean(setup, progress, active, weights)
+            found = _coded_mean(setup, active, weights)
             is_coded |= found is not None
         if found is None:
             _count_bytes(setup, sent)
@@ -163,14 +166,14 @@ _in_one_program = jax.jit(_mean_and_distance, static_argnums=2)
 
 
 def _coded_mean(
-    setup: Setup, progress: Progress, stacked: list[Array], weights: np.ndarray | None
+    setup: Setup, stacked: list[Array], weights: np.ndarray | None
 ) -> tuple[list[Array], float] | None:
     """Like `_exact_mean`, with fewer bytes. Returns None unless all workers decode the same bits."""
     program, count = setup.program, len(setup.workers)
     weights = np.ones(count, np.float32) if weights is None else weights / weights.mean()
     mapped = program.placement.map(_estimate, in_axes=(0, None))
     estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
-    mean, _ = _common_on_host(setup, progress._replace(state=WorkerState(estimates, (), ())))
+    mean, _ = _common_on_host(setup, (estimates, ()), setup.workers)
     return mean and (mean, float(program.local.gather(program.to_local(distances))[0]))
 
 
@@ -193,15 +196,15 @@ def _placed(setup: Setup, placement: gj.Placement, tree: PyTree) -> PyTree:
     return (layout.on_local_worker if _uses_host(setup) else layout.for_all_workers)(placement, tree)
 
 
-def _common(setup: Setup, progress: Progress) -> tuple[PyTree, bool]:
+def _common(setup: Setup, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
     """Returns the active workers' parameters if all are equal, and whether their model states are."""
-    state, rows = progress.state, (*setup.rows(progress.workers),)
+    rows = setup.rows(active)
     is_active = np.isin(np.arange(len(setup.workers)), rows)
     compare = setup.program.jit(are_equal, static_argnums=2)
-    params, model_state = jax.device_get(compare((state.params, state.model_state), is_active, rows[0]))
+    params, model_state = jax.device_get(compare(models, is_active, rows[0]))
     if not params:
         return None, False
-    return _placed(setup, setup.program.local, row_of(setup, state.params, rows[0])), bool(model_state)
+    return _placed(setup, setup.program.local, row_of(setup, models[0], rows[0])), bool(model_state)
 
 
 def are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: int) -> list[Array]:
@@ -223,12 +226,11 @@ def _row(stacked: PyTree, row: int) -> PyTree:
     return jax.tree.map(lambda leaf: leaf[row], stacked)
 
 
-def _common_on_host(setup: Setup, progress: Progress) -> tuple[Any, bool]:
+def _common_on_host(setup: Setup, models: Model, active: Sequence[int]) -> tuple[Any, bool]:
     """Like `_common`, with NumPy."""
-    state = setup.program.to_local(progress.state._replace(opt_state=None))
-    rows = [row for row, worker in enumerate(setup.local_workers) if worker not in progress.isolated]
+    rows = [row for row, worker in enumerate(setup.local_workers) if worker in active]
     params, model_state = local = [
-        _equal_rows(setup, tree, rows) for tree in (state.params, state.model_state)
+        _equal_rows(setup, tree, rows) for tree in setup.program.to_local(models)
     ]
     if setup.group.size > 1:
         digests = [None if leaves is None else digest(leaves) for leaves in local]
@@ -242,7 +244,7 @@ def _common_on_host(setup: Setup, progress: Progress) -> tuple[Any, bool]:
         jax.block_until_ready(layout.on_local_worker(setup.program.local, np.array(leaf)))
         for leaf in params
     ]
-    return jax.tree.structure(state.params).unflatten(copies), model_state is not None
+    return jax.tree.structure(models[0]).unflatten(copies), model_state is not None
 
 
 def _equal_rows(setup: Setup, stacked: Any, rows: list[int]) -> list[np.ndarray] | None:

@@ -84,7 +84,7 @@ def choose(
 
 
 Arguments = tuple[WorkerState, Tally, Inputs]
-"""What a launch gets. The compiler reads only their shapes and shardings."""
+"""What a launch gets."""
 
 
 class Compiler:
@@ -123,7 +123,7 @@ class Compiler:
         Args:
           launch: one of the `candidates`.
           batch: the shapes of one worker's batch.
-          arguments: those of a launch, on a block with the plan's layout.
+          arguments: the shapes and shardings of those of a launch, with the plan's blocks.
           exchange: the memory of exchanges that run separately from the steps.
 
         Raises:

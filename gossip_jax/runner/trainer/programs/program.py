@@ -215,7 +215,7 @@ class Program:
         """Scores replicas on this process's devices."""
         frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
         model, metrics = self.initial_model.result, self._config.task.metrics
-        return Scorer(self.local, self.traces, frozen, model, metrics, self.cache)
+        return Scorer(self.local, self.traces, frozen, model, metrics=metrics, cache=self.cache)
 
     def to_local(self, tree: Any) -> Any:
         """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""

@@ -202,10 +202,10 @@ def local_optimizer(
             name,
             settings.optimizer_args,
             rate,
-            momentum,
-            clip,
-            stacked,
-            config.task.outputs_first,
+            momentum=momentum,
+            clip=clip,
+            stacked=stacked,
+            outputs_first=config.task.outputs_first,
             **decay,
         )
         return _called(found, frozenset(), inputs)
