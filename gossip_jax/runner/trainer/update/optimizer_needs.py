@@ -156,7 +156,7 @@ def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -
     """Offers all extra arguments, and leaves out those that a part of a chain, such as SAM, rejects."""
     accepted = _OFFERED
     while True:
-        usage = usage._replace(**{field: accepted})
+        usage = usage._replace(**dict[str, Any]({field: accepted}))
         try:
             return usage, trace(usage)
         except TypeError as error:
@@ -252,8 +252,8 @@ def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTre
     """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
     seen = list[PyTree]()
 
-    def init(inner: PyTree) -> optax.EmptyState:
-        seen.append(jax.eval_shape(lambda: inner))
+    def init(params: PyTree) -> optax.EmptyState:
+        seen.append(jax.eval_shape(lambda: params))
         return optax.EmptyState()
 
     spy = optax.with_extra_args_support(optax.identity()._replace(init=init))

@@ -67,7 +67,7 @@ class Tally(NamedTuple):
     """What a worker notes while it trains."""
 
     totals: Array  # float32: the sum of each `Column` and of each further measurement over its steps
-    first_nonfinite: Array | None = None  # int32: that step, or 0; None if the state is not watched
+    first_nonfinite: Array | np.ndarray | None = None  # int32: that step, or 0; None unless watched
     infinite: Infinite | None = None  # if the state is watched
 
 
