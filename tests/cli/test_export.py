@@ -18,6 +18,7 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import run_directory
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
+from tests.support.stored import save
 
 TASKS = """
 from typing import NamedTuple
@@ -123,7 +124,7 @@ def edit_last_checkpoint(run, edit):
     edit(checkpoint.notes)
     mean = checkpoint.arrays(".model_state")[".model_state['mean']"]
     state = WorkerState({"weight": replicas(run)}, (), {"mean": mean})
-    checkpoints.save(3, state, checkpoint.notes)
+    save(checkpoints, 3, state, checkpoint.notes)
     return state
 
 
@@ -301,7 +302,7 @@ def test_a_built_in_model_needs_no_dataset_and_has_flax_collections(run, exporte
         (),
         {"batch_stats": {"BatchNorm_0": {"var": values}}},
     )
-    checkpoints.save(3, state, {"metrics": [], "provenance": [{"preprocessing": {"white": 255}}]})
+    save(checkpoints, 3, state, {"metrics": [], "provenance": [{"preprocessing": {"white": 255}}]})
     tensors, metadata, _ = exported(run)
     assert {name: (tensor.dtype.name, tensor.tolist()) for name, tensor in tensors.items()} == {
         "params.Conv_0.kernel": ("bfloat16", [3, 4]),

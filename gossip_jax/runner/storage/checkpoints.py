@@ -164,37 +164,16 @@ class Checkpoints:
         Raises:
           OSError: the directory cannot be read, or the save in progress failed.
         """
-        self.finish()
-        return sorted({position for position, _ in self._folders().values()})
+        return sorted({position for position, _ in self.contents()})
 
     def parts(self, position: At) -> list[str]:
         """Returns the parts of a checkpoint that are here. Raises like `positions`."""
-        self.finish()
-        return sorted({part for at, part in self._folders().values() if at == _position(position)})
+        return [part for at, part in self.contents() if at == _position(position)]
 
     def contents(self) -> list[tuple[Position, str]]:
         """Returns the position and the name of every part, in order. Raises like `positions`."""
         self.finish()
         return sorted({*self._folders().values()})
-
-    def save(
-        self, position: At, state: Any, notes: dict[str, Any], spared: Collection[Position] = ()
-    ) -> None:
-        """Writes a checkpoint atomically, then deletes all earlier ones but the previous one.
-
-        Checkpoints that failed verification are renamed instead of deleted.
-
-        Args:
-          position: how far the run has trained.
-          state: a pytree of arrays.
-          notes: JSON values to store with it.
-          spared: earlier positions to keep as well.
-
-        Raises:
-          OSError: it cannot be written; earlier checkpoints are intact.
-        """
-        self.start_save_parts(position, {WHOLE: leaves.views(state)}, notes, spared)
-        self.finish()
 
     def start_save_parts(
         self,
@@ -203,9 +182,19 @@ class Checkpoints:
         notes: dict[str, Any],
         spared: Collection[Position] | None = None,
     ) -> None:
-        """Like `save`, in the background, for some parts. Without `spared`, nothing is deleted.
+        """Starts to write parts of a checkpoint atomically, in the background.
 
-        The arrays must not change before `wait_until_read`. It raises if the previous save failed.
+        It then deletes all earlier checkpoints but the previous one. Those that failed verification are
+        renamed instead of deleted. The arrays must not change before `wait_until_read`.
+
+        Args:
+          position: how far the run has trained.
+          parts: the arrays of each part, by its name.
+          notes: JSON values to store with them.
+          spared: earlier positions to keep as well. With None, nothing is deleted.
+
+        Raises:
+          OSError: the previous save failed; earlier checkpoints are intact.
         """
         self.finish()
         position = _position(position)

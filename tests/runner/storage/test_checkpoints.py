@@ -16,6 +16,7 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpoint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.position import Position
 from tests.support.races import after_each_look
+from tests.support.stored import save
 
 NOTES = {"epoch": 3, "text": "α/τ", "list": [1, 2.5, None], "nested": {"a": True}}
 
@@ -60,14 +61,14 @@ def checkpoints(tmp_path) -> Checkpoints:
 
 
 def test_a_state_is_restored_bit_exactly_with_its_notes(checkpoints):
-    checkpoints.save(3, state(), NOTES)
+    save(checkpoints, 3, state(), NOTES)
     found, notes = restore(checkpoints, 3, state(seed=1))
     require_same(found, state())
     assert notes == NOTES
 
 
 def test_restoring_needs_only_shapes_and_dtypes(checkpoints):
-    checkpoints.save(3, state(), NOTES)
+    save(checkpoints, 3, state(), NOTES)
     require_same(restore(checkpoints, 3, jax.eval_shape(state))[0], state())
 
 
@@ -75,14 +76,14 @@ def test_a_state_on_several_devices_is_restored(checkpoints):
     mesh = jax.make_mesh((4,), ("workers",))
     sharding = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec("workers"))
     values = np.arange(12, dtype=np.float32).reshape(4, 3)
-    checkpoints.save(1, {"x": jax.device_put(values, sharding)}, {})
+    save(checkpoints, 1, {"x": jax.device_put(values, sharding)}, {})
     require_same(restore(checkpoints, 1, {"x": values})[0], {"x": values})
 
 
 def test_the_last_two_are_kept(checkpoints):
     assert checkpoints.epochs() == []
     for epoch in (8, 9, 10, 11):
-        checkpoints.save(epoch, state(epoch), {"epoch": epoch})
+        save(checkpoints, epoch, state(epoch), {"epoch": epoch})
     assert checkpoints.epochs() == [10, 11]
     for epoch in (10, 11):
         found, notes = restore(checkpoints, epoch, state())
@@ -97,24 +98,24 @@ def test_a_failed_deletion_is_completed_by_the_next_save(checkpoints, monkeypatc
     with monkeypatch.context() as patched:
         patched.setattr(os, "rmdir", fail(OSError(39, "Directory not empty")))  # somebody reads there
         for epoch in (1, 2, 3):
-            checkpoints.save(epoch, state(epoch), NOTES)
+            save(checkpoints, epoch, state(epoch), NOTES)
         assert checkpoints.epochs() == [2, 3]
-    checkpoints.save(4, state(4), NOTES)
+    save(checkpoints, 4, state(4), NOTES)
     assert sorted(path.name for path in checkpoints.path.iterdir()) == ["3", "4"]
 
 
 def test_an_epoch_that_is_saved_again_is_replaced(checkpoints):
-    checkpoints.save(1, state(1), {"try": 1})
-    checkpoints.save(1, state(2), {"try": 2})
+    save(checkpoints, 1, state(1), {"try": 1})
+    save(checkpoints, 1, state(2), {"try": 2})
     found, notes = restore(checkpoints, 1, state())
     require_same(found, state(2))
     assert notes == {"try": 2}
 
 
 def test_saving_an_earlier_epoch_keeps_later_checkpoints(checkpoints):
-    checkpoints.save(8, state(8), {})
-    checkpoints.save(9, state(9), {})
-    checkpoints.save(1, state(1), {})
+    save(checkpoints, 8, state(8), {})
+    save(checkpoints, 9, state(9), {})
+    save(checkpoints, 1, state(1), {})
     assert checkpoints.epochs() == [1, 8, 9]
 
 
@@ -151,8 +152,8 @@ DAMAGE = {
 
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE.keys())
 def test_damage_to_any_file_is_detected(damage, checkpoints, tmp_path, capfd):
-    checkpoints.save(2, state(2), NOTES)
-    checkpoints.save(3, state(3), NOTES)
+    save(checkpoints, 2, state(2), NOTES)
+    save(checkpoints, 3, state(3), NOTES)
     whole, path = tmp_path / "whole", checkpoints.path / "3"
     shutil.copytree(path, whole)
     assert len(files_of(whole)) >= 5  # of the arrays, of their structure, of the checksums
@@ -170,7 +171,7 @@ def test_damage_to_any_file_is_detected(damage, checkpoints, tmp_path, capfd):
 
 def test_additional_files_are_ignored(checkpoints):
     """macOS's `tar` adds a file with the attributes of each file."""
-    checkpoints.save(3, state(3), NOTES)
+    save(checkpoints, 3, state(3), NOTES)
     for file in files_of(checkpoints.path / "3"):
         path = checkpoints.path / "3" / file
         path.with_name(f"._{path.name}").write_bytes(b"attributes")
@@ -181,14 +182,14 @@ def test_additional_files_are_ignored(checkpoints):
 def test_every_dtype_is_restored_in_any_memory_order(dtype, checkpoints):
     values = np.arange(6).reshape(2, 3).astype(jnp.dtype(dtype))
     saved = {"a": values, "b": np.asfortranarray(values), "c": values[1, 1, ...]}
-    checkpoints.save(1, saved, {})
+    save(checkpoints, 1, saved, {})
     require_same(restore(checkpoints, 1, saved)[0], saved)
     require_same(checkpoints.open(1).arrays("['b']"), {"['b']": values})
 
 
 def test_checkpoints_within_an_epoch_are_ordered_by_their_steps(checkpoints):
     for position in (Position(0, 5), Position(1), Position(1, 9), Position(1, 10), Position(1, 100)):
-        checkpoints.save(position, state(position.offset), {}, spared=[Position(1)])
+        save(checkpoints, position, state(position.offset), {}, spared=[Position(1)])
     assert sorted(path.name for path in checkpoints.path.iterdir()) == ["1", "1.plus-10", "1.plus-100"]
     assert checkpoints.epochs() == [1]
     require_same(restore(checkpoints, Position(1, 10), state())[0], state(10))
@@ -202,24 +203,24 @@ def fail(error: BaseException) -> Callable[..., None]:
 
 
 def test_an_interrupted_save_is_ignored_and_removed(checkpoints, monkeypatch):
-    checkpoints.save(1, state(1), NOTES)
+    save(checkpoints, 1, state(1), NOTES)
     with monkeypatch.context() as patched:
         patched.setattr(os, "replace", fail(KeyboardInterrupt()))
         with pytest.raises(KeyboardInterrupt):
-            checkpoints.save(2, state(2), NOTES)
+            save(checkpoints, 2, state(2), NOTES)
     assert len(list(checkpoints.path.iterdir())) == 2
     assert checkpoints.epochs() == [1]
     require_same(restore(checkpoints, 1, state())[0], state(1))
-    checkpoints.save(2, state(2), NOTES)
+    save(checkpoints, 2, state(2), NOTES)
     assert sorted(path.name for path in checkpoints.path.iterdir()) == ["1", "2"]
     require_same(restore(checkpoints, 2, state())[0], state(2))
 
 
 def test_a_failed_save_keeps_earlier_checkpoints(checkpoints, monkeypatch):
-    checkpoints.save(1, state(1), NOTES)
+    save(checkpoints, 1, state(1), NOTES)
     monkeypatch.setattr(os, "replace", fail(OSError(5, "Input/output error")))
     with pytest.raises(OSError, match=r"the checkpoint .*/2 cannot be written: .*Input/output error"):
-        checkpoints.save(2, state(2), NOTES)
+        save(checkpoints, 2, state(2), NOTES)
     assert [path.name for path in checkpoints.path.iterdir()] == ["1"]
     require_same(restore(checkpoints, 1, state())[0], state(1))
 
@@ -250,7 +251,7 @@ OTHERS = {
 
 @pytest.mark.parametrize(("like", "words"), OTHERS.values(), ids=OTHERS.keys())
 def test_a_state_of_another_structure_is_refused(like, words, checkpoints, capfd):
-    checkpoints.save(1, other(), NOTES)
+    save(checkpoints, 1, other(), NOTES)
     with pytest.raises(ValueError, match="cannot be used") as error:
         restore(checkpoints, 1, like)
     for word in (str(checkpoints.path / "1"), "intact", *words):
@@ -260,7 +261,7 @@ def test_a_state_of_another_structure_is_refused(like, words, checkpoints, capfd
 
 def test_random_keys_and_empty_arrays_are_restored(checkpoints):
     saved = {"key": jax.random.key(3), "empty": jnp.zeros((2, 0)), "x": jnp.ones(2)}
-    checkpoints.save(1, saved, {})
+    save(checkpoints, 1, saved, {})
     found, _ = restore(checkpoints, 1, jax.eval_shape(lambda: saved))
     assert found["key"] == saved["key"]
     assert found["empty"].shape == (2, 0)
@@ -270,7 +271,7 @@ def test_random_keys_and_empty_arrays_are_restored(checkpoints):
 def test_a_newer_format_is_refused_and_not_taken_for_damage(has_checksums, checkpoints, monkeypatch):
     with monkeypatch.context() as patched:
         patched.setattr(checkpoint_files, "FORMAT", 99)
-        checkpoints.save(1, other(), NOTES)
+        save(checkpoints, 1, other(), NOTES)
     (checkpoints.path / "1/arrays.bin").unlink()
     if not has_checksums:
         (checkpoints.path / "1/xxh128.json").unlink()
@@ -279,7 +280,7 @@ def test_a_newer_format_is_refused_and_not_taken_for_damage(has_checksums, check
 
 
 def test_a_changed_format_number_is_damage(checkpoints):
-    checkpoints.save(1, other(), NOTES)
+    save(checkpoints, 1, other(), NOTES)
     (checkpoints.path / "1/format.json").write_text('{"format": 99}')
     with pytest.raises(DamagedCheckpointError, match=r"format\.json is damaged"):
         checkpoints.open(1)
@@ -287,18 +288,18 @@ def test_a_changed_format_number_is_damage(checkpoints):
 
 def test_a_full_disk_gives_a_one_line_error_and_keeps_earlier_checkpoints(small_disk, capfd):
     checkpoints, large = Checkpoints(small_disk / "c"), 100_000  # that is 0.8 MB
-    checkpoints.save(1, state(1, large), NOTES)
+    save(checkpoints, 1, state(1, large), NOTES)
     (small_disk / "ballast").write_bytes(bytes(shutil.disk_usage(small_disk).free - 400_000))
     with pytest.raises(
         OSError, match=r"the checkpoint .*/2 cannot be written: .* kB are free"
     ) as error:
-        checkpoints.save(2, state(2, large), NOTES)
+        save(checkpoints, 2, state(2, large), NOTES)
     assert "\n" not in str(error.value)
     assert capfd.readouterr() == ("", "")
     assert [path.name for path in checkpoints.path.iterdir()] == ["1"]
     require_same(restore(checkpoints, 1, state(0, large))[0], state(1, large))
     (small_disk / "ballast").unlink()
-    checkpoints.save(2, state(2, large), NOTES)
+    save(checkpoints, 2, state(2, large), NOTES)
     require_same(restore(checkpoints, 2, state(0, large))[0], state(2, large))
 
 
@@ -306,11 +307,11 @@ def test_a_disk_that_fills_up_during_a_save_keeps_earlier_checkpoints(small_disk
     """As when another process writes."""
     before = shutil.disk_usage(small_disk)
     checkpoints, large = Checkpoints(small_disk / "c"), 100_000
-    checkpoints.save(1, state(1, large), NOTES)
+    save(checkpoints, 1, state(1, large), NOTES)
     (small_disk / "ballast").write_bytes(bytes(shutil.disk_usage(small_disk).free - 400_000))
     monkeypatch.setattr(shutil, "disk_usage", lambda path: before)
     with pytest.raises(OSError, match=r"the checkpoint .*/2 cannot be written: .*No space left"):
-        checkpoints.save(2, state(2, large), NOTES)
+        save(checkpoints, 2, state(2, large), NOTES)
     assert checkpoints.epochs() == [1]
     require_same(restore(checkpoints, 1, state(0, large))[0], state(1, large))
 
@@ -325,11 +326,11 @@ def test_a_kill_while_a_checkpoint_is_replaced_loses_and_leaves_nothing(
             os.rename(source, target)
         raise SystemExit
 
-    checkpoints.save(1, state(0), NOTES)
+    save(checkpoints, 1, state(0), NOTES)
     with monkeypatch.context() as patched:
         patched.setattr(os, "replace", killed)
         with pytest.raises(SystemExit):
-            checkpoints.save(1, state(1), NOTES)
+            save(checkpoints, 1, state(1), NOTES)
     assert (checkpoints.epochs(), checkpoints.parts(1)) == ([1], [""])
     assert checkpoints.open(1).is_whole
     require_same(checkpoints.open(1).state(state()), state(int(is_in_place)))
@@ -338,7 +339,7 @@ def test_a_kill_while_a_checkpoint_is_replaced_loses_and_leaves_nothing(
         require_same(Checkpoints(tmp_path).open(1).state(state()), state(int(is_in_place)))
     later = {"saved again": [1], "pruned": [2, 3], "moved": [2]}[then]
     for epoch in later:
-        checkpoints.save(epoch, state(), NOTES)
+        save(checkpoints, epoch, state(), NOTES)
     assert sorted(os.listdir(checkpoints.path)) == [*map(str, later)]
 
 
@@ -346,8 +347,8 @@ def test_a_checkpoint_is_set_aside_from_another_disk_or_stays_if_there_is_no_roo
     (tmp_path / "large").mkdir()
     (small_disk / "checkpoints").symlink_to(tmp_path / "large")
     run = RunDirectory(small_disk)
-    run.checkpoints.save(1, state(), NOTES)
-    run.checkpoints.save(2, state(size=10**6), NOTES)
+    save(run.checkpoints, 1, state(), NOTES)
+    save(run.checkpoints, 2, state(size=10**6), NOTES)
     with pytest.raises(OSError, match=r"cannot be set aside .*No space left"):
         run.set_aside([run.checkpoints.path / "2"])
     assert os.listdir(small_disk) == ["checkpoints"]

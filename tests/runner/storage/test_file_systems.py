@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from tests.support.stored import save
 
 RUN = ["--dataset", "quadratic", "--backend", "vmap", "--epochs", "2", "--checkpoint-every", "1"]
 
@@ -18,7 +19,7 @@ def test_a_checkpoint_is_flushed_then_renamed_and_only_then_is_an_older_one_dele
 ):
     checkpoints, events = Checkpoints(tmp_path / "checkpoints"), []
     for epoch in (1, 2):
-        checkpoints.save(epoch, {"x": np.ones(3)}, {})
+        save(checkpoints, epoch, {"x": np.ones(3)}, {})
 
     def record(module, name):
         original = getattr(module, name)
@@ -35,7 +36,7 @@ def test_a_checkpoint_is_flushed_then_renamed_and_only_then_is_an_older_one_dele
     for module, name in ((os, "replace"), (os, "rename"), (shutil, "rmtree")):
         record(module, name)
     monkeypatch.setattr(os, "fsync", lambda file: events.append(content(os.fstat(file))))
-    checkpoints.save(3, {"x": np.ones(3)}, {})
+    save(checkpoints, 3, {"x": np.ones(3)}, {})
     commit, folder = events.index(("replace", "3.unfinished")), checkpoints.path / "3"
     assert {*events[:commit]} == {content(path.stat()) for path in [folder, *folder.iterdir()]}
     parents = [path.stat().st_ino for path in (checkpoints.path, tmp_path)]
@@ -46,14 +47,14 @@ def test_a_checkpoint_is_flushed_then_renamed_and_only_then_is_an_older_one_dele
 def test_a_failed_flush_commits_and_deletes_nothing(tmp_path, monkeypatch):
     checkpoints = Checkpoints(tmp_path)
     for epoch in (1, 2):
-        checkpoints.save(epoch, {"x": np.ones(3)}, {})
+        save(checkpoints, epoch, {"x": np.ones(3)}, {})
 
     def fail(file):
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(OSError, match=r"3 cannot be written: .*quota"):
-        checkpoints.save(3, {"x": np.ones(3)}, {})
+        save(checkpoints, 3, {"x": np.ones(3)}, {})
     assert sorted(os.listdir(tmp_path)) == ["1", "2"]
 
 
@@ -77,7 +78,7 @@ def test_a_mount_that_cannot_rename_folders_is_refused_before_training(
 
 def test_a_mount_that_reports_no_free_space_is_written(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((512, 512, *[0] * 7, 255)))
-    Checkpoints(tmp_path).save(1, {"x": np.ones(3)}, {})
+    save(Checkpoints(tmp_path), 1, {"x": np.ones(3)}, {})
     assert Checkpoints(tmp_path).epochs() == [1]
 
 
@@ -103,7 +104,7 @@ def test_the_checkpoints_may_be_a_link_to_another_disk(train_cli, tmp_path, monk
 
 def test_a_checkpoint_is_moved_to_a_mount_without_modes_and_times(tmp_path, monkeypatch):
     checkpoints, share, rename = Checkpoints(tmp_path / "here"), tmp_path / "share", os.rename
-    checkpoints.save(1, {"x": np.ones(3)}, {"note": 7})
+    save(checkpoints, 1, {"x": np.ones(3)}, {"note": 7})
     share.mkdir()
 
     def within_a_disk(*paths):

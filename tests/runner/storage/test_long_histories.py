@@ -8,6 +8,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from tests.support.regression import TASK, configured
+from tests.support.stored import save
 
 
 def notes(epochs):
@@ -16,9 +17,9 @@ def notes(epochs):
 
 def test_a_checkpoint_does_not_repeat_earlier_metrics(tmp_path):
     checkpoints = Checkpoints(tmp_path)
-    checkpoints.save(40, {}, notes(40))
+    save(checkpoints, 40, {}, notes(40))
     blocks = {file: file.stat().st_ino for file in (tmp_path / "metrics").iterdir()}
-    checkpoints.save(360, {}, notes(360))
+    save(checkpoints, 360, {}, notes(360))
     assert blocks == {file: file.stat().st_ino for file in blocks}
     early, late = ((tmp_path / name / "notes.json").stat().st_size for name in ("40", "360"))
     assert late < 1.5 * early
@@ -28,16 +29,16 @@ def test_a_checkpoint_does_not_repeat_earlier_metrics(tmp_path):
 
 def test_a_history_that_was_trained_again_leaves_the_other_readable(tmp_path):
     checkpoints, again = Checkpoints(tmp_path), notes(41)
-    checkpoints.save(40, {}, notes(40))
+    save(checkpoints, 40, {}, notes(40))
     again["metrics"][3]["scores"] = []
-    checkpoints.save(41, {}, again)
+    save(checkpoints, 41, {}, again)
     assert checkpoints.open(41).notes["metrics"] == again["metrics"]
     assert checkpoints.open(40).notes["metrics"] == notes(40)["metrics"]
 
 
 def test_the_metrics_move_and_are_deleted_with_their_checkpoints(tmp_path):
     checkpoints = Checkpoints(tmp_path / "run")
-    checkpoints.save(40, {}, notes(40))
+    save(checkpoints, 40, {}, notes(40))
     (tmp_path / "aside").mkdir()
     checkpoints.move("40", tmp_path / "aside")
     checkpoints.delete()
@@ -47,8 +48,8 @@ def test_the_metrics_move_and_are_deleted_with_their_checkpoints(tmp_path):
 
 def test_an_earlier_checkpoint_keeps_its_score_if_the_block_with_it_is_damaged(tmp_path):
     checkpoints = Checkpoints(tmp_path)
-    checkpoints.save(3, {}, notes(4))
-    checkpoints.save(19, {}, notes(20))
+    save(checkpoints, 3, {}, notes(4))
+    save(checkpoints, 19, {}, notes(20))
     (block,) = (tmp_path / "metrics").iterdir()
     block.unlink()
     found = Checkpoints(tmp_path).open(19).notes["metrics"]

@@ -13,6 +13,7 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks.images import datasets
+from tests.support.stored import save
 
 RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]
 
@@ -118,7 +119,7 @@ def test_only_whole_numbers_name_checkpoints(name, tmp_path):
     path.mkdir(parents=True)
     checkpoints = Checkpoints(tmp_path / "checkpoints")
     assert checkpoints.epochs() == []
-    checkpoints.save(8, {"x": np.float32(1)}, {})
+    save(checkpoints, 8, {"x": np.float32(1)}, {})
     assert path.is_dir()
 
 

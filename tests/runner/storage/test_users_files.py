@@ -7,6 +7,7 @@ import pytest
 
 from gossip_jax.cli import export
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from tests.support.stored import save
 
 FLAGS = ("--dataset", "quadratic", "--epochs", "2", "--backend", "vmap")
 
@@ -14,12 +15,12 @@ FLAGS = ("--dataset", "quadratic", "--epochs", "2", "--backend", "vmap")
 def test_only_checkpoints_are_deleted_from_their_folder(tmp_path, capsys):
     checkpoints, state = Checkpoints(tmp_path), {"x": np.zeros(1)}
     for epoch in (2, 3):
-        checkpoints.save(epoch, state, {})
+        save(checkpoints, epoch, state, {})
     names = ["1/photo.jpg", "2/notes.txt", "3/plots/loss.png", "paper.unfinished/draft.tex"]
     for name in names:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(name)
-    checkpoints.save(4, state, {})
+    save(checkpoints, 4, state, {})
     checkpoints.delete()
     assert checkpoints.positions() == []
     left = {path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}

@@ -24,6 +24,7 @@ from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.update.step import SeparateState
 from gossip_jax.runner.util import awake
 from tests.support.regression import TASK, configured, set_up, trained
+from tests.support.stored import save
 
 TWO = {"workers": 2, "period": 4, "steps": 24, "eval_every": 8}
 
@@ -150,9 +151,8 @@ def test_a_correction_that_0_5_0_saved_without_overlap_is_dropped(monkeypatch, t
     damaged, right = (
         WorkerState(np.ones(()), ((), SeparateState((), one)), ()) for one in (np.ones(()), None)
     )
-    (checkpoints := Checkpoints(tmp_path)).save(
-        1, damaged, {"settings": {"balance": True, "overlap": 0}}
-    )
+    checkpoints = Checkpoints(tmp_path)
+    save(checkpoints, 1, damaged, {"settings": {"balance": True, "overlap": 0}})
     assert checkpoints.open(1).state(right) == right
 
 
