@@ -41,9 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     own = {*itertools.takewhile("--".__ne__, flags)}  # `launch` passes the others on
     try:
         if own & {"-h", "--help"}:
-            importlib.import_module(f"{__name__}._help").show(
-                command, module.Options, "--help" not in own
-            )
+            from gossip_jax.cli import _help
+
+            _help.show(command, module.Options, "--help" not in own)
             raise SystemExit(0)
         module.main(flags)
     except BrokenPipeError:  # as after `--help | head`; the output of a run survives that by itself

@@ -169,7 +169,8 @@ def _read_status(run: RunDirectory) -> Status:
             _progress(config, last.epoch, last.updates),
             "diverged" if last.diverged else mean,
             f"{worst}-{best}",
-            _consensus(last),
+            # Across hosts, not every validation measures the distance.
+            "not measured" if last.mean_age else f"{last.consensus_distance:.3g}",
             megabytes(last.bytes_sent_per_worker),
             f"{_steps_per_second(recent):.1f}",
             "finished" if is_finished else _running_state(config, recent, idle),
@@ -225,11 +226,6 @@ def _processes(config: Resolved, last: EpochMetrics) -> Iterator[tuple[str, ...]
             yield name, f"{total:,.1f}", *(f"{one / total:.0%}" for one in seconds)
         else:
             yield name, "absent", *[""] * len(seconds)
-
-
-def _consensus(last: EpochMetrics) -> str:
-    """Across hosts, not every validation measures the distance."""
-    return "not measured" if last.mean_age else f"{last.consensus_distance:.3g}"
 
 
 def _progress(config: Resolved, epoch: int, step: int) -> str:

@@ -35,29 +35,23 @@ __all__ = [
 
 # Imported on first use, so that a command loads only the subpackages that it needs.
 _MODULES = {
-    "Config": "config",
-    "Dataset": "tasks.data",
-    "EpochMetrics": "trainer.progress.results",
-    "FinishedRun": "api",
-    "Measurement": "trainer.control",
-    "Metric": "tasks.metric",
-    "Stream": "tasks.task",
-    "TableResults": "report.table_results",
-    "Task": "tasks.task",
-    "consensus_control": "trainer.control",
-    "evaluate": "api",
-    "load_dataset": "api",
-    "load_model": "api",
-    "load_results": "table_api",
-    "table": "table_api",
-    "train": "api",
+    "api": ("FinishedRun", "evaluate", "load_dataset", "load_model", "train"),
+    "config": ("Config",),
+    "report.table_results": ("TableResults",),
+    "table_api": ("load_results", "table"),
+    "tasks.data": ("Dataset",),
+    "tasks.metric": ("Metric",),
+    "tasks.task": ("Stream", "Task"),
+    "trainer.control": ("Measurement", "consensus_control"),
+    "trainer.progress.results": ("EpochMetrics",),
 }
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(importlib.import_module(f"{__name__}.{module}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

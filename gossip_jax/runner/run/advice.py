@@ -282,11 +282,8 @@ def _wasted_bytes(setup: Setup) -> str | None:
 def _unread_examples(setup: Setup) -> str | None:
     config, share = setup.config, setup.config["participation"]
     if setup.batches.shards is None:
-        return (
-            f"with {flag('participation')}, about {1 - share:.0%} of the stream's batches stay unread"
-            if share < 1
-            else None
-        )
+        unread = f"about {1 - share:.0%} of the stream's batches stay unread"
+        return f"with {flag('participation')}, {unread}" if share < 1 else None
     if config["shards"] in EQUAL and share == 1:
         return None
     sizes, steps = sizes_of(setup.batches.shards), setup.steps_after(config["epochs"])

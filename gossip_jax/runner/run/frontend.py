@@ -213,10 +213,8 @@ def prepare(
     for line in factory_arguments.describe(setup.config):
         log.info(line)
     with ahead.compiling(setup):
-        for warning in (
-            *(factory_arguments.warnings(setup.config) if is_new else ()),
-            *advice.warnings(setup),
-        ):
+        of_arguments = factory_arguments.warnings(setup.config) if is_new else ()
+        for warning in (*of_arguments, *advice.warnings(setup)):
             log.warning(warning)
         # The previous first process may be about to exit, or hang for good.
         if directory.writes and not held.enter_context(

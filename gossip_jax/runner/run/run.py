@@ -192,7 +192,7 @@ class Run:
                     if not self.progress[0].offset:
                         shown.update(after)
                     for writer, epoch in zip(writers, after, strict=False):
-                        writer([epoch])
+                        writer(epoch.metrics)
                     if after[0].metrics is not None:
                         count = len(self.journals[0].metrics)
                         score_checks.after_validation(self.setup, self.progress[0], count)
@@ -224,11 +224,8 @@ class Run:
         except BaseException as error:
             with contextlib.suppress(OSError):  # the first error counts
                 self.saver.finish()
-                if (
-                    isinstance(error, Exception)
-                    and not isinstance(error, Stopped)
-                    and self._can_rescue()
-                ):
+                is_failure = isinstance(error, Exception) and not isinstance(error, Stopped)
+                if is_failure and self._can_rescue():
                     self.saver.save_now(self.progress)
             raise
         self.saver.finish()

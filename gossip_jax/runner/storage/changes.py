@@ -249,11 +249,8 @@ def _finishes_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]
     recorded = _latest(starts, "totals")
     if finish_samples.are_close(recorded, found := finish_samples.asked_again(recorded, now.finish)):
         return True
-    return (
-        False
-        if finish_samples.are_close(found, finish_samples.asked_again(recorded, now.finish))
-        else None
-    )
+    again = finish_samples.asked_again(recorded, now.finish)
+    return False if finish_samples.are_close(found, again) else None
 
 
 _REPLAYS: dict[str, _Replay] = {

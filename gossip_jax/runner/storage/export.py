@@ -62,9 +62,8 @@ def require_free(config: Resolved) -> None:
     source = data.task and Source(data.task, data.task_args, data.task_dir, data.task_object)
     is_folder = not is_file(source.load() if source else None, path)
     _require_free(path, not is_folder, flag("export"))
-    if (run := config.output.resume or config.output.out) and run.resolve().is_relative_to(
-        path.resolve()
-    ):
+    run = config.output.resume or config.output.out
+    if run and run.resolve().is_relative_to(path.resolve()):
         raise ValueError(
             f"{flag('export', path)} would replace the run's directory; name a path in or beside it"
         )

@@ -12,7 +12,7 @@ from typing import Any
 from gossip_jax.runner.config import LogName, names_that_may_change
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.progress.results import OF_PROCESSES, EpochMetrics, Result
-from gossip_jax.runner.trainer.progress.state import Epoch, Progress
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
 from gossip_jax.runner.util.messages import log
@@ -63,9 +63,8 @@ class Log:
         with self._guarded():
             self._opened.__exit__(*error)
 
-    def __call__(self, after: Sequence[Epoch]) -> None:
+    def __call__(self, metrics: EpochMetrics | None) -> None:
         """Logs an epoch, if it was validated."""
-        metrics = after[0].metrics
         if metrics is not None:
             self._log(metrics.updates, epoch_scalars(metrics, self._previous))
             self._previous = metrics.updates, metrics.seconds

@@ -27,9 +27,7 @@ def plot_shards(label_counts: Mapping[str, np.ndarray]) -> Figure:
     largest = max(counts.max() for counts in label_counts.values())  # one scale for all panels
     for axes, (title, counts) in zip(panels, label_counts.items(), strict=True):
         image = axes.imshow(counts.T, aspect="auto", origin="lower", cmap="Blues", vmin=0, vmax=largest)
-        axes.set_title(title)
-        axes.set_xlabel("worker")
-        axes.set_ylabel("class")
+        axes.set(title=title, xlabel="worker", ylabel="class")
         axes.locator_params(integer=True)
         figure.colorbar(image, ax=axes, label="examples")
     return figure

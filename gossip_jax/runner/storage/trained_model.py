@@ -123,9 +123,7 @@ class TrainedModel:
                     else "the task was passed from Python, so its classes come back as dicts and "
                     "lists: pass it again, as in load_model(run, task=task)"
                 )
-            return (
-                leaves.nested({self._path(name): leaf for name, leaf in self._arrays.items()}) | extra
-            )
+            return leaves.nested(dict(self.arrays(frozen=False))) | extra
         params, state = self._trees(self._source, may_skip_init=not extra)
         return {"params": params} | ({"state": state} if jax.tree.leaves(state) else {}) | extra
 
@@ -345,12 +343,8 @@ class TrainedModel:
             with jax.enable_x64(self.has_x64):
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
                 now = identity.of_model(stored[0]["batch_size"], stored[0]["parts"])
-            found = changes.differences(
-                self.provenance,
-                {name: stored[0]["parts"][name] for name in now},
-                now,
-                identity.data.has_version,
-            )
+            before = {name: stored[0]["parts"][name] for name in now}
+            found = changes.differences(self.provenance, before, now, identity.data.has_version)
         except (ValueError, OSError) as error:
             found = changes.unreadable(error)
         self._require_unchanged(found)
@@ -374,7 +368,7 @@ class TrainedModel:
         needs_frozen = self.has_frozen and keywords.takes(source.load().init, "frozen")
         if needs_frozen and may_skip_init and all(map(leaves.has_only_string_keys, self._arrays)):
             # Loading a pretrained model just to learn that these are nested dicts would be slow.
-            trees = leaves.nested({self._path(name): leaf for name, leaf in self._arrays.items()})
+            trees = leaves.nested(dict(self.arrays(frozen=False)))
             return trees["params"], trees.get("state", {})
 
         def init(key: jax.Array, frozen: Any) -> WorkerState:

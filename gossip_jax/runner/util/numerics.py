@@ -38,11 +38,8 @@ def require_same(kept: dict[str, Any], where: str) -> None:
     for name, value in here().items():
         before = kept.get(name, STANDARD[name])
         if value != before:
-            remedy = (
-                f"set {name.upper()}={int(before) if isinstance(before, bool) else before}"
-                if before is not None
-                else f"unset {name.upper()}"
-            )
+            typed = int(before) if isinstance(before, bool) else before
+            remedy = f"unset {name.upper()}" if before is None else f"set {name.upper()}={typed}"
             raise ValueError(
                 f"{name} is {value}, but was {before} in {where}, and it changes the result: {remedy} "
                 f"in the environment to resume"
