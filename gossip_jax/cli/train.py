@@ -174,13 +174,18 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     settings |= dict.fromkeys(settings.pop("derived_defaults"))  # a new process has yet to derive them
     return settings | {
         division.SETTING: workers_per_process(config, processes),
-        **config.select(("backend", "steps_per_launch", "devices_per_worker")),
+        "backend": config.training.backend,
+        "steps_per_launch": config.training.steps_per_launch,
+        "devices_per_worker": config.training.devices_per_worker,
         "versions": versions(),
         "on_lost": processes.on_lost,
         "min_processes": processes.min_processes,
         # These decide where processes wait for each other.
-        **config.select(("evaluate_mean", "checkpoints", "collect_models")),
-        **config.select(("checkpoint_every", "keep_every")),
+        "evaluate_mean": config.training.evaluate_mean,
+        "checkpoints": config.output.checkpoints,
+        "collect_models": config.output.collect_models,
+        "checkpoint_every": config.output.checkpoint_every,
+        "keep_every": config.output.keep_every,
         "profile": config.output.profile is not None,
     }
 
