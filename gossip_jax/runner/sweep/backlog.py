@@ -1,6 +1,7 @@
 """The runs that a process has yet to train. Each waits for its data and for its checks."""
 
 import contextlib
+import functools
 import threading
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from pathlib import Path
@@ -90,11 +91,11 @@ class Backlog:
 
     Attributes:
       missing: the runs that have neither finished nor failed.
-      unchecked: the keys of those that may not train yet.
       known: the keys of all runs that were ever added.
       expected: all runs of the plan, also those of stages that are yet to be added.
       datasets: those that have been read.
       kinds: for each checked run, what the runs of its group share, and that group's default size.
+        Other runs may not train yet.
     """
 
     def __init__(
@@ -112,12 +113,12 @@ class Backlog:
         self._results, self._tables, self._claims = results, tables, held
         self._report, self._skipped = report, skipped
         self.kinds: dict[Key, tuple[Hashable | None, int]] = {}
-        self.known, self.unchecked = set[Key](), set[Key]()
+        self.known: set[Key] = set()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
         self._collected: set[Download] = set()
         self._unreadable: dict[object, Exception] = {}  # by `Resolved.source`
         self._warned: set[str] = set()
-        self._compiled: dict[Key, Resolved] = {}
+        self._compiled = functools.cache(Resolved.compiled)
 
     def add(self, runs: Sequence[PlannedRun]) -> None:
         """Adds the new runs of a stage, and checks those whose data is there. It starts downloads.
@@ -132,7 +133,7 @@ class Backlog:
         """
         results, is_first = self._results, not self.known
         new = {run.key for run in runs} - self.known
-        if not (new or any(run.key in self.unchecked and not self.awaited(run) for run in runs)):
+        if not (new or any(self._is_unchecked(run) and not self.awaited(run) for run in runs)):
             return
         finished = {run.key: run for run in runs if run.record(results) is not None}
         if is_first and (done := sum(run.has_record(results) for run in self.expected)):
@@ -145,7 +146,6 @@ class Backlog:
                 claims.remove(run.claims(results))
             elif run.key in new and run.record_path(results) not in self._skipped:
                 self.missing[run.key] = run
-                self.unchecked.add(run.key)
         self.known |= new
 
         missing = [self.missing[run.key] for run in runs if run.key in self.missing]
@@ -155,7 +155,7 @@ class Backlog:
             raise self._unreadable[missing[0].config.source]
         self._give_up_unreadable()
         readable = [run for run in missing if run.config.source in self.datasets]
-        checked = [run for run in readable if run.key in self.unchecked]
+        checked = [run for run in readable if self._is_unchecked(run)]
         warnings, errors = self._check(checked)
         for failed, error in errors if is_first else ():
             if isinstance(error, ValueError) and is_bad_input(error):
@@ -163,7 +163,6 @@ class Backlog:
             if is_bad_input(error):
                 raise error
         self.warn(warnings)
-        self.unchecked -= {run.key for run in checked}
         for failed, error in errors:
             self.give_up(failed, Failure.before_training(error, self.label(failed)))
         for table in self._tables:
@@ -187,7 +186,7 @@ class Backlog:
     def awaited(self, run: PlannedRun) -> Download | None:
         """Returns the download that a run waits for, until that has been collected."""
         download = self._downloads.get((run.config.data.dataset, run.config.data.data_dir))
-        return download if run.key in self.unchecked and download not in self._collected else None
+        return download if self._is_unchecked(run) and download not in self._collected else None
 
     def collect_downloads(self) -> None:
         """Lets `add` see the downloads that have ended."""
@@ -221,18 +220,12 @@ class Backlog:
         """Forgets runs that this process need not train."""
         for run in runs:
             self.missing.pop(run.key, None)
-            self.unchecked.discard(run.key)
 
     def free_programs(self, runs: Iterable[PlannedRun]) -> bool:
         """Drops the programs of these runs that no later one shares. Returns whether there were any."""
-
-        def compiled(run: PlannedRun) -> Resolved:
-            if run.key not in self._compiled:
-                self._compiled[run.key] = run.config.compiled()
-            return self._compiled[run.key]
-
         later = [*self.missing.values(), *(run for run in self.expected if run.key not in self.known)]
-        last = [run for run in runs if not any(compiled(other) == compiled(run) for other in later)]
+        configs = [run.config for run in later]
+        last = [run for run in runs if self._compiled(run.config) not in map(self._compiled, configs)]
         for run in last:
             self.datasets[run.config.source][1].drop(run.config)
         return bool(last)
@@ -259,6 +252,9 @@ class Backlog:
             if warning not in self._warned:
                 self._warned.add(warning)
                 self._report(Note(f"warning: {warning}", is_common=True))
+
+    def _is_unchecked(self, run: PlannedRun) -> bool:
+        return run.key in self.missing and run.key not in self.kinds
 
     def _check(self, runs: Sequence[PlannedRun]) -> tuple[list[str], _Errors]:
         """Returns the warnings about missing runs, and the seeds that cannot start, with the reason."""

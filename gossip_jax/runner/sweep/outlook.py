@@ -27,11 +27,6 @@ class Entry(NamedTuple):
     group: str
     row: str
 
-    @property
-    def has_record(self) -> bool:
-        """Whether it is known to have finished."""
-        return os.path.exists(self.record)
-
 
 class Expected(NamedTuple):
     """All runs that the command wants."""
@@ -148,7 +143,7 @@ class Outlook:
         self.training: dict[int, Training] = {}
         self.processes, self._total = processes, 0
         self._failures: list[Failure] = []
-        self._recovered: set[Path] = set()
+        self._last_failures: dict[Path, Failure] = {}  # by record, until the run trains again
         self._missing: list[Entry] = []
         self._seconds: dict[Entry, float] = {}  # of a whole run
         self._left: dict[Entry, float] = {}  # of those that have begun
@@ -165,20 +160,19 @@ class Outlook:
                     whole, left = status.seconds
                     self._seconds |= dict.fromkeys(runs, whole / len(runs))
                     self._left |= dict.fromkeys(runs, left / len(runs))
-                    # They have taken steps, so an earlier failure no longer stands for them.
-                    self._recovered |= {run.record for run in runs}
+                    for run in runs:  # it has taken steps, so an earlier failure no longer stands
+                        self._last_failures.pop(run.record, None)
             case Ended():
                 self.training.pop(process, None)
                 self.look_for_records()
             case Failure():
                 self._failures.append(event)
-                self._recovered -= {run.record for run in event.runs}
+                self._last_failures |= {run.record: event for run in event.runs}
 
     @property
     def failures(self) -> list[Failure]:
         """The last failure of each run that has not trained since, and the failures without runs."""
-        last = {run.record: one for one in self._failures for run in one.runs if not run.has_record}
-        unresolved = {id(one) for record, one in last.items() if record not in self._recovered}
+        unresolved = {id(one) for path, one in self._last_failures.items() if not os.path.exists(path)}
         return [one for one in self._failures if id(one) in unresolved or not one.runs]
 
     def require_success(self) -> None:

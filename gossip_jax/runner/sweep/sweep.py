@@ -141,7 +141,7 @@ class Sweep:
         runs = backlog.missing.values()
         for name in dict.fromkeys(run.config.task.name for run in runs if backlog.awaited(run)):
             self._report(Note(f"waiting for the download of {name}", is_common=True))
-        if others := len(backlog.missing.keys() - backlog.unchecked):
+        if others := len(backlog.missing.keys() & backlog.kinds.keys()):
             text = f"waiting for {others} run{'s' * (others > 1)} of other processes"
             self._report(Note(text, is_common=True))
         while len(runs) == count and not (backlog.has_news or self._train_next([*backlog.missing])):
@@ -190,7 +190,7 @@ class Sweep:
 
     def _claim(self, run: PlannedRun) -> Claim | None:
         """Claims a run if it may train. One that finished or failed meanwhile leaves the backlog."""
-        if run.key not in self._backlog.missing or run.key in self._backlog.unchecked:
+        if run.key not in self._backlog.missing or run.key not in self._backlog.kinds:
             return None
         folder = run.claims(self._results)
         try:

@@ -24,7 +24,7 @@ def work(folder, fails, job, skipped, send):
     """Trains as a sweep does. `fails(gpu, run)` says whether a run fails, or ends the process."""
     gpu, runs = int(job.share.name[-1]), [Entry(folder / f"{n}.json", "", "") for n in range(RUNS)]
     print("error: a task's own line")
-    while missing := [run for run in runs if not (run.has_record or run.record in skipped)]:
+    while missing := [run for run in runs if not (run.record.exists() or run.record in skipped)]:
         for run in missing:
             with contextlib.suppress(FileExistsError):
                 os.symlink(job.share.name, claim := run.record.with_suffix(".claim"))
@@ -32,7 +32,7 @@ def work(folder, fails, job, skipped, send):
         else:
             time.sleep(0.01)
             continue
-        if not run.has_record:
+        if not run.record.exists():
             send(Training(run.record.stem, [run]))
             (folder / f"tried-{gpu}-{run.record.stem}-{os.getpid()}").touch()
             if how := fails(folder, gpu, int(run.record.stem)):
