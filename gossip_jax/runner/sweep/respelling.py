@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.values import ARGUMENTS, stored_spelling
-from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Row, Table, Values
+from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Choice, Row, Table
 
 
 class _Folder(NamedTuple):
@@ -51,8 +51,8 @@ def _respelled(row: Row, folders: Sequence[_Folder], free: Sequence[_Folder]) ->
     """Gives each choice without a folder the spelling of a `free` one, which no row has yet."""
 
     @functools.cache
-    def configure(values: Values) -> Resolved:
-        chosen = row.at(tuple(value for _, value in values))
+    def configure(choice: Choice) -> Resolved:
+        chosen = row.at(choice)
         config = chosen.config
         if any(folder.holds(chosen, config) for folder in folders):
             return config
@@ -63,5 +63,4 @@ def _respelled(row: Row, folders: Sequence[_Folder], free: Sequence[_Folder]) ->
                 return other
         return config
 
-    first = tuple((name, values[0]) for name, values in row.grid)
-    return dataclasses.replace(row, config=configure(first), configure=configure)
+    return dataclasses.replace(row, config=configure(row.choices[0]), configure=configure)

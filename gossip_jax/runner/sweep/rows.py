@@ -7,7 +7,7 @@ import functools
 import itertools
 import math
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from gossip_jax.runner.config import (
@@ -177,7 +177,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
         given |= {"task": str(task), "task_object": task.value}
     given["task_dir"] = table_directory(given.get("text_file"), place["task_dir"])
 
-    offered = [resolve(Config(**_with(given, values))) for values in _kinds(grid)]
+    offered = [_resolved(given, grid, choice) for choice in _kinds(grid)]
     spared = set.intersection(*(one.unused for one in offered))
     if offered[0].spec.defaults.get("momentum") == 0:  # it has one of its own, and would have two
         spared.add("momentum")
@@ -185,11 +185,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     given |= {name: one for name in ("task_info", "protocol_info") if (one := offered[0][name])}
     grid = {name: values for name, values in grid.items() if name.partition(".")[0] in given}
     expanded = tuple((name, one) for name, one in expanded if name.partition(".")[0] in given)
-
-    @functools.cache
-    def configure(values: Values) -> Resolved:
-        return resolve(Config(**_with(given, values)))
-
+    configure = functools.cache(functools.partial(_resolved, given, grid))
     kinds = [*map(configure, _kinds(grid))]
     require_effect(min(kinds, key=lambda one: len(one.unused)))
     return Row(
@@ -326,7 +322,7 @@ def _typed_values(name: str, values: list[Any]) -> Choice:
     return found
 
 
-def _with(given: Settings, values: Values) -> dict[str, Any]:
+def _with(given: Settings, values: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Returns typed settings with these values. An entry keeps its place among the others."""
     found = dict(given)
     for name, value in values:
@@ -338,20 +334,23 @@ def _with(given: Settings, values: Values) -> dict[str, Any]:
     return found
 
 
-def _kinds(grid: Mapping[str, Choice]) -> list[Values]:
+def _resolved(given: Settings, grid: Mapping[str, Choice], choice: Choice) -> Resolved:
+    return resolve(Config(**_with(given, zip(grid, choice, strict=True))))
+
+
+def _kinds(grid: Mapping[str, Choice]) -> list[Choice]:
     """Returns the choices that may read different settings, as SGD and Adam do: numbers never do."""
     lists = (
         values if "." not in name and any(isinstance(one, str | bool) for one in values) else values[:1]
         for name, values in grid.items()
     )
-    return [tuple(zip(grid, choice, strict=True)) for choice in itertools.product(*lists)]
+    return [*itertools.product(*lists)]
 
 
 def _entries(settings: Settings, key: str) -> dict[str, Any]:
     """Returns arguments by name, from a table or from a list of NAME=VALUE."""
     found = settings.get(key, [])
-    is_listed = isinstance(found, list) and all(isinstance(one, str) for one in found)
-    if is_listed:
+    if isinstance(found, list) and all(isinstance(one, str) for one in found):
         return {name: _Listed(text) for name, text in keywords.by_name(found).items()}
     return found if isinstance(found, dict) else {}
 
@@ -389,7 +388,7 @@ def _published(scores: Any, metric: Metric) -> Published:
 
 def _ignored(row: Row, settings: Settings) -> set[str]:
     """Returns the given settings that change nothing, with any choice from the row's grid."""
-    configs = (row.at(tuple(one for _, one in values)).config for values in _kinds(dict(row.grid)))
+    configs = (row.at(choice).config for choice in _kinds(dict(row.grid)))
     names = set.intersection(*(config.unused | config.idle for config in configs))
     return {name for name in names & settings.keys() if settings[name] != DEFAULTS[name]}
 

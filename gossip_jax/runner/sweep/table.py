@@ -86,7 +86,7 @@ class Row:
     """The settings that the row sets itself, or that validation chose. They name its folder."""
     grid: tuple[tuple[str, Choice], ...] = ()
     """What is tuned on the validation set, named as in `Values`, each with its values."""
-    configure: Callable[[Values], Resolved] | None = dataclasses.field(default=None, compare=False)
+    configure: Callable[[Choice], Resolved] | None = dataclasses.field(default=None, compare=False)
     """Returns `config` with other values from the grid, and with the defaults that suit those."""
     origin: str = ""
     """The label in the table's file, which the rows that `expand` has made from one have in common."""
@@ -187,7 +187,7 @@ class Row:
         """Returns the row with the values of a choice. Raises ValueError if they are not allowed."""
         if not (self.grid and self.configure):
             return self
-        config = self.configure(tuple(zip(dict(self.grid), choice, strict=True)))
+        config = self.configure(choice)
         tuned = (name.partition(".")[0] for name, _ in self.grid)
         return dataclasses.replace(self, config=config, own_settings=(*self.own_settings, *tuned))
 
