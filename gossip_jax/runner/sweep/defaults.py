@@ -5,6 +5,7 @@ depends on the number of periods. That suits a single run, but in a table a diff
 would then be that of their optimizers.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -56,28 +57,21 @@ def require_equal_defaults(table: Table, options: SweepOptions, num_steps: _Step
     A table that an earlier release began in this results folder may go on, with the returned warning.
     """
     num_steps, wanted = functools.cache(num_steps), {row.label: row for row in table.rows}
+
+    def shortened(row: Row) -> int | None:
+        return None if options.epochs and row.config["steps"] else num_steps(options.config_of(row))
+
     if not (unequal := _of_table(table, lambda row: num_steps(row.config))):
         is_shortened = options.epochs or options.steps or options.train_examples
-        if not (is_shortened and (unequal := _of_table(table, _shortened(options, num_steps)))):
+        if not (is_shortened and (unequal := _of_table(table, shortened))):
             return []
-    try:
+    with contextlib.suppress(KeyError, ValueError):  # it had other rows, or there is no copy
         copy = table_file.read_copy(table_file.copy_path(table, options.out))
-        has_begun = bool(
-            _of_table(copy, lambda row: row.config["steps"] or num_steps(wanted[row.label].config))
-        )
-    except KeyError, ValueError:  # it had other rows, or there is no copy
-        has_begun = False
-    if has_begun:
-        return [f"{unequal}. The table began so with an earlier release, and continues"]
+        if _of_table(copy, lambda row: row.config["steps"] or num_steps(wanted[row.label].config)):
+            return [f"{unequal}. The table began so with an earlier release, and continues"]
     raise ValueError(
         f"table {table.name}: {unequal}. Give values in [settings] or in each row; a list, as in "
         f"learning_rate = [0.01, 0.1], tunes each row"
-    )
-
-
-def _shortened(options: SweepOptions, num_steps: _Steps) -> Callable[[Row], int | None]:
-    return lambda row: (
-        None if options.epochs and row.config["steps"] else num_steps(options.config_of(row))
     )
 
 

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -172,8 +172,7 @@ class SweepOptions:
         return row.at(best_choice(table.metric, table.validation_scores(row, records)))
 
     def _run(self, table: Table, row: Row, seed: int) -> PlannedRun:
-        if (run := self._planned.get((table, row))) is None:
-            run = self._planned[table, row] = self._plan(table, row)
+        run = self._planned(table, row)
         config = run.config.with_seed(seed)
         if (source := self.source_run(table, row, seed)) is None:
             return run._replace(config=config)
@@ -193,9 +192,9 @@ class SweepOptions:
         return None if is_beyond or self.epochs is not None else step
 
     @functools.cached_property
-    def _planned(self) -> dict[tuple[Table, Row], PlannedRun]:
+    def _planned(self) -> Callable[[Table, Row], PlannedRun]:
         """A run of each row. Resolving is slow, and a sweep asks for its runs again and again."""
-        return {}
+        return functools.cache(self._plan)
 
     def _plan(self, table: Table, row: Row) -> PlannedRun:
         workers = row.config.training.workers
