@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -283,7 +284,7 @@ class Results:
         paths = [path for path in paths if all_groups or _group(path) in groups]
         self.records = {path: _read(path) for path in paths}
         self.unused: list[Path] = []
-        self._by_row: dict[tuple[str, str, str], dict[Length, list[Record]]] = {}
+        self._by_row = defaultdict[tuple[str, str, str], list[Record]](list)
         self._respelled = [respelled(table, self._folders(table.group).items()) for table in tables]
         self._candidates = functools.cache(self._candidates_of)
         for path in paths:
@@ -291,7 +292,7 @@ class Results:
                 self._match(path)
         for group in dict.fromkeys(_group(path) for path in paths if _group(path) not in groups):
             self._infer_tables(group)
-        self._stopped: dict[tuple[str, str, str, Length], list[dict[str, Any]]] = {}
+        self._stopped = defaultdict[tuple[str, str, str, Length], list[dict[str, Any]]](list)
         for group in groups:
             for note in sorted((directory / "runs" / group).glob(f"*/seed-*{records.DIVERGED}")):
                 if note.with_suffix(".json") not in self.records:
@@ -358,8 +359,8 @@ class Results:
 
     def runs(self, table: Table, row: Row) -> list[RowRuns]:
         """Returns a row's runs by length: the table's length first, then from the longest down."""
-        found = []
-        for length, some in self._by_row.get((table.group, table.name, row.label), {}).items():
+        found, own = [], self._by_row[table.group, table.name, row.label]
+        for length, some in grouped(own, lambda record: Length.of(record.settings)).items():
             first = [one for one in some if one.settings["seed"] == TUNING_SEED] or some[:1]
             every = RowRuns(table, row, length, (), table.validation_scores(row, first), tuple(some))
             best = every.of_choice(choice := best_choice(table.metric, every.tried))
@@ -376,7 +377,7 @@ class Results:
 
     def stopped(self, table: Table, row: Row, length: Length) -> list[dict[str, Any]]:
         """Returns the settings of a row's runs that diverged and were stopped, without a record."""
-        return self._stopped.get((table.group, table.name, row.label, length), [])
+        return self._stopped[table.group, table.name, row.label, length]
 
     def of(self, *tables: Table) -> list[RowRuns]:
         """Returns the runs of all rows of these tables, in their order."""
@@ -406,17 +407,13 @@ class Results:
         own = (path for path in self.records if _group(path) == group)
         return {path.parent.name: self.records[path].settings for path in own}
 
-    def _add(self, table: Table, row: Row, record: Record) -> None:
-        by_length = self._by_row.setdefault((table.group, table.name, row.label), {})
-        by_length.setdefault(Length.of(record.settings), []).append(record)
-
     def _add_table(self, table: Table, paths: Iterable[Sequence[Path]]) -> None:
         """Adds a table that was made from records, with the paths of those of each row."""
         self.tables += (table,)
         for row, own in zip(table.rows, paths, strict=True):
             for path in own:
                 records.require_scored(path, self.records[path], table.metric)
-                self._add(table, row, self.records[path])
+                self._by_row[table.group, table.name, row.label].append(self.records[path])
 
     def _match(self, path: Path) -> None:
         """Adds a record to each row that it belongs to. Raises ValueError if only its name fits."""
@@ -435,7 +432,7 @@ class Results:
             except ValueError as error:
                 errors.append(ValueError(f"table {table.name}, row {row.label}: {error}"))
                 continue
-            self._add(table, row, record)
+            self._by_row[table.group, table.name, row.label].append(record)
             is_used = True
         if errors and not is_used:
             raise errors[0]
@@ -448,8 +445,7 @@ class Results:
         by_name = self._candidates(_group(note), name.partition("-")[0], length := Length.of(settings))
         for table, row, config, _ in by_name.get(name, []):
             if upgrade(expected_settings(config.with_seed(settings["seed"]), settings)) == settings:
-                key = table.group, table.name, row.label, length
-                self._stopped.setdefault(key, []).append(settings)
+                self._stopped[table.group, table.name, row.label, length].append(settings)
 
     def _candidates_of(
         self, group: str, protocol: str, length: Length
