@@ -336,8 +336,7 @@ class Resolved(Config):
         """Returns a warning for each given setting that a user's factory names, but does not get."""
         if (info := self.communication.protocol_info) is None:
             return []
-        passed = {one.partition("=")[0] for one in self.communication.protocol_args}
-        passed |= {*info.options, "learning_rate"}
+        passed = {*keywords.by_name(self["protocol_args"]), *info.options, "learning_rate"}
         return [
             f"{flag(name)} does not set the argument {name} of {self['protocol']}: for that, give "
             f"{flag('protocol_args', name)}=VALUE"

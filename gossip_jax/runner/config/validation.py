@@ -56,7 +56,6 @@ _COUNTS = (
 )
 _POSITIVE = (lambda value: 0 < value < math.inf), "positive and finite"
 _BELOW_ONE = (lambda value: 0 <= value < 1), "in [0, 1)"
-_STEPS = (lambda value: 0 <= value < 2**31), "0 or more, and below 2^31"
 _SPAN = "whole steps, and below 2^31; or a percentage of the run, such as 5%"
 _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("features", lambda value: value % 32 == 0, "a multiple of 32"),
@@ -75,7 +74,7 @@ _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("warmup", lambda value: _is_span(value, 0), f"0 or more {_SPAN}"),
     ("decay_for", lambda value: _is_span(value, 1), f"1 or more {_SPAN}"),
     ("final_rate", lambda value: 0 <= value <= 1, "in [0, 1]"),
-    ("overlap", *_STEPS),
+    ("overlap", lambda value: 0 <= value < 2**31, "0 or more, and below 2^31"),
     ("participation", lambda value: 0 < value <= 1, "in (0, 1]"),
     ("straggler", lambda value: 1 <= value <= 1000, "from 1 to 1000"),
     ("exchange_timeout", lambda value: 0 < value <= 1e6, "positive, and at most 1e6"),
@@ -157,10 +156,9 @@ def check_compatible(config: Resolved) -> None:
             f"train: {flag('batch_size')} counts the examples of all workers, so it must be a multiple "
             f"of {flag('workers')}; got {training.batch_size} for {training.workers} workers"
         )
-    local_batch = training.batch_size // training.workers
-    divisor = f"a divisor of a worker's batch size, {local_batch}"
-    _require(config, "accumulate", divisor, local_batch % training.accumulate == 0)
-    micro_batch, devices = local_batch // training.accumulate, training.devices_per_worker
+    divisor = f"a divisor of a worker's batch size, {training.local_batch}"
+    _require(config, "accumulate", divisor, training.local_batch % training.accumulate == 0)
+    micro_batch, devices = training.micro_batch, training.devices_per_worker
     divisor = f"a divisor of the examples that a worker computes at once, {micro_batch}"
     _require(config, "devices_per_worker", divisor, micro_batch % devices == 0)
     allowed = f"auto or shard_map with {flag('devices_per_worker')}"
