@@ -245,6 +245,13 @@ class _Optimizer(OptimizerConfig):
     warmup: int | None = None
     """Number of warm-up steps. Default: 10, but at most a tenth of a run of the default length."""
 
+    decay_for: Annotated[int | str | None, tyro.conf.arg(metavar="STEPS|PERCENT")] = None
+    """With --schedule cosine: keep the peak rate until this many steps are left, such as 200 or 20%
+    (warmup-stable-decay). Default: the decay begins after the warm-up."""
+
+    final_rate: float | None = None
+    """With --schedule cosine: the fraction of the peak rate to which it decays. Default: 0.1."""
+
     clip: float | None = None
     """Clip gradients to this global norm; 0 disables clipping. Default: 1."""
 
