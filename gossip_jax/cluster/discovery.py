@@ -71,15 +71,14 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
 
 def _detection_method() -> str | None:
     """Returns JAX's `cluster_detection_method`. Raises ValueError if it needs a missing package."""
-    environment = os.environ
-    if "OMPI_MCA_orte_hnp_uri" in environment:  # Open MPI up to version 4
+    if "OMPI_MCA_orte_hnp_uri" in os.environ:  # Open MPI up to version 4
         return None
-    if "OMPI_COMM_WORLD_SIZE" in environment:
+    if "OMPI_COMM_WORLD_SIZE" in os.environ:
         extras.require("mpi4py", "mpi", "--coordinator auto under Open MPI 5")
         return "mpi4py"
     # JAX detects these two by their variables, even inside Kubernetes.
     has_other_method = {"SLURM_STEP_NODELIST", "TPU_WORKER_HOSTNAMES", "TPU_PROCESS_ADDRESSES"}
-    if "KUBERNETES_SERVICE_HOST" in environment and not has_other_method & environment.keys():
+    if "KUBERNETES_SERVICE_HOST" in os.environ and not has_other_method & os.environ.keys():
         extras.require("kubernetes", "k8s", "--coordinator auto under Kubernetes")
     return None
 

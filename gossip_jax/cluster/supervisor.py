@@ -376,8 +376,6 @@ class Supervisor:
                     # It came early, or the last trainer did not act on it.
                     if self._stop_request.signal and not self._is_leaving:
                         trainer.signal(self._stop_request.signal)
-                case _:
-                    pass
 
     def _reap(self, trainer: _Trainer) -> None:
         """Handles the trainer's exit. This process exits too, unless the trainer crashed."""

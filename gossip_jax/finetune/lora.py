@@ -16,7 +16,7 @@ from flax import traverse_util
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.finetune import hub, llama, weights
+from gossip_jax.finetune import hub, weights
 from gossip_jax.finetune.architecture import Architecture
 from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
 from gossip_jax.runner.util import files
@@ -79,9 +79,7 @@ class Lora:
         if self.start is not None:
             return jax.tree.map(jnp.asarray, self.start)
         adapters = {}
-        shapes: Any = traverse_util.flatten_dict(llama.weight_shapes(architecture))
-        for path, weight in shapes.items():
-            *module, name = path
+        for (*module, name), weight in weights.flat_shapes(architecture).items():
             if name == "weight" and module[-1] in self.targets:
                 layers, fan_out, fan_in = weight.shape
                 own_key = jax.random.fold_in(key, LORA_TARGETS.index(module[-1]))
@@ -194,8 +192,7 @@ class Adapter:
             names = [tensor_name(name) for name in weights.names_of(path, leaf.shape)]
             for name in names:
                 weights.require(self._tensors, name, leaf.shape[1:], problem)
-            layers = [weights.read(self.file, name) for name in names]
-            loaded[path] = np.stack([layer.astype(np.float32) for layer in layers])
+            loaded[path] = np.stack([weights.read(self.file, name) for name in names], dtype=np.float32)
             unused -= {*names}
         if unused:
             raise ValueError(f"{problem}: {min(unused)} is not part of LoRA on its linear layers")

@@ -141,10 +141,8 @@ def _stored_settings(output: OutputConfig) -> Mapping[str, Any] | None:
     return stored.select(("task_args", "text_file", "steps", "eval_every", "warmup"))
 
 
-def _as_begun(request: Request, begun: Mapping[str, Any] | None) -> Request:
+def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
     """Takes what the flags leave open from the settings of a run that has begun."""
-    if begun is None:
-        return request
     _, before = settings.from_task_args(begun["task_args"])
     own, training = request.finetuning, request.training
     if datasets.is_pinned_as(begun.get("text_file"), request.text.text_file):

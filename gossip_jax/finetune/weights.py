@@ -7,7 +7,7 @@ import hashlib
 import itertools
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -127,7 +127,7 @@ class Checkpoint:
                 count()
             return array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
 
-        for path, leaf in _flat_shapes(self._architecture).items():
+        for path, leaf in flat_shapes(self._architecture).items():
             names, module = names_of(path, leaf.shape), path[:-1]
             wide = [name for name in names if not self._in_4_bits(name, quantise)]
             if wide == names or leaf.ndim < 3:  # a quantised output layer is widened once
@@ -196,17 +196,15 @@ class Checkpoint:
             raise ValueError(f"{name} is missing")
         return _unchecked(self._stored[name].file, name)
 
-    @contextlib.contextmanager
-    def _reading(self, name: str) -> Iterator[None]:
-        with prefixed(f"{self._stored[name].file}: {name} cannot be read"):
-            yield
+    def _reading(self, name: str) -> contextlib.AbstractContextManager[None]:
+        return prefixed(f"{self._stored[name].file}: {name} cannot be read")
 
     def _matching(self, found: dict[str, Tensor]) -> dict[str, Tensor]:
         problem = f"the weights in {self._folder} do not match {hub.CONFIG}"
         if self._architecture.num_hidden_layers > len(found):
             raise ValueError(f"{problem}: there are fewer tensors than layers")
         used = {}
-        for path, leaf in _flat_shapes(self._architecture).items():
+        for path, leaf in flat_shapes(self._architecture).items():
             shape = leaf.shape[1:] if path[0] == "layers" else leaf.shape
             for name in names_of(path, leaf.shape):
                 used[name] = require(found, name, shape, problem)
@@ -253,7 +251,8 @@ def unstack(tree: Any) -> dict[str, np.ndarray]:
     return tensors
 
 
-def _flat_shapes(architecture: Architecture) -> dict[Any, Any]:
+def flat_shapes(architecture: Architecture) -> dict[Any, Any]:
+    """The leaves of `llama.weight_shapes` by their paths."""
     return traverse_util.flatten_dict(llama.weight_shapes(architecture))
 
 

@@ -122,11 +122,10 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
             f"the data of {source.reference} must be a gossip_jax.runner.Dataset; got "
             f"{type(dataset).__name__}"
         )
-    splits = {name: getattr(dataset, name) for name in ("train", "test", "validation")}
-    if isinstance(dataset.train, Stream):
-        del splits["train"]
-    if dataset.validation is None:
-        del splits["validation"]
+    splits = {} if isinstance(dataset.train, Stream) else {"train": dataset.train}
+    splits["test"] = dataset.test
+    if dataset.validation is not None:
+        splits["validation"] = dataset.validation
     if not isinstance(threads := dataset.read_threads, int) or threads < 1:
         raise ValueError(f"Dataset: read_threads must be 1 or more; got {threads!r}")
     readers, arrays = sources.Readers(threads), dict[str, PyTree]()

@@ -5,7 +5,6 @@ its key, so they differ between workers, steps and micro-batches, and a checkpoi
 """
 
 import dataclasses
-import importlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,7 +20,7 @@ from gossip_jax.runner.util import keywords, retracing
 
 _MODES = ("deterministic", "use_running_average")  # the attributes that `Module.eval` sets
 
-_Path = tuple[str | int, ...]
+_Path = tuple[Any, ...]  # NNX's `PathParts`
 
 
 class _Split(NamedTuple):
@@ -65,7 +64,8 @@ def parts(
     Raises:
       ValueError: an argument is no function or comes from the model.
     """
-    nnx = _import_nnx()
+    from flax import nnx  # only for those who use it
+
     if isinstance(make_model, nnx.Module):
         raise ValueError(
             "Task.from_nnx: make_model must be a function of nnx.Rngs that makes the model, so that "
@@ -196,10 +196,6 @@ def parts(
     return given | made | {name: one for name, one in optional.items() if own[name] is not None}
 
 
-def _import_nnx() -> Any:
-    return importlib.import_module("flax.nnx")  # only for those who use it
-
-
 def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
     """Returns the streams' keys and counts as `nnx.reseed` sets them, and the next key."""
     leaves, structure = jax.tree.flatten(streams)
@@ -220,14 +216,16 @@ def _filled(like: PyTree, values: PyTree) -> PyTree:
 
 def _read(model: Any, like: PyTree, kept: Mapping[_Path, Any] | None = None) -> PyTree:
     """Returns a pure dict of a model's values at the paths of an `nnx.State`, or of the `kept` ones."""
-    nnx = _import_nnx()
+    from flax import nnx
+
     nodes = dict(nnx.iter_graph(model)) | dict(kept or {})
     return nnx.to_pure_dict(nnx.map_state(lambda path, _: nodes[path], like))
 
 
 def _sown(model: Any, before: PyTree) -> set[_Path]:
     """Returns the paths in an `nnx.State` of the variables that a call has grown or popped."""
-    nnx = _import_nnx()
+    from flax import nnx
+
     nodes, found = dict(nnx.iter_graph(model)), set[_Path]()
     for path, variable in nnx.to_flat_state(before):
         old, new = ([*map(jnp.shape, jax.tree.leaves(one))] for one in (variable, nodes.get(path)))
@@ -238,5 +236,7 @@ def _sown(model: Any, before: PyTree) -> set[_Path]:
 
 def _modes(model: Any) -> Iterator[tuple[Any, str]]:
     """Yields each module that has a training mode, with the name of that attribute."""
-    for _, module in _import_nnx().iter_modules(model):
+    from flax import nnx
+
+    for _, module in nnx.iter_modules(model):
         yield from ((module, name) for name in _MODES if hasattr(module, name))

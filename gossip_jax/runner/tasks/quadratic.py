@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.data import Dataset, take
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 
@@ -40,7 +40,7 @@ def least_squares(dataset: Dataset, train_examples: int | None) -> Learner:
       dataset: holds `Equations`.
       train_examples: how many are trained on; None for all.
     """
-    best = optimum(Equations(*(leaf[:train_examples] for leaf in dataset.train)))
+    best = optimum(take(dataset.train, slice(train_examples)))
     best = jnp.asarray(best, jnp.float32)
 
     def init(key: Array) -> tuple[Any, Any]:
@@ -69,10 +69,9 @@ def load(data_dir: Path | None) -> Dataset:
     target = (inputs * solutions[label]).sum(axis=1)
     # Shuffled, so that --train-examples takes examples of all classes.
     order = random.permutation(len(label))
-    train = Equations(inputs.astype(np.float32), target.astype(np.float32), label)
-    train = Equations(*(leaf[order] for leaf in train))
+    train = take(Equations(inputs.astype(np.float32), target.astype(np.float32), label), order)
     # The score ignores its examples, so one is enough.
-    any_examples = Equations(*(leaf[:1] for leaf in train))
+    any_examples = take(train, slice(1))
     return Dataset(train, any_examples, num_validation=1, validation=Equations(*any_examples))
 
 

@@ -87,8 +87,7 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
                 f"the {split} set has {len(inputs[split])} inputs and {len(labels[split])} labels"
             )
     sets = {split: Examples(inputs[split], labels[split]) for split in splits}
-    train, test, validation = (sets.get(split) for split in ("train", "test", "validation"))
-    assert train is not None
+    train, test, validation = sets["train"], sets.get("test"), sets.get("validation")
     if test is None:
         test, validation = validation, None
     elif validation and not is_partial and all(map(np.array_equal, test, validation)):

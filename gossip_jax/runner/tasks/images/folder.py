@@ -136,11 +136,9 @@ def _header(file: Path) -> _Header:
 
 @contextlib.contextmanager
 def _opened(file: Path) -> Iterator[Image.Image]:
-    Image.init()
-    formats = [name for name in _FORMATS if name in Image.OPEN]
     try:
         # Given a path, Pillow maps an uncompressed TIFF into memory, and scrambles it if it is turned.
-        with file.open("rb") as stream, Image.open(stream, formats=formats) as image:
+        with file.open("rb") as stream, Image.open(stream, formats=_FORMATS) as image:
             if image.width * image.height > MAX_PIXELS:
                 raise Image.DecompressionBombError
             yield image

@@ -19,7 +19,6 @@ from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.messages import counted, progress
 from gossip_jax.runner.util.spelling import flag
 
-_SPLITS = ("train", "validation", "test")
 _SIZES_SAMPLED = 200  # images that decide the size, if sizes vary
 
 
@@ -43,7 +42,7 @@ def read(
     found = cache.arrays(cached, key, lambda: _decode(Prepared(name, folder), image_size, is_partial))
     return {
         split: Examples(found[f"{split}_image"], found[f"{split}_label"])
-        for split in _SPLITS
+        for split in arrays.SPLIT_WORDS
         if f"{split}_image" in found
     }
 
@@ -54,8 +53,9 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
         raise ValueError(f"it has no split train, only {list(sizes)}; give another {flag('data_dir')}")
     inputs, labels = _feature_names(dataset.info)
     named = {} if is_partial else {arrays.split_named(one): one for one in sizes}
-    named |= {split: split for split in _SPLITS if split in sizes}
-    splits = {split: named[split] for split in _SPLITS if split in named}  # as validation: dev
+    named |= {split: split for split in arrays.SPLIT_WORDS if split in sizes}
+    # The stored name of each split, such as dev for validation.
+    splits = {split: named[split] for split in arrays.SPLIT_WORDS if split in named}
     if others := ", ".join(stored for stored in sizes if stored not in splits.values()):
         if len(splits) == 1 and not is_partial:
             raise ValueError(

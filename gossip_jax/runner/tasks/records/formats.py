@@ -91,14 +91,9 @@ class Format(NamedTuple):
         if self.name != CHAT:
             return {}
         fields, said = self.fields_among(row), [*turns.texts(chat.messages)]
-        optional = {
-            fields[part]: row.get(fields[part]) for part in ("system", "input") if part in fields
-        }
-        return {
-            key: value
-            for key, value in optional.items()
-            if isinstance(value, str) and not any(value in text for text in said)
-        }
+        keys = [fields[part] for part in ("system", "input") if part in fields]
+        texts = {key: text for key in keys if isinstance(text := row.get(key), str)}
+        return {key: text for key, text in texts.items() if not any(text in one for one in said)}
 
     def describe(self, rows: Sequence[tuple[str, object]]) -> str:
         """Names the format, the fields of these rows that it uses, and those that it ignores."""

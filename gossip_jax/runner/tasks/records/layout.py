@@ -77,10 +77,8 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
             raise ValueError(
                 f"{flag('split', chosen)} is not in the name of any of {', '.join(names[:10])}"
             )
-        held_out = {name: split for name, split in splits(names).items() if split != TRAIN}
-        return dict.fromkeys(own, TRAIN) | {
-            name: held_out[name] for name in held_out if name not in own
-        }
+        others = {name: split for name, split in splits(names).items() if name not in own}
+        return dict.fromkeys(own, TRAIN) | {name: one for name, one in others.items() if one != TRAIN}
     named = {name: split for name in names if _may_be_data(name) and (split := _named_split(name))}
     records = {name for name in names if suffix(name) in RECORD_SUFFIXES}
     train = {name for name, split in named.items() if split == TRAIN}
@@ -129,10 +127,7 @@ def declared_splits(
             found[name] = {_named_split(split) for split in matched}
     if not any(TRAIN in kinds for kinds in found.values()):  # such as one split named "chats"
         found = {name: {kind or TRAIN for kind in kinds} for name, kinds in found.items()}
-    chosen = {
-        name: [*filter(kinds.__contains__, (TEST, VALIDATION, TRAIN))] for name, kinds in found.items()
-    }
-    return {name: kinds[0] for name, kinds in chosen.items() if kinds}
+    return {name: split for name, kinds in found.items() if (split := _prevailing(kinds))}
 
 
 def matches(name: str, pattern: str) -> bool:
@@ -170,9 +165,14 @@ def _named_split(name: str) -> str | None:
     parts = PurePosixPath(name).parts
     for part in (*(one for one in parts if one.lower() in _SPLIT_WORDS), *reversed(parts)):
         found = {_SPLIT_WORDS.get(word) for word in re.split(r"[^a-z]+", part.lower())}
-        if split := next((one for one in (TEST, VALIDATION, TRAIN) if one in found), None):
+        if split := _prevailing(found):
             return split
     return None
+
+
+def _prevailing(found: set[str | None]) -> str | None:
+    """The split of a file that belongs to several: what may be held out is not trained on."""
+    return next((split for split in (TEST, VALIDATION, TRAIN) if split in found), None)
 
 
 class Configuration(NamedTuple):

@@ -170,9 +170,8 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
             chosen = layout.splits(names, "" if source.path.is_dir() else source.train_split)
         elif source.is_literal:
             patterns = layout.default_configuration(folder, place).patterns
-            chosen = layout.declared_splits(names, patterns, layout.matches_loosely) or layout.splits(
-                names
-            )
+            declared = layout.declared_splits(names, patterns, layout.matches_loosely)
+            chosen = declared or layout.splits(names)
         else:
             chosen = layout.card_splits(folder, names, source.train_split)
         reading.left_out += [f"{place}/{name}" for name in names if name not in chosen]
@@ -182,10 +181,9 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
         yield from containers.members(source.path, choose)
         return
     names = [file.relative_to(source.path).as_posix() for file in paths.files(source.path)]
-    without = source.without
-    excluded = (
-        {*map(_identity, paths.files(without) if without.is_dir() else [without])} if without else ()
-    )
+    excluded = set[tuple[int, int]]()
+    if without := source.without:
+        excluded.update(map(_identity, paths.files(without) if without.is_dir() else [without]))
     for name, split in choose(str(source.path), names, source.path).items():
         if _identity(file := source.path / name) not in excluded:
             yield from containers.members(file, choose, split)
@@ -215,18 +213,16 @@ def _open(
         pieces = filter(None, decoding.decode(chunks, name, source.encoding))
         head = next(pieces, "")
         pieces = itertools.chain([head], pieces)
+        known = formats.known_fields(source.field)
         has_fields = source.field is not None and member.is_alone
         is_json = json_lines.is_json(name, head) or (repairs and json_lines.starts_with_turns(head))
         is_delimited = has_fields and not is_json and not head.lstrip().startswith(("{", "[", '"'))
         if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_json_or_text:
-            strips = source.reader > Reader.PADDED
-            rows = delimited.records(pieces, name, formats.known_fields(source.field), strips)
+            rows = delimited.records(pieces, name, known, strips=source.reader > Reader.PADDED)
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
             if repairs:
-                rows = json_lines.unwrapped(
-                    rows, formats.known_fields(source.field), reading.unused.add
-                )
+                rows = json_lines.unwrapped(rows, known, reading.unused.add)
         else:
             return formats.TEXT if head else None, "plain text", iter([Document(pieces, False)])
     if repairs:
@@ -278,12 +274,10 @@ def _repaired(value: object, place: str, field: str | None) -> object:
     if not isinstance(value, dict):
         return value
     named = None if field is None else {"system", *formats.known_fields(field)}
-    found = {
-        key: _field(one, f"{place}: the field {key!r:.40}")
-        if named is None or key.lower() in named
-        else one
-        for key, one in value.items()
-    }
+    found = dict(value)
+    for key, one in value.items():
+        if named is None or key.lower() in named:
+            found[key] = _field(one, f"{place}: the field {key!r:.40}")
     if isinstance(functions := turns.parsed(found.get("functions")), list) and not found.get("tools"):
         del found["functions"]
         found["tools"] = [{"type": "function", "function": one} for one in functions]
