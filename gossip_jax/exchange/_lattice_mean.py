@@ -18,7 +18,7 @@ from gossip_jax.exchange._lattice import BLOCK, PROBES
 
 _BITS = 8  # the narrowest type that an all-reduce can add
 _MARGIN = 1.5  # on the range of an exchange: here a single entry that wraps around spoils the result
-_LARGEST_ERROR = 0.02  # relative to the norm of the mean
+_LARGEST_ERROR = 0.02  # relative to the norm of each array's mean
 
 
 def num_bytes(leaf: Array | jax.ShapeDtypeStruct) -> int:
@@ -58,8 +58,9 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
 
     mean = _lattice.unrotate(levels.astype(jnp.float32) * (step / count), noise, own.shape)
     mean = jnp.where(step == 0, _finite.without_masks(own), mean)
-    variance = jnp.square(step).mean() / (12 * count)
-    is_accurate = variance <= _LARGEST_ERROR**2 * jnp.square(mean).mean()
+    excess = jnp.square(step[:, 0]) / (12 * count) - _LARGEST_ERROR**2 * jnp.square(mean).mean(axis=1)
+    leaf_of_block = np.repeat(range(len(leaves)), [part.size // BLOCK for part in padded])
+    is_accurate = (jax.ops.segment_sum(excess, leaf_of_block, len(leaves)) <= 0).all()
     mean = jnp.where(is_accurate, jnp.where(own == _finite.without_masks(own), mean, own), jnp.nan)
     parts = jnp.split(mean.ravel(), np.cumsum([part.size for part in padded])[:-1])
     return [

@@ -52,4 +52,5 @@ def test_equal_arrays_and_masks_stay_as_they_are(rng):
 def test_replicas_that_the_code_cannot_average_give_nan(rng, fault):
     leaf = replicas(rng, 4, 1.0 if fault == "far apart" else 0.01)
     leaf[2, 0] = np.nan if fault == "not finite" else 0
-    assert np.isnan(estimates([leaf])[0]).all()
+    frozen = 100 * replicas(rng, 4, 0)  # its norm must not hide the error of the other array
+    assert np.isnan(estimates([leaf, frozen])[0]).all()
