@@ -20,12 +20,12 @@ from gossip_jax.runner.config import DEFAULTS
 from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.spelling import flag
 from tests.support.mutations import TIMES, mutated, mutated_bytes
+from tests.support.table_text import parse_table
 
 RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]
 HANG = 600  # seconds before an input counts as a hang, which ends the process
@@ -196,7 +196,7 @@ def test_500_damaged_tables_are_refused_or_valid():
     for seed in range(500 * TIMES):
         rng = np.random.default_rng(seed)
         text = mutated_bytes(rng, texts[seed % len(texts)]).decode("utf-8", "replace")
-        if why := refusal(table_file.parse, "fuzz", text):
+        if why := refusal(parse_table, "fuzz", text):
             assert "table fuzz" in why, seed
             refused += 1
     assert refused > 100

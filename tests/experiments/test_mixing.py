@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from experiments import mixing, tables
-from gossip_jax.runner.sweep import table_file
+from tests.support.table_text import parse_table
 
 GRAPHS = {graph.name: graph for graph in mixing.of_table(tables.load("topologies"))}
 
@@ -40,7 +40,7 @@ def test_a_complete_graph_in_turn_is_mixed_as_it_is_trained():
         *(f'{name} = {{ graph = "{name}" }}' for name in ("ring", "star")),
         "alone = { workers = 1 }",  # with whom there is nothing to mix
     )
-    graphs = mixing.of_table(table_file.parse("t", shared + "\n".join(lines)))
+    graphs = mixing.of_table(parse_table("t", shared + "\n".join(lines)))
     assert len(graphs) == 3
     (complete,) = (graph for graph in graphs if graph.name.startswith("complete"))
     assert (complete.exact_after, complete.messages) == (2, 1)

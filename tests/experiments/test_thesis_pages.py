@@ -15,9 +15,10 @@ from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from tests.support.fabricated import write_run
+from tests.support.table_text import parse_table
 
 MNIST, PAIRING = map(tables.load, ("mnist_protocols", "mnist_pairing"))
-OWN = table_file.parse("mine", 'title = "My table"\n[rows]\nA = { p = 0.5 }\n')
+OWN = parse_table("mine", 'title = "My table"\n[rows]\nA = { p = 0.5 }\n')
 
 
 def write(results, label, *accuracies, table=MNIST):
@@ -137,7 +138,7 @@ def test_an_expectation_is_met_only_if_its_first_row_is_ahead(tmp_path):
 
 def test_narrow_runs_from_other_initial_weights_have_a_page_but_no_gaps(tmp_path):
     full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow_long"))
-    earlier = table_file.parse(narrow.name, narrow.copy.replace("_thesis", ""))
+    earlier = parse_table(narrow.name, narrow.copy.replace("_thesis", ""))
     table_file.save_copy(earlier, tmp_path)
     write(tmp_path, "AR-4", 0.92, table=full)
     write(tmp_path, "AR-4", 0.81, table=earlier)
@@ -168,7 +169,7 @@ def test_full_runs_on_cifar10_stand_beside_the_published_ones_if_they_had_the_st
 
 def test_runs_from_other_initial_weights_are_reported_apart_and_count_in_no_claim(tmp_path):
     full = tables.load("cifar10_protocols")
-    earlier = table_file.parse(full.name, full.copy.replace("_thesis", ""))
+    earlier = parse_table(full.name, full.copy.replace("_thesis", ""))
     assert (earlier.group, earlier.rows[0].config["model"]) == ("cifar10", "resnet18")
     table_file.save_copy(earlier, tmp_path)
     write(tmp_path, "AR-4", 0.81, table=earlier)

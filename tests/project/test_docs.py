@@ -16,8 +16,8 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.schedules import GraphName
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import sources
+from tests.support.table_text import parse_table
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -194,6 +194,6 @@ def test_a_row_of_the_table_is_what_the_library_computes(name, turns, routes, ga
 def test_the_example_of_a_table_is_valid():
     example, study, branches = blocks("docs/comparing.md", "toml")
     study += '[settings]\ntask = "scaling_study.py:gpt"\n[rows]\none = { protocol = "all_reduce" }'
-    assert len(table_file.parse("study", study, ROOT / "examples").rows) == 2
-    assert [row.label for row in table_file.parse("branches", branches).rows] == ["first", "cool"]
-    assert [len(row.choices) for row in table_file.parse("mine", example).rows] == [3, 3, 6]
+    assert len(parse_table("study", study, ROOT / "examples").rows) == 2
+    assert [row.label for row in parse_table("branches", branches).rows] == ["first", "cool"]
+    assert [len(row.choices) for row in parse_table("mine", example).rows] == [3, 3, 6]

@@ -9,7 +9,7 @@ import tokenize
 
 from tests.support.commands import ROOT
 
-CEILING = 39_780
+CEILING = 39_700
 
 SAMPLE = '''"""A docstring
 of two lines."""

@@ -15,7 +15,7 @@ from gossip_jax.runner import Config, Dataset, Metric, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.sweep import table_file
+from tests.support.table_text import parse_table
 
 X = np.random.default_rng(0).normal(size=64).astype(np.float32)
 CENTRE = Task(
@@ -134,7 +134,7 @@ def test_a_shared_momentum_spares_a_protocol_that_has_its_own():
         spared = { protocol = "quasi_global_momentum" }
         asked = { protocol = "quasi_global_momentum", momentum = 0.5 }
     """
-    assert [row.config["momentum"] for row in table_file.parse("rows", rows).rows] == [0.9, 0, 0.5]
+    assert [row.config["momentum"] for row in parse_table("rows", rows).rows] == [0.9, 0, 0.5]
 
 
 @pytest.mark.slow

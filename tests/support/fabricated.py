@@ -7,9 +7,9 @@ from gossip_jax.runner.report.build import build
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
+from tests.support.table_text import parse_table
 
 PROVENANCE = {
     "from_epoch": 0,
@@ -102,7 +102,7 @@ def write_run(
 
 def write_single_run(folder: Path, settings: str = "", seed: int = 0) -> None:
     """Writes the result of a run of `train`, with settings as in a table's row."""
-    table = table_file.parse("t", f"[settings]\nepochs = 2\n[rows]\nA = {{ {settings} }}")
+    table = parse_table("t", f"[settings]\nepochs = 2\n[rows]\nA = {{ {settings} }}")
     write_run(folder, table, table.rows[0], 0.9 + seed % 7 / 100, seed).rename(folder / "result.json")
     (folder / "config.json").touch()
 
@@ -120,7 +120,7 @@ def pages_of(results: Path, *tables: Table) -> str:
 
 def rows_of(results: Path, *lines: str, first: float = 0.9, **options: Any) -> list[RowRuns]:
     """Writes one epoch of each row of a new table, each a point better than the one before."""
-    table = table_file.parse("mine", "[settings]\nepochs = 1\n[rows]\n" + "\n".join(lines))
+    table = parse_table("mine", "[settings]\nepochs = 1\n[rows]\n" + "\n".join(lines))
     for number, row in enumerate(table.rows):
         write_run(results, table, row, first + 0.01 * number, **options)
     return Results(results, [table]).of(table)

@@ -74,9 +74,8 @@ class LocalTraining:
         for piece in itertools.count(int(batches.piece_of(steps_done + 1))):
             examples, steps = batches.read_piece(worker, piece), batches.steps_of(piece)
             if self.setup.identity.data.needs_readings:
-                reading = reading.with_piece(
-                    batches, piece, read_digests.sampled(batches, piece, examples)
-                )
+                sample = read_digests.sampled(batches, piece, examples)
+                reading = reading.with_piece(batches, piece, sample)
             for index in range(max(steps_done + 1 - steps.start, 0), len(steps)):
                 yield data.take(examples, index), reading
 

@@ -217,9 +217,7 @@ def prepare(
         for warning in (*of_arguments, *advice.warnings(setup)):
             log.warning(warning)
         # The previous first process may be about to exit, or hang for good.
-        if directory.writes and not held.enter_context(
-            lock_directory(out, patience=group.lock_timeout)
-        ):
+        if directory.writes and not held.enter_context(lock_directory(out, group.lock_timeout)):
             log.warning(f"a process that was lost still holds {out}")
         if is_new:
             directory.make()

@@ -109,7 +109,8 @@ class Run:
         memory.trim()  # of what was read, to make room for the snapshot
         # The snapshot precedes all files: without it, a restarted trainer takes them for another run's.
         snapshots.take_first(journal, progress, has_snapshot)
-        group.barrier("the first snapshot")
+        # An earlier end has collected the models after its last checkpoint, which lacks those bytes.
+        setup.other_bytes.raise_to(max(group.barrier("the first snapshot", directory.other_bytes())))
         if is_new:
             directory.rewrite(journal)
             if setup.batches.label_counts is not None and config.data.shards != "iid":

@@ -58,11 +58,6 @@ def read(path: Path) -> Table:
     return Source.read(path).table()
 
 
-def parse(name: str, text: str, directory: Path | None = None) -> Table:
-    """Like `read`, for the text of a file `name`.toml in `directory`."""
-    return Source(name, text, directory).table()
-
-
 def installed() -> list[str]:
     """Returns the names of the thesis's tables, which are installed with the package."""
     return sorted(_THESIS + path.stem for path in _INSTALLED.glob("[!.]*.toml"))

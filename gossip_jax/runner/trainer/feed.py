@@ -135,9 +135,8 @@ class Feed:
         self._rows, self._block = self._resident_rows() if blocks.is_resident else None, None
         each = 4 * number_of(self.batch) if blocks.is_resident else num_bytes(self.batch)
         each *= len(self._setups)
-        self._length = min(
-            blocks.max_steps, self._setup.updates_per_epoch, blocks.max_bytes // each or 1
-        )
+        fitting = blocks.max_bytes // each or 1
+        self._length = min(blocks.max_steps, self._setup.updates_per_epoch, fitting)
         return blocks.is_resident == (self._rows is not None)
 
     def release(self) -> None:

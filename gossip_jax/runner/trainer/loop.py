@@ -262,9 +262,8 @@ class Loop:
         rows, times = zip(*collect(), strict=True)
         totals = np.array([row for of_process in rows for row in of_process], np.float32)
         if watch is not None:
-            found = setup.program.placement.gather(
-                setup.program.from_steps(carry.tally.first_nonfinite)
-            )
+            stacked = setup.program.from_steps(carry.tally.first_nonfinite)
+            found = setup.program.placement.gather(stacked)
             earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
             watch.first_nonfinite = np.where(earlier > 0, earlier, found)
         # The run's time is the slowest process's, including the time in which that one only reads.
@@ -305,11 +304,8 @@ class Loop:
             separate = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
             opt_state = state.opt_state[0], program.for_steps(replicas.drift)
             carry = carry._replace(state=state._replace(opt_state=opt_state))
-        if (
-            config.communication.share_statistics
-            and setup.turns
-            and statistics.has_any(state.model_state)
-        ):
+        shares_statistics = config.communication.share_statistics and setup.turns
+        if shares_statistics and statistics.has_any(state.model_state):
             averager = statistics.Averager(program, program.from_steps(state.model_state))
 
         steps = compiled = self._compile(carry, separate and separate.memory)

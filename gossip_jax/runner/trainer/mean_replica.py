@@ -42,16 +42,14 @@ _PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound
 
 def of(setup: Setup, progress: Progress) -> MeanReplica:
     """Returns the mean at a run's end, and forms it if necessary. All processes must call it."""
-    mean = progress.mean or _form(setup, progress, may_skip=False, may_code=is_final_coded(setup))
+    mean = progress.mean or _form(setup, progress, is_final=True)
     assert mean is not None
     return mean
 
 
 def to_validate(setup: Setup, progress: Progress) -> MeanReplica | None:
     """Returns the mean after an epoch, or None if it costs too much. All processes must call it."""
-    if progress.epoch == setup.config.training.epochs:
-        return of(setup, progress._replace(mean=None))
-    return _form(setup, progress, may_skip=setup.config.training.evaluate_mean == "auto")
+    return _form(setup, progress, is_final=progress.epoch == setup.config.training.epochs)
 
 
 def is_final_coded(setup: Setup) -> bool:
@@ -63,10 +61,9 @@ def is_final_coded(setup: Setup) -> bool:
     return has_code and setup.group.spans_hosts and setup.config.training.devices_per_worker == 1
 
 
-def _form(
-    setup: Setup, progress: Progress, may_skip: bool, may_code: bool = False
-) -> MeanReplica | None:
-    """Forms the mean replica; with `may_skip`, only if the run can afford its bytes."""
+def _form(setup: Setup, progress: Progress, is_final: bool) -> MeanReplica | None:
+    """Forms the mean replica. Before the run's end, returns None if the run cannot afford its bytes."""
+    may_skip = not is_final and setup.config.training.evaluate_mean == "auto"
     placement, state, rows = setup.program.placement, progress.state, setup.rows(progress.workers)
     compare = _common_on_host if _uses_host(setup) else _common
     common, are_states_equal = compare(setup, (state.params, state.model_state), progress.workers)
@@ -75,7 +72,7 @@ def _form(
     cost = bytes_of_mean(sent, len(setup.workers), setup.group.size) if setup.group.spans_hosts else 0
     if may_skip and cost and not setup.other_bytes.can_afford(cost, progress.traffic):
         return None
-    _count_bytes(setup, sent._replace(params=()))
+    count_bytes(setup, sent._replace(params=()))
     model_state, weights = state.model_state, setup.mean_weights(progress)
     weights = None if weights is None else weights[progress.workers]
     if placement.has_several_processes:  # in a few messages, however many leaves it has
@@ -89,11 +86,11 @@ def _form(
         equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
         return MeanReplica(common, model_state, 0.0, (*equals,))
     # An isolated worker's replica may be too far from the mean to decode it.
-    may_code = may_code and len(rows) == len(setup.workers)
+    may_code = is_final and is_final_coded(setup) and len(rows) == len(setup.workers)
     return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
 
 
-def _count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None:
+def count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None:
     """Counts the bytes of a mean between hosts, given what it reads of one worker's state."""
     if setup.group.spans_hosts:
         setup.other_bytes.add(bytes_of_mean(sent, len(setup.workers), setup.group.size, is_coded))
@@ -103,7 +100,7 @@ def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
     """Returns each layer's consensus distance. All processes must call it."""
     shapes, weights = setup.worker_state._replace(model_state={}), setup.mean_weights(progress)
     active = select(progress.state.params, setup.rows(progress.workers))
-    _count_bytes(setup, shapes)
+    count_bytes(setup, shapes)
     found, stacked = {}, setup.config.task.stacked(shapes.params)
     for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
         center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
@@ -131,11 +128,11 @@ def _averaged(
         active = select([leaves[index] for index in part], setup.rows(progress.workers))
         sent, found = WorkerState([shapes[index] for index in part], (), ()), None
         if may_code and any(map(_lattice.is_coded, sent.params)):
-            _count_bytes(setup, sent, is_coded=True)
+            count_bytes(setup, sent, is_coded=True)
             found = _coded_mean(setup, active, weights)
             is_coded |= found is not None
         if found is None:
-            _count_bytes(setup, sent)
+            count_bytes(setup, sent)
             found = _exact_mean(setup, active, weights)
         means.update(zip(part, found[0], strict=True))
         distances.append(found[1])

@@ -235,9 +235,8 @@ def _varying(setup: Setup, progress: Progress, steps: np.ndarray) -> dict[str, n
         value = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
     # Contacts with lost and isolated workers are dropped, so the others exchange less often.
     gone = (steps[:, None] >= [*progress.isolated.values()]).sum(axis=1)
-    return found | {
-        "gain": (value * (1 - gone / max(config.training.workers - 1, 1))).astype(np.float32)
-    }
+    remaining = 1 - gone / max(config.training.workers - 1, 1)
+    return found | {"gain": (value * remaining).astype(np.float32)}
 
 
 def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:

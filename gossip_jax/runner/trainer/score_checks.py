@@ -67,9 +67,8 @@ def require_means(
         text += ". If the loss's mean over batches is the right score, give score=loss"
     text += ". A score that is defined within a batch needs Metric(is_in_batch=True)"
     if config.data.strict_task:
-        hint = (
-            f"After that edit, {flag('accept_changes', True)} lets the run resume from its checkpoint"
-        )
+        accepting = flag("accept_changes", True)
+        hint = f"After that edit, {accepting} lets the run resume from its checkpoint"
         raise UserCodeError(f"{text}. {hint}" if is_training else text)
     if seed == 0:
         log.warning(text)

@@ -199,6 +199,7 @@ def set_up(
         _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
     scores_initial = batches.is_streamed if dataset.scores_initial is None else dataset.scores_initial
+    uses_network = group.spans_hosts or config.asynchrony.ray
     setup = Setup(
         config=config,
         workers=workers,
@@ -213,9 +214,7 @@ def set_up(
         about=about,
         identity=identity,
         preprocessing=dataset.preprocessing,
-        other_bytes=OtherBytes(
-            settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None
-        ),
+        other_bytes=OtherBytes(settings.workers, 0.0 if uses_network else None),
         control=Control(config, batches.num_steps),
         resident=Resident(),
         timesheet=Timesheet(group),

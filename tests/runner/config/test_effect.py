@@ -20,12 +20,12 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import names_of
 from gossip_jax.runner.run import frontend
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer.checks import inspection
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.spelling import flag
+from tests.support.table_text import parse_table
 
 W, KEY = 4, keys.run_key(0)
 PARAMS = {name: jax.ShapeDtypeStruct((256, 256), jnp.float32) for name in "abcd"}
@@ -117,7 +117,7 @@ def test_a_built_in_spec_loaded_as_an_own_one_gives_the_built_in_run(name):
         text = tomli_w.dumps(
             {"settings": settings, "rows": {"A": {"protocol": name}, "B": {"protocol": own}}}
         )
-        from_table = [(row.config, "".join(row.warnings)) for row in table_file.parse("t", text).rows]
+        from_table = [(row.config, "".join(row.warnings)) for row in parse_table("t", text).rows]
         from_flags = [configured(protocol=one, **settings) for one in (name, own)]
         for config, said in (*from_flags, *from_table):
             assert not said

@@ -25,6 +25,7 @@ from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.trainer.update.optimizer import make_parts
 from gossip_jax.spec import Spec
 from tests.support import own_methods
+from tests.support.table_text import parse_table
 
 SMALL = Config(
     dataset="quadratic", shards="by_label", steps=8, eval_every=8, backend="vmap", cache=False
@@ -56,7 +57,7 @@ def got(setting="protocol", **settings):
 
 
 def rows(text):
-    return table_file.parse("t", text.replace("HERE", HERE), Path.cwd()).rows
+    return parse_table("t", text.replace("HERE", HERE), Path.cwd()).rows
 
 
 def as_release_0_6_stored(config):
@@ -190,7 +191,7 @@ def test_a_row_adds_to_the_shared_arguments_and_names_what_it_does_not_get():
     assert own.warnings == (common, "A: without an effect in this row: alpha, protocol_args.part")
     assert plain.warnings == (common, "B: without an effect in this row: p")
     assert "has no such argument: --bits" in compressed.warnings[-1]
-    Path("copy.toml").write_text(table_file.parse("t", text.replace("HERE", HERE), Path.cwd()).copy)
+    Path("copy.toml").write_text(parse_table("t", text.replace("HERE", HERE), Path.cwd()).copy)
     assert table_file.read_copy(Path("copy.toml")).rows[0].config == own.config
 
 

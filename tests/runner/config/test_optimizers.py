@@ -14,11 +14,11 @@ import pytest
 import gossip_jax as gj
 from gossip_jax.runner.config import Config, optimizers, resolve, typed
 from gossip_jax.runner.storage.migrations.settings import upgrade
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from gossip_jax.schedules.rounds import silent_round
+from tests.support.table_text import parse_table
 from tests.support.trainer import set_up
 
 PARAMS = {"weight": jnp.arange(1.0, 5.0).reshape(2, 2)}
@@ -230,7 +230,7 @@ def test_records_without_an_optimizer_default_to_sgd():
 
 def test_a_table_gives_optimizer_arguments_as_a_list_of_strings():
     head = 'title = "T"\ngroup = "g"\n[rows]\n'
-    table = table_file.parse("t", head + 'A = { optimizer = "adamw", optimizer_args = ["b1=0.8"] }')
+    table = parse_table("t", head + 'A = { optimizer = "adamw", optimizer_args = ["b1=0.8"] }')
     assert table.rows[0].config.optimization.optimizer_args == ("b1=0.8",)
     with pytest.raises(ValueError, match="must be a list of strings; got 3"):
         typed("optimizer_args", 3)

@@ -14,13 +14,13 @@ from gossip_jax.runner.report.build import build
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import model_path
 from gossip_jax.runner.sweep.table import Length
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util.grids import Grid
 from tests.runner.report.conftest import FULL, MNIST, read
 from tests.support.fabricated import write_choices, write_run
+from tests.support.table_text import parse_table
 
 
 def line_of(grid: Grid, label: str) -> dict[str, str]:
@@ -113,7 +113,7 @@ def test_a_run_that_a_callback_has_ended_is_marked(tmp_path):
 
 
 def test_trials_have_every_run_with_its_validation_score_and_no_empty_column(tmp_path):
-    table = table_file.parse("t", "[settings]\nepochs = 1\n[rows]\nA.learning_rate = [0.1, 0.2]")
+    table = parse_table("t", "[settings]\nepochs = 1\n[rows]\nA.learning_rate = [0.1, 0.2]")
     write_choices(tmp_path, table, *table.rows)
     write_run(tmp_path, table, table.rows[0].at((0.2,)), 0.7, seed=1)
     results = TableResults(Results(tmp_path, [table]))

@@ -11,15 +11,15 @@ from gossip_jax import runner
 from gossip_jax.runner.report import build, comparison, lines, plots
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Failed
 from tests.support.fabricated import write_run
 from tests.support.scalar import SETTINGS, run_table, scalar_task
+from tests.support.table_text import parse_table
 
 
 def table_of(*rows, settings="epochs = 2"):
-    return table_file.parse("t", f'baseline = "A"\n[settings]\n{settings}\n[rows]\n' + "\n".join(rows))
+    return parse_table("t", f'baseline = "A"\n[settings]\n{settings}\n[rows]\n' + "\n".join(rows))
 
 
 def stop(out, table, row, seed):

@@ -14,12 +14,12 @@ from gossip_jax.runner.report import output
 from gossip_jax.runner.report.build import build, build_any
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from tests.support import browser
 from tests.support.fabricated import accuracy_of, write_run, write_single_run
+from tests.support.table_text import parse_table
 
 MARKUP = "</script><b>$5 *or* &amp; $6</b>"
-TABLE = table_file.parse(
+TABLE = parse_table(
     "Plotly",  # as an element's id, this would be a global variable
     f"title = '{MARKUP}'\n[settings]\nepochs = 5\nshards = 'dirichlet'\n[rows]\n"
     f"'{MARKUP}'.p = 0.5\nGossip.p = 0.25\nBaseline.protocol = 'all_reduce'",

@@ -23,6 +23,7 @@ from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.grids import Grid
 from tests.runner.report.conftest import ALPHA, MNIST, PERIOD
 from tests.support.fabricated import rows_of, write_run
+from tests.support.table_text import parse_table
 
 TEXTS = [
     "Cost: $5 for 10% or $6",
@@ -158,7 +159,7 @@ def test_a_page_opens_with_the_rows_that_ran_under_the_commands_that_made_them(t
 
 
 def test_tables_with_the_name_of_another_page_get_a_page_of_their_own(tmp_path):
-    table = table_file.parse("t", "[rows]\nA = {}")
+    table = parse_table("t", "[rows]\nA = {}")
     write_run(tmp_path, table, table.rows[0], 0.9)
     tables = [
         dataclasses.replace(table, name=one) for one in ("provenance", "report", "readme", "T", "t")

@@ -15,10 +15,10 @@ from gossip_jax.runner.report.plots import Link, plot
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.table import Length
 from tests.runner.report.conftest import ALPHA, FULL, MNIST, PERIOD
 from tests.support.fabricated import rows_of, write_choices, write_run
+from tests.support.table_text import parse_table
 
 AGAINST_BYTES = {"x": "bytes", "y": "test_accuracy"}
 
@@ -157,7 +157,7 @@ def test_rows_that_did_not_record_a_quantity_are_not_in_the_legend(seeded):
 
 def test_a_tuned_setting_shows_validation_scores_at_the_best_values_of_the_others(tmp_path):
     text = "epochs = 1\noptimizer = 'adamw'\nlearning_rate = [0.1, 0.2]\noptimizer_args.b2 = [0.5, 0.9]"
-    table = table_file.parse("t", f"[settings]\n{text}\n[rows]\nA = {{}}")
+    table = parse_table("t", f"[settings]\n{text}\n[rows]\nA = {{}}")
     write_choices(tmp_path, table, *table.rows)
     rows = Results(tmp_path, [table]).of(table)
     write_run(tmp_path, table, rows[0].row, 0.1, seed=1)  # only the best choice has more seeds
@@ -168,7 +168,7 @@ def test_a_tuned_setting_shows_validation_scores_at_the_best_values_of_the_other
 
 def test_expanded_rows_are_one_line_under_their_own_name(tmp_path):
     text = "expand.workers = [1, 4]\n[settings]\nepochs = 1\n[rows]\nA = {}\nB.protocol = 'all_reduce'"
-    table = table_file.parse("t", text)
+    table = parse_table("t", text)
     for row in table.rows:
         write_run(tmp_path, table, row, 0.9)
     found = series_of(Results(tmp_path, [table]).of(table), "workers")
@@ -208,7 +208,7 @@ def test_a_line_has_one_style_in_all_panels(found):
 
 def test_twenty_rows_can_be_told_apart_without_colour(tmp_path):
     lines = (f"R{number}.p = {0.5 / (1 + number // 2)}" for number in range(20))  # each occurs twice
-    rows = table_file.parse("t", "[rows]\n" + "\n".join(lines))
+    rows = parse_table("t", "[rows]\n" + "\n".join(lines))
     assert len({(one.marker, one.is_hollow) for one in labels.styles(rows).values()}) == 20
 
 

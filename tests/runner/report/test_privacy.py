@@ -7,8 +7,8 @@ import pytest
 from gossip_jax.runner.config.stored import public_text
 from gossip_jax.runner.report import build, html_page, output
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.sweep import table_file
 from tests.support.fabricated import write_choices
+from tests.support.table_text import parse_table
 
 TASK = """
 from tests.support.scalar import scalar_task
@@ -32,7 +32,7 @@ task_args = {{ password = "made-up", file = "{folder}/a.csv", rank = 8 }}
 def test_exports_hold_no_folders_and_no_constant_task_arguments(as_single_runs, tmp_path):
     (folder := tmp_path / "acme").mkdir()
     (folder / "sites.py").write_text(TASK)
-    table = table_file.parse("t", TABLE.format(folder=folder), tmp_path)
+    table = parse_table("t", TABLE.format(folder=folder), tmp_path)
     for row in table.rows:
         write_choices(folder, table, row)
     results = Results.of_paths([folder / "runs" / "t"]) if as_single_runs else Results(folder, [table])

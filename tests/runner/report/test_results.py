@@ -18,6 +18,7 @@ from gossip_jax.runner.sweep.table import Length, Table
 from gossip_jax.runner.sweep.versions import Matcher
 from tests.runner.report.conftest import ALPHA, MNIST, read
 from tests.support.fabricated import write_run, write_single_run
+from tests.support.table_text import parse_table
 
 
 def test_runs_behind_a_symbolic_link_are_found(tmp_path):
@@ -29,7 +30,7 @@ def test_runs_behind_a_symbolic_link_are_found(tmp_path):
 
 @pytest.mark.slow
 def test_a_row_whose_protocol_was_corrected_since_is_trained_anew(tmp_path, monkeypatch):
-    table = table_file.parse("t", '[rows]\nA = { dataset = "digits", protocol = "elastic_gossip" }')
+    table = parse_table("t", '[rows]\nA = { dataset = "digits", protocol = "elastic_gossip" }')
     write_run(tmp_path, table, table.rows[0], 0.9)  # without an identity, as before 0.9.0
     matcher = Matcher(SweepOptions(out=tmp_path))
     assert not matcher.matched(table).rows[0].version
@@ -122,7 +123,7 @@ def test_a_record_that_lacks_a_setting_is_refused(tmp_path):
 def test_a_record_of_0_1_0_with_a_shared_setting_that_its_row_ignores_is_found(
     name, value, folder, tmp_path
 ):
-    table = table_file.parse("t", f"[settings]\n{name} = {value!r}\n[rows]\nAR.protocol = 'all_reduce'")
+    table = parse_table("t", f"[settings]\n{name} = {value!r}\n[rows]\nAR.protocol = 'all_reduce'")
     new = write_run(tmp_path, table, table.rows[0], 0.9)
     record, old = records.read(new), records.path_of(tmp_path, "t", folder, 0)
     new.unlink()
@@ -147,7 +148,7 @@ def test_records_without_a_table_become_one_with_the_same_scores(found):
 
 def test_an_outdated_copy_does_not_hide_the_records_of_a_newer_table(tmp_path):
     old, new = (
-        table_file.parse(name, f"group = 'g'\n[settings]\nwidth = {width}\n[rows]\nA = {{}}")
+        parse_table(name, f"group = 'g'\n[settings]\nwidth = {width}\n[rows]\nA = {{}}")
         for name, width in (("old", 8), ("new", 16))
     )
     write_run(tmp_path, new, new.rows[0], 0.9)

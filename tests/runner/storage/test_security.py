@@ -11,9 +11,9 @@ import pytest
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks.images import datasets
 from tests.support.stored import save
+from tests.support.table_text import parse_table
 
 RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]
 
@@ -67,7 +67,7 @@ def test_no_record_table_or_dataset_is_unpickled(tmp_path):
     with pytest.raises(ValueError, match="is damaged"):
         records.read(tmp_path / "seed-0.json")
     with pytest.raises(ValueError, match="not TOML"):
-        table_file.parse("bomb", bomb.decode("latin-1"))
+        parse_table("bomb", bomb.decode("latin-1"))
     prepared = tmp_path / "mnist" / "3.0.1"
     prepared.mkdir(parents=True)
     for name in ("dataset_info.json", "features.json", "mnist-train.array_record-00000-of-00001"):
@@ -127,4 +127,4 @@ def test_only_whole_numbers_name_checkpoints(name, tmp_path):
 def test_a_table_group_cannot_name_another_directory(group):
     text = f'title = "T"\ngroup = "{group}"\n[rows]\nA = {{}}\n'
     with pytest.raises(ValueError, match=r"group is a directory name|not TOML"):
-        table_file.parse("t", text)
+        parse_table("t", text)

@@ -20,6 +20,7 @@ from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks.images import datasets
 from tests.support.skips import import_if_built
+from tests.support.table_text import parse_table
 
 FLAGS = ["--width", "8", "--epochs", "3", "--p", "0.5", "--backend", "vmap"]
 FLAGS += ["--checkpoint-every", "1"]
@@ -213,10 +214,9 @@ def test_resuming_changes_no_file_until_a_new_checkpoint_is_saved(stopped, train
 
 
 def planned(settings: str = "") -> PlannedRun:
-    from gossip_jax.runner.sweep import table_file
 
     text = f'title = "T"\ngroup = "t"\n[settings]\nwidth = 8\nepochs = 2\n{settings}[rows]\nA = {{}}\n'
-    table = table_file.parse("t", text)
+    table = parse_table("t", text)
     (only,) = SweepOptions(backend="vmap").runs(table, table.rows, [0])
     return only
 

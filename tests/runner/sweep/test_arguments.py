@@ -12,12 +12,12 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.respelling import respelled
 from gossip_jax.runner.util import keywords
 from tests.support.fabricated import write_choices
 from tests.support.scalar import SETTINGS, run_table, scalar_task
+from tests.support.table_text import parse_table
 
 
 class Mode(enum.StrEnum):
@@ -76,11 +76,11 @@ def test_none_among_the_values_of_a_setting_is_refused_by_name(row, tmp_path):
 @pytest.mark.parametrize("row", ["EG-0.125 = { p = 0.125 }", "[rows.EG-0.125]"])
 def test_a_label_with_a_point_is_said_to_need_quotes(row):
     with pytest.raises(ValueError, match=r'needs quotes, as in "EG-0\.125"'):
-        table_file.parse("t", f"[rows]\n{row}")
+        parse_table("t", f"[rows]\n{row}")
 
 
 def adamw(shared, own):
-    return table_file.parse(
+    return parse_table(
         "t", f'[settings]\nepochs = 1\noptimizer = "adamw"\n{shared}\n[rows]\nA = {{ {own} }}'
     )
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import jax
 import pytest
 
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.devices import Devices, Needs, Share, footprint
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.util import memory, xla
+from tests.support.table_text import parse_table
 
 FOURS = Needs(runs=20, devices=4)
 
@@ -103,7 +103,7 @@ def test_a_run_is_sized_by_its_model_before_its_data_is_there(tmp_path):
         text = (
             f'[rows]\nA = {{ dataset = "cifar10", model = "{model}", workers = 4, batch_size = 128 }}'
         )
-        table = table_file.parse("t", text)
+        table = parse_table("t", text)
         options = SweepOptions(backend="vmap", download=True, data_dir=tmp_path)
         return footprint(options.runs(table, table.rows, [0]))
 

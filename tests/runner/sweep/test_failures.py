@@ -9,12 +9,13 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from gossip_jax.runner.sweep import command, sweep, table_file
+from gossip_jax.runner.sweep import command, sweep
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Failed
 from gossip_jax.runner.tasks.images import published
 from tests.support.commands import PATIENCE, wait_for
 from tests.support.mirror import Handler, serving
+from tests.support.table_text import parse_table
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
@@ -42,7 +43,7 @@ def train(tmp_path):
     """Trains rows in a thread, as a notebook may. Returns the outlook and the finished rows."""
 
     def train(rows=BOTH, deadline=float("inf"), **flags):
-        table = table_file.parse("t", SETTINGS + rows)
+        table = parse_table("t", SETTINGS + rows)
         flags = {"download": True, "data_dir": tmp_path / "data"} | flags
         options = SweepOptions(out=tmp_path, backend="vmap", **flags)
         runs = options.runs(table, table.rows, range(options.seeds))

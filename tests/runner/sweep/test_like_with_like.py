@@ -10,6 +10,7 @@ from gossip_jax.runner.sweep import defaults, table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from tests.support.fabricated import pages_of, write_choices, write_run
 from tests.support.scalar import run_table
+from tests.support.table_text import parse_table
 
 
 def require_equal_defaults(table, out):
@@ -18,7 +19,7 @@ def require_equal_defaults(table, out):
 
 def beside_local_sgd(row, settings=""):
     rows = f'A = {{ protocol = "local_sgd" }}\nB = {{ {row} }}'
-    return table_file.parse("t", f"[settings]\nepochs = 1\nperiod = 4\n{settings}\n[rows]\n{rows}")
+    return parse_table("t", f"[settings]\nepochs = 1\nperiod = 4\n{settings}\n[rows]\n{rows}")
 
 
 @pytest.mark.parametrize(
@@ -67,7 +68,7 @@ def test_a_table_that_began_with_different_defaults_continues_and_says_so(tmp_pa
 
 @pytest.mark.parametrize("seeds", [(5, 6), (0, 5, 6)])
 def test_the_tuning_seed_counts_only_if_it_is_named(seeds, tmp_path):
-    table = table_file.parse("t", "[settings]\nepochs = 1\n[rows]\nA = { learning_rate = [0.1, 1.0] }")
+    table = parse_table("t", "[settings]\nepochs = 1\n[rows]\nA = { learning_rate = [0.1, 1.0] }")
     table_file.save_copy(dataclasses.replace(table, seeds=seeds), tmp_path)
     write_choices(tmp_path, table, *table.rows)
     for seed in (5, 6):

@@ -11,9 +11,9 @@ import pytest
 from matplotlib.figure import Figure
 
 from gossip_jax import cli, runner
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer.checks.identity import Identity
 from tests.support.regression import TASK, error
+from tests.support.table_text import parse_table
 
 slow = pytest.mark.slow
 PLAIN = dataclasses.replace(TASK, loss=error, score=None)
@@ -74,12 +74,12 @@ def test_expand_couples_settings_and_a_row_may_name_its_baseline():
     B = { protocol = "all_reduce", wire_dtype = "bfloat16" }
     C = { protocol = "no_communication", baseline = "B" }
     """
-    table = table_file.parse("coupled", text)
+    table = parse_table("coupled", text)
     assert [(row.config["width"], row.config["steps"]) for row in table.rows] == [(8, 10), (16, 20)] * 3
     labels = [row.label for row in table.rows]
     assert labels[1] == "A, width = 16, steps = 20, workers = 2"
     assert [*map(table.baseline_of, table.rows)] == labels[:2] * 2 + labels[2:4]
-    (row, *_) = table_file.parse("unread", text.replace("width", "layers")).rows
+    (row, *_) = parse_table("unread", text.replace("width", "layers")).rows
     assert row.warnings == ("without an effect in any row: layers",)
     for old, new, message in (
         ("16, steps = 20", "16", "must have the same settings"),
@@ -88,7 +88,7 @@ def test_expand_couples_settings_and_a_row_may_name_its_baseline():
         ('baseline = "B"', 'baseline = "D"', "baseline must be"),
     ):
         with pytest.raises(ValueError, match=message):
-            table_file.parse("coupled", text.replace(old, new))
+            parse_table("coupled", text.replace(old, new))
 
 
 @slow

@@ -37,6 +37,7 @@ from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from tests.support.commands import wait_for
 from tests.support.fabricated import write_run
+from tests.support.table_text import parse_table
 from tests.support.trainer import set_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch", "shallow_mlp")]
@@ -60,7 +61,7 @@ def run_missing(runs, results, console, runs_at_once=1, tables=(), **options):
 
 def table(*lines: str, settings: str = SETTINGS) -> Table:
     head = ['title = "Tiny"', 'group = "tiny"', "[settings]", settings, "[rows]"]
-    return table_file.parse("tiny", "\n".join([*head, *lines]))
+    return parse_table("tiny", "\n".join([*head, *lines]))
 
 
 def runs(

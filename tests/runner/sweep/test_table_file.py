@@ -15,6 +15,7 @@ from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Published, Row, Table
+from tests.support.table_text import parse_table
 
 # The thesis's experimental set-ups for MNIST and CIFAR-10.
 SET_UP: dict[str, dict[str, Any]] = {
@@ -158,13 +159,13 @@ def test_a_row_that_sets_another_setting_has_a_name_of_its_own():
         "validation_examples": "100",
     }
     lines = [f'{key} = {{ protocol = "gossiping_sgd", {key} = {own[key]} }}' for key in own]
-    table = table_file.parse("t", table_of('plain = { protocol = "gossiping_sgd" }', *lines))
+    table = parse_table("t", table_of('plain = { protocol = "gossiping_sgd" }', *lines))
     assert len({row.name(row.run(seed=0)) for row in table.rows}) == 1 + len(own)
 
 
 def test_row_settings_override_table_settings():
     text = table_of("A = { p = 1, halve_after = [2] }", "B = {}", settings="p = 0.5\nwidth = 8")
-    a, b = table_file.parse("t", text).rows
+    a, b = parse_table("t", text).rows
     assert (
         a.config.communication.p,
         a.config.architecture.width,
@@ -176,7 +177,7 @@ def test_row_settings_override_table_settings():
         b.config.optimization.halve_after,
     ) == (0.5, 8, ())
     # An integer and the equal float describe the same run.
-    (same,) = table_file.parse(
+    (same,) = parse_table(
         "t", table_of("A = { p = 1.0, halve_after = [2] }", settings="width = 8")
     ).rows
     assert a.name(a.config) == same.name(same.config)
@@ -198,15 +199,15 @@ def test_a_row_accepts_the_settings_that_affect_a_synchronous_result():
         name = field.name
         if name in Config().settings().keys() - decided:
             with pytest.raises(ValueError, match=rf"row A: {name} must be"):
-                table_file.parse("t", table_of(f"A = {{ {name} = 2000-01-01 }}"))
+                parse_table("t", table_of(f"A = {{ {name} = 2000-01-01 }}"))
         else:
             with pytest.raises(ValueError, match=rf"row A: there is no '{name}'"):
-                table_file.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
+                parse_table("t", table_of(f"A = {{ {name} = {{}} }}"))
 
 
 def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
     head = "title = 'x'\ngroup = 'g'\nrows = 'mnist_protocols'"
-    own = table_file.parse("t", f"{head}\n[settings]\ndataset = 'fashion_mnist'\nwidth = 9", DIRECTORY)
+    own = parse_table("t", f"{head}\n[settings]\ndataset = 'fashion_mnist'\nwidth = 9", DIRECTORY)
     others = named_tables.load("mnist_protocols").rows
     assert [row.label for row in own.rows] == [row.label for row in others]
     assert {row.config.architecture.width for row in own.rows} == {9}
@@ -215,7 +216,7 @@ def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
 
 
 def test_on_nan_is_in_a_run_name_only_if_its_row_sets_it():
-    given = table_file.parse("t", table_of("A = { on_nan = 'isolate' }", "B = {}"))
+    given = parse_table("t", table_of("A = { on_nan = 'isolate' }", "B = {}"))
     for row in given.rows:
         name = row.name(row.config)
         assert ("isolate" in name) == (row.label == "A")
@@ -331,7 +332,7 @@ MISTAKES = {
 @pytest.mark.parametrize(("text", "words"), MISTAKES.values(), ids=MISTAKES.keys())
 def test_a_mistake_in_a_table_is_named_with_its_place_and_what_is_allowed(text, words):
     with pytest.raises(ValueError, match="table t") as error:
-        table_file.parse("t", text, DIRECTORY)
+        parse_table("t", text, DIRECTORY)
     for word in words:
         assert word in str(error.value)
 
@@ -392,7 +393,7 @@ def test_a_file_that_cannot_be_read_as_a_table_is_named(tmp_path):
 def test_encodings_and_line_ends_give_the_same_table(encoding, newline, tmp_path):
     text = table_of('"α → 1" = { p = 0.5 }  # größer') + "\n"
     (tmp_path / "t.toml").write_bytes(text.replace("\n", newline).encode(encoding))
-    found, clean = table_file.read(tmp_path / "t.toml"), table_file.parse("t", text, tmp_path)
+    found, clean = table_file.read(tmp_path / "t.toml"), parse_table("t", text, tmp_path)
     assert (found.title, found.rows, found.copy) == (clean.title, clean.rows, clean.copy)
 
 
@@ -427,7 +428,7 @@ def test_a_table_past_a_limit_is_refused(text, cause, tmp_path):
 
 
 def test_too_many_runs_are_refused():
-    table = table_file.parse("t", table_of(*(f"r{n} = {{}}" for n in range(21))))
+    table = parse_table("t", table_of(*(f"r{n} = {{}}" for n in range(21))))
     with pytest.raises(ValueError, match="limit of 20,000 runs"):
         SweepOptions().runs(table, table.rows, range(1000))
 
@@ -438,7 +439,7 @@ def test_folder_names_are_safe_and_distinct():
     lines += [f"h{n} = {{ halve_after = {[*range(1, n)]} }}" for n in (100, 101)]
     texts = [f'{name} = {{ text_file = "{name}/train.txt" }}' for name in ("en", "de")]
     for text in (table_of(*lines), table_of(*texts, settings='dataset = "text"')):
-        names = [row.name(row.config) for row in table_file.parse("t", text).rows]
+        names = [row.name(row.config) for row in parse_table("t", text).rows]
         assert len({name.lower() for name in names}) == len(names)
         assert not [name for name in names if "/" in name or len(name.encode()) > 255]
     assert names[0].endswith("-text_filetrain.txt-20epochs"), "as in 0.2.0"
@@ -446,7 +447,7 @@ def test_folder_names_are_safe_and_distinct():
 
 def test_a_table_of_steps_can_be_shortened_by_steps_only():
     lines = "A = {}", "B = { eval_every = 5 }"
-    default, own = table_file.parse("t", table_of(*lines, settings="steps = 200")).rows
+    default, own = parse_table("t", table_of(*lines, settings="steps = 200")).rows
     runs = [row.run(0, steps=steps) for row in (default, own) for steps in (None, 30)]
     assert [(run["steps"], run["eval_every"]) for run in runs] == [
         (200, 20),
@@ -481,7 +482,7 @@ EXPANDED = "baseline = 'AR'\nexpand = { workers = [2, 4], p = [0.25, 0.5] }\n" +
 
 
 def test_expand_makes_a_row_for_each_value_that_takes_effect():
-    table = table_file.parse("t", EXPANDED)
+    table = parse_table("t", EXPANDED)
     assert [row.label for row in table.select(["AR", "EG"])] == [
         *(f"AR, workers = {workers}" for workers in (2, 4)),
         *(f"EG, workers = {workers}, p = {p}" for workers in (2, 4) for p in (0.25, 0.5)),
@@ -498,7 +499,7 @@ def test_expand_makes_a_row_for_each_value_that_takes_effect():
 
 def test_an_expanded_row_shares_its_runs_with_one_that_is_written_out():
     written = table_of("A = { p = 1, workers = 4, optimizer = 'adamw', optimizer_args = ['b2=0.99'] }")
-    first, second = (table_file.parse("t", text).rows[-1] for text in (EXPANDED, written))
+    first, second = (parse_table("t", text).rows[-1] for text in (EXPANDED, written))
     assert first.name(first.config) == second.name(second.config)
     assert first.config.settings() == second.config.settings()
 
@@ -530,7 +531,7 @@ def test_other_seeds_are_refused(given):
 
 
 def test_the_copy_of_a_row_whose_dataset_replaces_the_shared_task_is_read(tmp_path):
-    table = table_file.parse("t", table_of("A = { dataset = 'digits' }", settings="task = 'x.py:task'"))
+    table = parse_table("t", table_of("A = { dataset = 'digits' }", settings="task = 'x.py:task'"))
     table_file.save_copy(table, tmp_path)
     (row,) = table_file.read_copy(table_file.copy_path(table, tmp_path)).rows
     assert row.config["task"] is None

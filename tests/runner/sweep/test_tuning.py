@@ -12,16 +12,16 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.report import comparison, labels, plots
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.planned_run import distinct
 from gossip_jax.runner.sweep.table import Length, Table, best_choice
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.text.language import LOSS
 from tests.support.fabricated import pages_of, write_choices, write_run
+from tests.support.table_text import parse_table
 
 HEAD = 'title = "Rates"\ngroup = "rates"\n[settings]\nlearning_rate = [0.01, 0.1]\n'
-IMAGES = table_file.parse(
+IMAGES = parse_table(
     "images",
     f"{HEAD}epochs = 3\nshards = 'dirichlet'\n[rows]\n"
     'DP-1 = { protocol = "dpsgd", dirichlet_alpha = 1.0 }\n'
@@ -31,7 +31,7 @@ IMAGES = table_file.parse(
     'NC-2 = { protocol = "no_communication", dirichlet_alpha = 0.1 }\n'
     'AR-2 = { protocol = "all_reduce", dirichlet_alpha = 0.1 }\n',
 )
-LANGUAGE = table_file.parse(
+LANGUAGE = parse_table(
     "language_here",
     f"{HEAD}dataset = 'text'\nepochs = 3\n[rows]\n"
     'AR = { protocol = "all_reduce" }\nDP = { protocol = "dpsgd" }\n',
@@ -94,7 +94,7 @@ def test_the_report_has_the_runs_of_the_rate_that_validated_best(results):
 
 def test_a_table_can_choose_by_the_mean_replica(results):
     text = 'chosen_by = "aggregate"\n' + HEAD + "epochs = 3\n[rows]\nDP = { protocol = 'dpsgd' }\n"
-    table = table_file.parse("own", text)
+    table = parse_table("own", text)
     (row,) = table.rows
     for rate, score in ((0.01, 0.5), (0.1, 0.75)):
         path = write(results, table, "DP", score, rate)
@@ -120,7 +120,7 @@ def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
 
 
 def test_a_row_is_marked_only_if_its_on_nan_action_differs_from_the_table(tmp_path):
-    table = table_file.parse("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
+    table = parse_table("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
     (row,) = table.rows
     write(tmp_path, table, "A", 0.4, 0.01)
     path = write(tmp_path, table, "A", 0.5, 0.1)
@@ -134,7 +134,7 @@ def test_a_row_is_marked_only_if_its_on_nan_action_differs_from_the_table(tmp_pa
 def test_a_record_with_an_isolated_worker_is_read_beside_an_all_reduce_row(tmp_path):
     """All-reduce cannot isolate a worker, and has a row in the same table."""
     both = "[rows]\nAR = { protocol = 'all_reduce' }\nEG = { protocol = 'elastic_gossip' }\n"
-    table = table_file.parse("own", HEAD + "epochs = 3\n" + both)
+    table = parse_table("own", HEAD + "epochs = 3\n" + both)
     path = write(tmp_path, table, "EG", 0.5, 0.1)
     record = records.read(path)
     records.write(path, dataclasses.replace(record, settings=record.settings | {"on_nan": "isolate"}))
@@ -149,7 +149,7 @@ def test_p_is_shown_only_for_rows_that_use_it(tmp_path):
     assert [line[column] for line in grid.lines] == ["1/2", "1/4", ""]
 
 
-P_VARIES = table_file.parse(
+P_VARIES = parse_table(
     "p_varies",
     f"{HEAD}[rows]\n"
     'EG-2 = { protocol = "elastic_gossip", p = 0.5 }\n'
@@ -246,12 +246,12 @@ def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
 )
 def test_an_invalid_grid_is_refused(line, said):
     with pytest.raises(ValueError, match=said):
-        table_file.parse("t", f'title = "T"\ngroup = "g"\n[settings]\n{line}\n[rows]\nA = {{}}')
+        parse_table("t", f'title = "T"\ngroup = "g"\n[settings]\n{line}\n[rows]\nA = {{}}')
 
 
 def test_each_row_tunes_only_the_settings_of_its_protocol(tmp_path):
     """Beside the learning rate, that is γ for CHOCO; and nothing is lost where all diverge but one."""
-    table = table_file.parse(
+    table = parse_table(
         "own",
         f"{HEAD}gamma = [0.1, 0.4]\nepochs = 3\n[rows]\n"
         "CH = { protocol = 'choco' }\nDP = { protocol = 'dpsgd' }\n",
@@ -273,7 +273,7 @@ def test_each_row_tunes_only_the_settings_of_its_protocol(tmp_path):
 
 
 def test_any_setting_of_the_method_is_tuned_and_each_choice_has_its_own_defaults(tmp_path):
-    table = table_file.parse(
+    table = parse_table(
         "own",
         "[settings]\nepochs = 3\nmomentum = 0.5\n[rows.A]\nprotocol = 'diloco'\n"
         "optimizer = ['adamw', 'sgd']\n[rows.B]\nprotocol = 'quasi_global_momentum'\n"
@@ -296,7 +296,7 @@ def test_any_setting_of_the_method_is_tuned_and_each_choice_has_its_own_defaults
 
 
 def test_the_spelling_of_a_schedule_is_tuned_beside_a_number(tmp_path):
-    table = table_file.parse("own", "[rows]\nA = { p = ['1/4,1/64@30%', 0.25] }")
+    table = parse_table("own", "[rows]\nA = { p = ['1/4,1/64@30%', 0.25] }")
     first, second = SweepOptions(out=tmp_path).runs(table, table.rows, [1])
     assert (first.config["p"], second.name) == (
         "1/4,1/64@30%",
@@ -307,7 +307,7 @@ def test_the_spelling_of_a_schedule_is_tuned_beside_a_number(tmp_path):
 
 
 def test_tables_show_what_was_chosen(tmp_path):
-    table = table_file.parse(
+    table = parse_table(
         "own",
         f"{HEAD}epochs = 3\n[rows]\nEG = {{ protocol = 'elastic_gossip', p = [0.125, 0.5] }}\n"
         "GS = { protocol = 'gossiping_sgd', p = 0.25 }\n",
@@ -321,7 +321,7 @@ def test_tables_show_what_was_chosen(tmp_path):
 
 def test_a_fixed_value_can_stand_beside_a_list_with_it():
     """Both are then one run."""
-    table = table_file.parse(
+    table = parse_table(
         "own",
         "title = 'T'\ngroup = 'g'\n[settings]\nprotocol = 'choco'\n[rows]\n"
         "fixed = { gamma = 0.2 }\ntuned = { gamma = [0.2, 0.45] }\n",
@@ -330,7 +330,7 @@ def test_a_fixed_value_can_stand_beside_a_list_with_it():
 
 
 def test_shared_settings_apply_only_to_rows_that_use_them():
-    table = table_file.parse(
+    table = parse_table(
         "own",
         'title = "T"\ngroup = "g"\n[settings]\ngraph = "exponential"\npeers = "graph"\n'
         "variant = ['pull', 'push']\n[rows]\nAR = { protocol = 'all_reduce' }\n"
@@ -339,7 +339,7 @@ def test_shared_settings_apply_only_to_rows_that_use_them():
     assert [row.config.communication.graph for row in table.rows] == ["ring", "exponential", "ring"]
     assert [len(row.choices) for row in table.rows] == [1, 1, 2]
     with pytest.raises(ValueError, match="--graph has no effect with all_reduce"):
-        table_file.parse(
+        parse_table(
             "own",
             'title = "T"\ngroup = "g"\n[rows]\nAR = { protocol = "all_reduce", graph = "star" }\n',
         )
@@ -379,7 +379,7 @@ def test_the_projects_tables_have_the_intended_protocols(name, protocols):
 
 def test_a_row_that_fixes_a_tuned_setting_is_not_on_the_line_of_the_tuned_rows(tmp_path):
     """As a method with a tuned momentum, and the same without any."""
-    table = table_file.parse(
+    table = parse_table(
         "own",
         "title = 'T'\ngroup = 'g'\n[settings]\nepochs = 3\n[rows]\n"
         "A = { p = 0.5, momentum = [0.2, 0.4] }\nB = { momentum = [0.2, 0.4] }\n"

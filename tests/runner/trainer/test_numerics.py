@@ -17,12 +17,12 @@ import pytest
 import gossip_jax as gj
 from gossip_jax._training import training
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.trainer.progress.results import Result
 from gossip_jax.runner.util import numerics
 from tests.library.test_peer_schedules import GOLDEN_PAIRING, GOLDEN_UNIFORM, GOLDEN_WEIGHTED, WEIGHTS
 from tests.support.fabricated import accuracy_of
+from tests.support.table_text import parse_table
 
 FLAGS = ["--width", "8", "--epochs", "2", "--p", "0.5", "--backend", "vmap"]
 SCHEDULES = {
@@ -143,7 +143,7 @@ def test_a_checkpoint_made_under_another_setting_of_jax_is_refused_by_name(shall
 
 def test_a_record_made_under_another_setting_of_jax_is_refused_by_name(tmp_path):
     text = 'title = "T"\ngroup = "t"\n[settings]\nwidth = 8\nepochs = 1\n[rows]\nA = {}\n'
-    table = table_file.parse("t", text)
+    table = parse_table("t", text)
     (planned,) = SweepOptions(backend="vmap").runs(table, table.rows, [0])
     settings = planned.config.settings()
     path = planned.record_path(tmp_path)

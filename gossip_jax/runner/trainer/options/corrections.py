@@ -6,8 +6,9 @@ import jax
 import numpy as np
 
 from gossip_jax.protocols.corrected_gossip import centre, is_correction
+from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.options import exchanges
-from gossip_jax.runner.trainer.progress.state import Progress, bytes_of_mean
+from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.tracing.traces import compiled_once
 from gossip_jax.runner.trainer.update.optimizer import nodes_of
@@ -37,9 +38,7 @@ def centred(setup: Setup, progress: Progress) -> Progress:
     arguments = place.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
     program = compiled_once(setup.program.cache, "centre", place.map(centre), *arguments)
     found = iter(place.scatter(jax.block_until_ready(program(*arguments))))
-    if setup.group.spans_hosts:
-        sent = setup.worker_state._replace(params=shapes, model_state={})
-        setup.other_bytes.add(bytes_of_mean(sent, len(setup.workers), setup.group.size))
+    mean_replica.count_bytes(setup, setup.worker_state._replace(params=shapes, model_state={}))
     state = jax.tree.map(
         lambda node: next(found) if is_correction(node) else node, progress.state, is_leaf=is_correction
     )
