@@ -121,16 +121,6 @@ def test_under_wire_bits_the_final_mean_is_coded_unless_the_replicas_are_far_apa
     assert share == pytest.approx(0.26 + (not is_coded), abs=0.005)
 
 
-def test_an_extended_run_still_counts_the_models_that_its_first_end_collected(fork, tmp_path):
-    flags = "--workers 2 --width 8 --epochs 1 --p 0.1"
-    Run(fork, flags, RUN, *machines(tmp_path, {}, {})).finish(0, 0)
-    ended, last = (one["other_bytes_sent_per_worker"] for one in results(tmp_path / "0" / RUN))
-    assert ended > last
-    Run(fork, f"--resume {RUN} --epochs 2", RUN, *machines(tmp_path, {}, {})).finish(0, 0)
-    for number in "01":
-        assert results(tmp_path / number / RUN)[-1]["other_bytes_sent_per_worker"] == ended + last
-
-
 def test_equal_replicas_cost_nothing_to_evaluate_or_to_collect(fork, tmp_path):
     flags = "--workers 2 --width 8 --epochs 3 --protocol local_sgd --period 9"
     Run(fork, flags, RUN, *machines(tmp_path, {}, {})).finish(0, 0)

@@ -109,8 +109,7 @@ class Run:
         memory.trim()  # of what was read, to make room for the snapshot
         # The snapshot precedes all files: without it, a restarted trainer takes them for another run's.
         snapshots.take_first(journal, progress, has_snapshot)
-        # An earlier end has collected the models after its last checkpoint, which lacks those bytes.
-        setup.other_bytes.raise_to(max(group.barrier("the first snapshot", directory.other_bytes())))
+        group.barrier("the first snapshot")
         if is_new:
             directory.rewrite(journal)
             if setup.batches.label_counts is not None and config.data.shards != "iid":

@@ -184,12 +184,6 @@ class RunDirectory:
             raise ValueError(f"{self.path} holds no finished run: there is no {path}")
         return records.read(path, lambda content: upgrade_result(content, self.path, self.read_config))
 
-    def other_bytes(self) -> float:
-        """Returns the bytes that each worker of a finished run has sent beside the protocol, or 0."""
-        with contextlib.suppress(ValueError):
-            return self.read_result().result.other_bytes_sent_per_worker or 0.0
-        return 0.0
-
     def last_metrics(self, count: int = 2) -> list[EpochMetrics | None]:
         """Returns the last lines of `metrics.jsonl`, with None for an incomplete or damaged one.
 

@@ -212,11 +212,6 @@ class OtherBytes:
         """Counts bytes that were sent."""
         self.total = (self.total or 0.0) + size
 
-    def raise_to(self, per_worker: float) -> None:
-        """Counts at least so many bytes for each worker."""
-        if per_worker > (self.per_worker or 0.0):
-            self.total = per_worker * self.num_workers
-
     def can_afford(self, size: float, protocol: traffic.Traffic) -> bool:
         """Returns whether so many more bytes stay within `MEAN_SHARE` of the protocol's."""
         return (self.total or 0.0) + size <= MEAN_SHARE * float(protocol.bytes_sent.sum())
