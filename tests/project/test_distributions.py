@@ -6,7 +6,6 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
-import time
 import venv
 import zipfile
 from pathlib import Path, PurePosixPath
@@ -137,16 +136,14 @@ def test_the_notebook_installs_the_wheel_survives_interrupts_and_gives_the_comma
     environment = ENVIRONMENT | mirror.downloaded_mnist(tmp_path / "data") | {"XLA_FLAGS": ""}
     environment |= {f"PIP_{name}": "1" for name in ("NO_INDEX", "NO_DEPS", "IGNORE_INSTALLED")}
 
-    def has(pattern: str):
-        return lambda: any(folder.glob(f"runs/checkpoints/mnist/*/{pattern}"))
-
     with kernel.started(notebook, python, folder, environment) as session:
         stopped = session.index("thesis = runner.table")
         for index, cell in enumerate(notebook.cells):
             if index == stopped:
-                twice = has("seed-0.claims/2"), lambda: time.sleep(0.05) or True
-                for clicks in ([has("seed-0/1")], twice):
-                    assert session.stop(index, *clicks)[-1].get("ename") == "KeyboardInterrupt"
+                for clicks, message in ((1, "interrupted;"), (2, "stopped at once")):
+                    *_, last = session.stop(index, clicks)
+                    assert last.get("ename") == "KeyboardInterrupt", last
+                    assert last.evalue.startswith(message)
             if cell.cell_type == "code":
                 outputs = session.run(index)
                 assert [one for one in outputs if one.output_type == "error"] == []

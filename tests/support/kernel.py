@@ -6,10 +6,27 @@ import os
 import signal
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.support.commands import PATIENCE, wait_for
+
+# The end of the next epoch waits for each interrupt, and creates a file when it is ready for that one.
+# Otherwise an interrupt could come after the call has ended, and reach IPython's own code.
+_AWAITS_CLICKS = """
+import pathlib, time
+from gossip_jax.runner.storage.saver import Saver
+
+def save_after_clicks(saver, runs, save=Saver.__call__):
+    Saver.__call__ = save
+    for is_second, sign in enumerate({signs!r}):
+        pathlib.Path(sign).touch()
+        while is_second or not saver.should_stop():
+            time.sleep(0.01)
+    save(saver, runs)
+
+Saver.__call__ = save_after_clicks
+"""
 
 
 class Kernel:
@@ -26,17 +43,23 @@ class Kernel:
         """Runs a cell, and returns its outputs, among which may be an error."""
         return self._client.execute_cell(self.notebook.cells[index], index).get("outputs", [])
 
-    def stop(self, index: int, *moments: Callable[[], bool]) -> list:
-        """Like `run`, with an interrupt at each moment."""
+    def stop(self, index: int, clicks: int) -> list:
+        """Like `run` for a cell that trains a table, with one or two interrupts after an epoch."""
+        cell = self.notebook.cells[index]
+        source = cell.source
 
-        def press() -> None:
-            for moment in moments:
-                wait_for(moment)
+        def press(signs: list[Path]) -> None:
+            for sign in signs:
+                wait_for(sign.exists)
                 os.kill(self._client.km.provisioner.pid, signal.SIGINT)
 
-        (user := threading.Thread(target=press, daemon=True)).start()
-        outputs = self.run(index)
-        user.join()  # an idle kernel ignores an interrupt that comes late
+        with tempfile.TemporaryDirectory() as folder:
+            signs = [Path(folder, str(click)) for click in range(clicks)]
+            cell.source = _AWAITS_CLICKS.format(signs=[*map(str, signs)]) + source
+            (user := threading.Thread(target=press, args=[signs], daemon=True)).start()
+            outputs = self.run(index)
+            user.join()
+        cell.source = source
         return outputs
 
 
