@@ -42,7 +42,9 @@ def of_commands(size: Size, folder: Path) -> Iterator[Timing]:
         "report": (["report", "--results", ours / "table"], [_RESULTS, "report", plain / "table"]),
     }
     for name, (command, script) in cases.items():
-        both = _run(folder, "gossip_jax", *command), _run(folder, *script)
+        # A table has its own cache, since that of `train` would serve only the plain table.
+        caches = folder / "table" if command[0] == "table" else folder
+        both = _run(caches, "gossip_jax", *command), _run(caches, *script)
         yield Timing("commands", name, size, *(one.seconds for one in both))
 
 
