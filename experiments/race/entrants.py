@@ -40,7 +40,8 @@ class Entrant(NamedTuple):
         } | settings
         if self.needs:
             own = {name: value for name, value in settings.items() if name != "protocol"}
-            return [str(PEERS_PYTHON), "-m", "experiments.race.pytorch", *_flags(own | {"host": host})]
+            flags = _flags(own | {"host": host})
+            return launcher.module_command("experiments.race.pytorch", *flags, python=str(PEERS_PYTHON))
         flags = _flags(COMMON | settings | {"out": RUN} | ({} if host else {"export": MODEL}))
         flags += ["--no-collect-models", *hosts.member(host, WORKERS)]
         return launcher.module_command("gossip_jax", "train", *flags)

@@ -11,7 +11,6 @@ import contextlib
 import datetime
 import json
 import os
-import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -57,7 +56,6 @@ def main() -> None:
     parser.add_argument("--overlap", type=int, default=0)
     parser.add_argument("--seed", type=int, default=0)
     flags = parser.parse_args()
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # torchft's shutdown would wait for the other hosts
     torch.set_num_threads(1)  # as under torchrun
     torch.set_flush_denormal(True)  # as XLA does
     data = Data.load(Path(FILE))

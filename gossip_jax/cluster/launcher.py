@@ -36,9 +36,9 @@ def check_slowdown(command: str, factor: float) -> None:
         raise ValueError(f"{command}: --straggler must be 1 to 100; got {factor}")
 
 
-def module_command(module: str, *arguments: str) -> list[str]:
+def module_command(module: str, *arguments: str, python: str = sys.executable) -> list[str]:
     """Returns a command for `run` that is like `python -m`, but exits silently at an early Ctrl-C."""
-    return [sys.executable, "-c", _BOOTSTRAP, module, *arguments]
+    return [python, "-c", _BOOTSTRAP, module, *arguments]
 
 
 def run(
