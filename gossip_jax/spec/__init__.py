@@ -5,6 +5,7 @@ maps names to them. A user's own `Spec` needs no list: `--protocol FILE.py:NAME`
 """
 
 import dataclasses
+import functools
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
@@ -141,7 +142,7 @@ class Spec:
     def __post_init__(self):
         arguments = self._arguments
         for option in self.options:
-            if option.name not in arguments and not _takes_any_keyword(self.make or self.factory):
+            if option.name not in arguments and not _takes_any_keyword(arguments):
                 raise ValueError(
                     f"Spec: {self.name} has no argument {option.name!r}; it has {', '.join(arguments)}"
                 )
@@ -236,19 +237,23 @@ class Spec:
             has no default for it, or another one than the command line.
         """
         known = {option.name: option.default_for(rounds.num_workers) for option in self.options}
-        arguments = parameters_of(self.factory)
+        arguments, counted = self._parameters
         if unknown := options.keys() - known.keys() - arguments.keys():
             has = f"it has {', '.join(known)}" if known else "it has none"
             raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {has}")
-        needed = [name for name in known if name in parameters_of(self.traffic)]
+        needed = [name for name in known if name in counted]
         for name in needed:
             is_unambiguous = name not in arguments or arguments[name].default == known[name]
             if name not in options and not is_unambiguous:
                 raise ValueError(f"{self.name}: what it sends depends on {name}, which must be given")
-        if _takes_any_keyword(self.traffic):
+        if _takes_any_keyword(counted):
             needed = list(known)
         return self.traffic(rounds, params, **{name: (known | options)[name] for name in needed})
 
+    @functools.cached_property
+    def _parameters(self) -> tuple[Mapping[str, inspect.Parameter], Mapping[str, inspect.Parameter]]:
+        return {**parameters_of(self.factory)}, {**parameters_of(self.traffic)}  # which can be pickled
 
-def _takes_any_keyword(function: Callable[..., Any]) -> bool:
-    return any(one.kind is one.VAR_KEYWORD for one in parameters_of(function).values())
+
+def _takes_any_keyword(parameters: Mapping[str, inspect.Parameter]) -> bool:
+    return any(one.kind is one.VAR_KEYWORD for one in parameters.values())

@@ -227,7 +227,7 @@ class Backlog:
         configs = [run.config for run in later]
         last = [run for run in runs if self._compiled(run.config) not in map(self._compiled, configs)]
         for run in last:
-            self.datasets[run.config.source][1].drop(run.config)
+            self.datasets[run.config.source][1].drop(self._compiled(run.config))
         return bool(last)
 
     def give_up(self, runs: Sequence[PlannedRun], failure: Failure) -> None:

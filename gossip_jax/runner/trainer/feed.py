@@ -331,6 +331,6 @@ def stack(trees: Sequence[PyTree], axis: int = 0) -> PyTree:
     """Stacks the values of several runs along a new axis. A single run's stay as they are."""
 
     def of_leaves(*leaves: PyTree) -> PyTree:
-        return (np if isinstance(leaves[0], np.ndarray) else jnp).stack(leaves, axis)
+        return (jnp if isinstance(leaves[0], jax.Array) else np).stack(leaves, axis)
 
     return trees[0] if len(trees) == 1 else jax.tree.map(of_leaves, *trees)

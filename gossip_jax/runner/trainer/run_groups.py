@@ -4,9 +4,7 @@ A group's runs share their compiled steps and their length. They may differ in t
 traced settings, their rounds and their shards. While they train, their states are stacked [W, S, ...].
 """
 
-import copy
 from collections.abc import Hashable, Sequence
-from operator import itemgetter
 from typing import NamedTuple
 
 import jax
@@ -76,16 +74,19 @@ def unstacked(setup: Setup, state: WorkerState, count: int) -> list[WorkerState]
     """Inverts `stacked` for so many runs."""
     if count == 1:
         return [state]
-    if axis.is_on_cpu():  # a program would take longer to compile than all these copies take
-        on_host = jax.device_get(state)
-        rows = [jax.tree.map(itemgetter(np.s_[:, run]), on_host) for run in range(count)]
-        return setup.program.placement.scatter(jax.tree.map(copy.copy, rows))
+    if axis.is_on_cpu():  # a program for all runs would take longer to compile than these launches take
+        of_run = setup.program.jit(_of_run, compiler_options=xla.for_small_program())
+        return [of_run(state, run) for run in range(count)]
     unstack = setup.program.jit(_unstack, static_argnums=1, compiler_options=xla.quick_to_compile())
     return unstack(state, count)
 
 
 def _stack(states: list[WorkerState]) -> WorkerState:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves, axis=1), *states)
+
+
+def _of_run(stacked: PyTree, run: Array) -> PyTree:
+    return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), stacked)
 
 
 def _unstack(state: WorkerState, count: int) -> list[WorkerState]:
@@ -162,8 +163,8 @@ def _evaluate(
 ) -> _Found:
     """Takes one run at a time, so that it needs no more memory for more runs."""
 
-    def of_run(own: tuple[Model, Array]) -> _Found:
-        (params, state), start = own
+    def of_run(run: Array) -> _Found:
+        (params, state), start = _of_run(models, run), starts[run]
         everyone = np.ones(scorer.workers.num_workers, bool)
         same_params, same_state = mean_replica.are_equal((params, state), everyone, 0)
         mean = _mean_unless(same_params, params)
@@ -178,7 +179,7 @@ def _evaluate(
         of_mean = jax.tree.map(lambda leaf: leaf[0], of_mean)
         return _Found(of_workers, of_mean, distance, same_params & same_state, (mean, mean_state))
 
-    return lax.map(of_run, (jax.tree.map(lambda leaf: leaf.swapaxes(0, 1), models), starts))
+    return lax.map(of_run, jnp.arange(len(starts)))
 
 
 def _mean_unless(takes_first: Array | bool, stacked: PyTree) -> PyTree:

@@ -32,16 +32,17 @@ def permutations(key: Array, purpose: Purpose, indices: np.ndarray, size: int) -
 
 
 @functools.lru_cache(maxsize=8)
-def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.ndarray], list[Array]]:
+def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.ndarray], Array]:
     """Returns the program that draws the random numbers, for one shape."""
 
-    def of_one(key: Array, indices: Array) -> list[Array]:
-        own, found = keys.derive(key, purpose, *indices), list[Array]()
-        for _ in range(math.ceil(3 * math.log(max(size, 1)) / math.log(2**32 - 1))):
-            own, used = jax.random.split(own)
-            found.append(jax.random.bits(used, (size,), np.uint32))
-        return found
+    def of_sort(key: Array, _: None) -> tuple[Array, Array]:
+        key, used = jax.random.split(key)
+        return key, jax.random.bits(used, (size,), np.uint32)
+
+    def of_one(key: Array, indices: Array) -> Array:
+        sorts = math.ceil(3 * math.log(max(size, 1)) / math.log(2**32 - 1))
+        return jax.lax.scan(of_sort, keys.derive(key, purpose, *indices), length=sorts)[1]
 
     # Unoptimised, it runs fifteen times as long.
     options = xla.quick_to_compile(1) if size * count > _FEW else xla.for_small_program()
-    return jax.jit(jax.vmap(of_one, (None, 0), axis_size=count), compiler_options=options)
+    return jax.jit(jax.vmap(of_one, (None, 0), 1, axis_size=count), compiler_options=options)

@@ -97,9 +97,8 @@ class Programs:
             self._batches |= {batches: key} if batches.is_in_memory else {}
         return batches
 
-    def drop(self, config: Resolved) -> None:
-        """Forgets the programs for these settings, and frozen parameters that no other one reads."""
-        compiled = config.compiled()
+    def drop(self, compiled: Resolved) -> None:
+        """Forgets the programs of a `Resolved.compiled`, and frozen parameters that no other reads."""
         self._programs = {key: one for key, one in self._programs.items() if key[0] != compiled}
         read = {id(program.frozen) for program in self._programs.values()}
         self._frozen = {where: one for where, one in self._frozen.items() if id(one) in read}
