@@ -117,7 +117,7 @@ class SweepOptions:
         counts = ("runs_at_once", self.runs_at_once, MAX_SEEDS), ("jobs", self.num_jobs, MAX_JOBS)
         for name, count, most in counts:
             if count != "auto" and count not in range(1, most + 1):
-                raise ValueError(f"table: {flag(name)} must be auto, or from 1 to {most}; got {count}")
+                raise ValueError(f"table: {flag(name)} must be auto, or 1 to {most}; got {count!r}")
         check_steps_per_launch("table", self.steps_per_launch)
         logs.require_installed(self.log)
         if self.epochs is not None and self.steps is not None:

@@ -228,7 +228,10 @@ class Sweep:
                 held[diverged].fail(cause := f"diverged, and has no record; {remedy}")
                 failure = Failure(backlog.label([diverged]), (), cause, 1, is_final=True)
                 backlog.give_up([diverged], failure)
-                batches += filter(None, [[run for run in batch if run is not diverged]])
+                # A group of a new size compiles again. So only one is formed, without the other seeds.
+                rest = [run for run in batch if run.name != diverged.name and len(batch) == len(held)]
+                alone = ([run] for run in batch if run not in (diverged, *rest))
+                batches += filter(None, [rest, *alone])
             except Exception as error:
                 failure = Failure.of(error, label)
                 batch = [run for run in batch if run.key in backlog.missing]  # some may have records

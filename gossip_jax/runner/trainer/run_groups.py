@@ -85,14 +85,12 @@ def _stack(states: list[WorkerState]) -> WorkerState:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves, axis=1), *states)
 
 
-def _of_run(stacked: PyTree, run: Array) -> PyTree:
+def _of_run(stacked: PyTree, run: Array | int) -> PyTree:
     return jax.tree.map(lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), stacked)
 
 
 def _unstack(state: WorkerState, count: int) -> list[WorkerState]:
-    leaves, structure = jax.tree.flatten(state)
-    parts = [jnp.unstack(leaf, axis=1) for leaf in leaves]
-    return [structure.unflatten(part[run] for part in parts) for run in range(count)]
+    return [_of_run(state, run) for run in range(count)]
 
 
 class _Found(NamedTuple):

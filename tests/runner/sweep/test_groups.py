@@ -188,6 +188,27 @@ def test_a_run_that_diverges_stops_no_other_with_its_seed(on_nan, tmp_path):
     assert_same(*({key: x for key, x in of.items() if not x.diverged} for of in (grouped, alone)))
 
 
+@pytest.mark.slow
+def test_runs_that_diverge_are_named_and_do_not_each_compile_a_smaller_group(
+    tmp_path, monkeypatch, capsys
+):
+    build, built = compiler.Compiler._build, set()
+    monkeypatch.setattr(
+        compiler.Compiler, "_build", lambda self, *rest: built.add(self._num_runs) or build(self, *rest)
+    )
+    rates = {"slow": 0.01, "wild": 1e30, "wilder": 1e31}
+    rows = {name: {"protocol": "elastic_gossip", "learning_rate": rate} for name, rate in rates.items()}
+    with pytest.raises(Failed):
+        train(rows, tmp_path, seeds=3, quiet=False)
+    assert built == {9, 6, 1}
+    assert len(stored(tmp_path)) == 3
+    assert len([*tmp_path.rglob("*.diverged")]) == 6
+    lines = capsys.readouterr().out.splitlines()
+    faults = [line for line in lines if line.startswith("group of 9") and "NaN" in line]
+    assert faults
+    assert all("learning_rate1e+30" in line and "seed-0" in line for line in faults)
+
+
 GRID = {"Gossip": {"protocol": "elastic_gossip", "p": [0.1, 0.2, 0.4], "alpha": [0.2, 0.3, 0.4, 0.5]}}
 
 

@@ -87,8 +87,14 @@ def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
     for worker in sorted(set(diverged) - known):
         # There is no replay to find the step, so the last one is recorded.
         journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
-        log.info(f"worker {worker} is NaN or infinite since epoch {epoch}")
+        _say(journal, f"worker {worker} is NaN or infinite since epoch {epoch}")
     return after._replace(diverged=bool(diverged))
+
+
+def _say(journal: Journal, text: str) -> None:
+    """Logs a line. In a group, the line names its run by the last two folders of its checkpoints."""
+    run = "/".join(journal.checkpoints.path.parts[-2:])
+    log.info(f"{run}: {text}" if journal.setup.runs_at_once > 1 else text)
 
 
 def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
@@ -221,7 +227,7 @@ class _Replay:
             for worker, step in self._excluded.items()
         ]
         for fault in faults:
-            log.info(str(fault))
+            _say(self._journal, str(fault))
         return faults
 
     def _report_transient(self, observed: Sequence[int]) -> None:
