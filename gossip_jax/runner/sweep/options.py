@@ -115,9 +115,9 @@ class SweepOptions:
         """Raises ValueError if a flag is out of range, or a logger is not installed."""
         _ = self.named_seeds
         counts = ("runs_at_once", self.runs_at_once, MAX_SEEDS), ("jobs", self.num_jobs, MAX_JOBS)
-        for name, count, most in counts:
-            if count != "auto" and count not in range(1, most + 1):
-                raise ValueError(f"table: {flag(name)} must be auto, or 1 to {most}; got {count!r}")
+        for name, got, most in counts:
+            if got != "auto" and got not in range(1, most + 1):
+                raise ValueError(f"table: {flag(name)} must be auto, or from 1 to {most}; got {got!r}")
         check_steps_per_launch("table", self.steps_per_launch)
         logs.require_installed(self.log)
         if self.epochs is not None and self.steps is not None:
