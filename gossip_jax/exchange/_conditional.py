@@ -9,7 +9,6 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jax.core import eval_jaxpr
 from jax.custom_batching import custom_vmap
-from jax.extend.core import Jaxpr
 from jaxtyping import Bool
 
 from gossip_jax._base import axis
@@ -71,17 +70,16 @@ def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Arra
         return lax.cond(predicate, run, lambda leaves: otherwise(*leaves), leaves)
 
     def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
-        def run(before: Any) -> Any:
-            is_running, leaves = jnp.zeros_like(predicate), before
+        def run(leaves: Any) -> Any:
+            is_running = jnp.zeros_like(is_needed)
             for stage, own in zip(stages, constants[:-1], strict=True):
                 # Depending on the previous loop's flag keeps XLA from overlapping the two.
-                is_running, leaves = _loop_once(predicate & ~is_running, stage.jaxpr, own, leaves)
+                is_running, leaves = _loop_once(is_needed & ~is_running, is_due, stage, own, leaves)
             if other.jaxpr.outvars == other.jaxpr.invars:
                 return leaves
-            others = eval_jaxpr(other.jaxpr, constants[-1], *before)  # XLA drops them for a single run
+            others = eval_jaxpr(other.jaxpr, constants[-1], *leaves)  # XLA drops them for a single run
             return [*map(functools.partial(lax.select, is_due), leaves, others)]
 
-        # Under a vmap over runs, the loops leave out the runs that are not due, as an identity would.
         is_needed, is_due = _over_runs(predicate)
         return choose(is_needed, run, constants, leaves)
 
@@ -97,23 +95,25 @@ def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Arra
 
 
 def _loop_once(
-    flag: Array, stage: Jaxpr, constants: list[Array], leaves: list[Array]
+    flag: Array, is_due: Array, stage: Any, constants: list[Array], leaves: list[Array]
 ) -> tuple[Array, list[Array]]:
-    """Evaluates `stage` in a loop that clears `flag`, and carries only the leaves that change."""
-    changed = [i for i, result in enumerate(stage.outvars) if result is not stage.invars[i]]
+    """Evaluates `stage` in a loop that clears `flag`, and carries only the leaves that change.
+
+    Under a `jax.vmap` over runs, those that are not due keep their leaves. All runs share the flag,
+    since JAX transposes the carry of a loop whose condition differs between them.
+    """
+    changed = [i for i, result in enumerate(stage.jaxpr.outvars) if result is not stage.jaxpr.invars[i]]
 
     def merged(carried: dict[int, Array]) -> list[Array]:
         return [carried.get(i, leaf) for i, leaf in enumerate(leaves)]
 
     @jax.jit  # batched once, as in `cond`
     def body(carry: tuple[Array, dict[int, Array]]) -> tuple[Array, dict[int, Array]]:
-        results = eval_jaxpr(stage, constants, *merged(carry[1]))
-        return jnp.zeros_like(carry[0]), {i: results[i] for i in changed}
+        new = eval_jaxpr(stage.jaxpr, constants, *merged(old := carry[1]))
+        return jnp.zeros_like(carry[0]), {i: lax.select(is_due, new[i], old[i]) for i in changed}
 
-    flag, carried = lax.while_loop(
-        lambda carry: carry[0], body, (flag, {i: leaves[i] for i in changed})
-    )
-    return flag, merged(carried)
+    flag, ends = lax.while_loop(lambda carry: carry[0], body, (flag, {i: leaves[i] for i in changed}))
+    return flag, merged(ends)
 
 
 def for_first(
@@ -133,7 +133,11 @@ def for_first(
         return lax.scan(body, leaves, jnp.arange(len(items)))[0]
 
     def stopping(change: Callable[..., list[Array]], count: Array, items: Array, leaves: Any) -> Any:
-        return lax.fori_loop(0, count, lambda index, leaves: change(leaves, items[index]), leaves)
+        def body(index: Array, leaves: Any) -> Any:
+            is_due = _over_runs(index < count)[1]
+            return [*map(functools.partial(lax.select, is_due), change(leaves, items[index]), leaves)]
+
+        return lax.fori_loop(0, _over_runs(count)[0], body, leaves)
 
     if axis.is_on_cpu():
         return skipping(change, count, items, leaves)
@@ -189,13 +193,16 @@ def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:
 
 @custom_vmap
 def _over_runs(predicate: Array) -> tuple[Array, Array]:
-    """Whether it holds in any run; and if so, whether in this one. Without runs, that is constant."""
-    return predicate, predicate | True
+    """Whether it holds in any run; and if so, whether in this one. Without runs, that is constant.
+
+    For a count, the first result is the largest of any run.
+    """
+    return predicate, predicate.astype(bool) | True
 
 
 @_over_runs.def_vmap
 def _(size: int, is_batched: PyTree, predicate: Array) -> tuple[tuple[Array, Array], tuple[bool, bool]]:
-    return (_over_runs(predicate.any())[0], predicate), (False, True)
+    return (_over_runs(predicate.max())[0], predicate), (False, True)
 
 
 def switch(index: Array, branches: Sequence[Callable[[PyTree], PyTree]], tree: PyTree) -> PyTree:

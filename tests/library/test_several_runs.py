@@ -7,6 +7,8 @@ import optax
 import pytest
 
 import gossip_jax as gj
+from gossip_jax._base import axis
+from gossip_jax.runner.trainer.tracing.traces import equations
 from tests.support import hlo
 
 W, LARGE = 4, 2**16  # from this size on, silent steps are compiled separately
@@ -84,6 +86,28 @@ def test_runs_under_vmap_equal_separate_runs_if_silent_steps_are_compiled_separa
     params, keys = rng.normal(size=(2, W, LARGE)).astype("f4"), jax.random.split(jax.random.key(0))
     expected = [*map(one_run, params, keys)]
     np.testing.assert_allclose(jax.jit(jax.vmap(one_run))(params, keys), expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("platform", ["cpu", "gpu", "tpu"])
+def test_runs_under_vmap_share_the_condition_of_each_loop(platform, monkeypatch, rng):
+    """Otherwise JAX transposes the whole state into and out of the loop."""
+    monkeypatch.setattr(axis, "_platform", lambda: platform)
+
+    def run(params, key):
+        optimizer = gj.decentralise(
+            optax.sgd(0.1, 0.9), gj.elastic_gossip(0.3), gj.uniform_peers(W, 0.3), key
+        )
+        return steps(optimizer, params, count=8)
+
+    params = rng.normal(size=(W, 3, 4 * LARGE)).astype("f")
+    keys = jax.random.split(jax.random.key(0), 3)
+    together = jax.jit(jax.vmap(jax.vmap(run), (0, None), axis_name="workers"))
+    found = [one for one, _ in equations(together.trace(params, keys).jaxpr.jaxpr)]
+    loops = [one.params["cond_jaxpr"] for one in found if one.primitive.name == "while"]
+    assert {loop.out_avals[0].shape for loop in loops} == {()}
+    alone = jax.jit(jax.vmap(run, (0, None), axis_name="workers"))
+    expected = np.stack([alone(params[:, index], keys[index]) for index in range(3)], axis=1)
+    np.testing.assert_allclose(together(params, keys), expected, atol=1e-6)
 
 
 def with_key(name, key):
