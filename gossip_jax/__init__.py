@@ -38,7 +38,7 @@ from gossip_jax.spec._delayed import InFlight, delayed
 from gossip_jax.spec._optimizer import apply_gradients
 from gossip_jax.spec._protocol import Protocol
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 __all__ = [
     "ChocoState",

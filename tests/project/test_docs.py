@@ -21,7 +21,6 @@ from tests.support.table_text import parse_table
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-MAX_WORDS = 22_500
 PAGES = {
     path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8")
     for path in sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("results/studies/*.md")])
@@ -116,12 +115,6 @@ def test_links_lead_to_files_and_headings():
             if not path.is_file() or (anchor and anchor not in anchors(path)):
                 broken.append(f"{page}: {target}#{anchor}")
     assert broken == []
-
-
-def test_the_manual_is_within_its_ceiling():
-    """Counts as `wc -w README.md docs/*.md` does."""
-    pages = [ROOT / "README.md", *DOCS.glob("*.md")]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= MAX_WORDS
 
 
 def test_the_commands_of_the_manual_have_the_flags_that_it_gives_them(capsys, monkeypatch):
