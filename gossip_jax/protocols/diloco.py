@@ -269,7 +269,10 @@ def from_options(
     **options: Any,
 ) -> Protocol:
     """Calls the factory of a DiLoCo with the `OUTER` options, the `MESSAGE_OPTIONS` and its own."""
-    made = compressor_from_options(factory.__name__, compressor, **options)
+    owner = factory.__name__
+    checks.in_range(owner, "outer_learning_rate", outer_learning_rate, "(0, inf)")
+    checks.in_range(owner, "outer_momentum", outer_momentum, "[0, 1)")
+    made = compressor_from_options(owner, compressor, **options)
     own = {name: value for name, value in options.items() if name not in _COMPRESSION_DEFAULTS}
     return factory(nesterov(outer_learning_rate, outer_momentum), compressor=made, key=key, **own)
 

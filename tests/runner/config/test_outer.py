@@ -1,10 +1,12 @@
 """A run with few synchronisations has no outer momentum by default, and keeps what it began with."""
 
 import json
+import math
 
 import pytest
 
 from gossip_jax import runner
+from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, resolve, to_stored
 from gossip_jax.runner.storage.migrations.settings import kept_defaults, upgrade
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
@@ -33,6 +35,28 @@ def test_only_a_long_run_has_an_outer_momentum(protocol, prefix, periods, usual)
     assert derived(4 * periods - 1) == (0, 1)
     assert derived(4, **{f"{prefix}_momentum": usual[0]}) == usual
     assert derived(4, **{f"{prefix}_learning_rate": 0.25}) == (0, 0.25)
+
+
+@pytest.mark.parametrize("value", [-1.0, math.inf, math.nan])
+@pytest.mark.parametrize(
+    ("protocol", "name"),
+    [
+        (protocol, option.name)
+        for protocol, spec in SPECS.items()
+        for option in spec.options
+        if option.kind is float and option.name != "fraction"  # it belongs to a compressor
+    ],
+)
+def test_every_number_of_every_protocol_has_a_range(protocol, name, value):
+    with pytest.raises(ValueError, match=rf"must be .*; got {value}"):
+        set_up(protocol=protocol, **{name: value})
+
+
+@pytest.mark.parametrize("compressor", [None, "tests.support.own_methods:largest"])
+@pytest.mark.parametrize("protocol", ["diloco", "streaming_diloco"])
+def test_an_outer_momentum_is_below_one(protocol, compressor):
+    with pytest.raises(ValueError, match=r"outer_momentum must be a number in \[0, 1\); got 1"):
+        set_up(protocol=protocol, compressor=compressor, outer_momentum=1.0)
 
 
 @pytest.mark.parametrize(("epochs", "momentum"), [(4, 0.0), (5, 0.9)])
