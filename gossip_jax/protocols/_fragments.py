@@ -135,7 +135,9 @@ def _balanced(labels: list[Any], leaves: Sequence[Any], count: int) -> list[Any]
 
 
 def _given_labels(owner: str, params: Any, count: int, pattern: Any) -> list[Any]:
-    labels = pattern(params) if callable(pattern) else pattern
+    # Labels with the structure of a callable model, as in Equinox, are callable too.
+    is_function = callable(pattern) and type(pattern) is not type(params)
+    labels = pattern(params) if is_function else pattern
     try:
         expanded = jax.tree.map(lambda one, part: jax.tree.map(lambda _: one, part), labels, params)
         flat = [np.asarray(label) for label in jax.tree.structure(params).flatten_up_to(expanded)]

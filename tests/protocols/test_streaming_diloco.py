@@ -3,6 +3,7 @@
 import functools
 from pathlib import Path
 
+import equinox
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -91,6 +92,21 @@ def test_strided_fragments_take_numbered_layers_in_turn():
     params = {f"layer_{n}": {"bias": jnp.zeros(n), "kernel": jnp.zeros(n)} for n in (1, 2, 3, 10)}
     params["head"] = jnp.zeros(8)  # goes to the smaller fragment
     assert shares(params, 2, pattern="strided") == [24 / 40, 16 / 40]
+
+
+@pytest.mark.parametrize("form", ["tree", "function", "function that is a pytree"])
+def test_the_labels_of_a_callable_model_are_not_taken_for_a_function(form):
+    params = equinox.nn.Linear(3, 2, key=jax.random.key(0))
+
+    def labels_of(params):
+        return jax.tree.map(lambda leaf: int(leaf.ndim == 2), params)
+
+    patterns = {
+        "tree": labels_of(params),
+        "function": labels_of,
+        "function that is a pytree": jax.tree_util.Partial(labels_of),
+    }
+    assert shares(params, 2, pattern=patterns[form]) == [2 / 8, 6 / 8]
 
 
 @pytest.mark.parametrize("pattern", ["stride", {"a": 2}, {"a": 0.0}, {"b": 0}, {"a": np.zeros(2, int)}])
