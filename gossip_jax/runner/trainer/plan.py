@@ -1,5 +1,6 @@
 """What happens at each step of an epoch, which the host knows in advance."""
 
+import collections
 import dataclasses
 import functools
 import inspect
@@ -17,7 +18,7 @@ from gossip_jax._base import keys
 from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config import Resolved, gain
-from gossip_jax.runner.config.schedules import without_one_way_edges
+from gossip_jax.runner.config.schedules import OwnSchedule, without_one_way_edges
 from gossip_jax.runner.trainer.programs.participation import sampled
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
@@ -101,14 +102,20 @@ def _draw_each(
     length = max(_DRAWN_AT_ONCE, min(setups[0].updates_per_epoch + 1, _MOST_DRAWN))
     steps = first_step + np.arange(num_steps + -num_steps % length)
     schedules, rates = zip(*(_schedule_of(setup, steps, p) for setup in setups), strict=True)
+    runs_by_program = collections.defaultdict[Hashable, list[int]](list)
+    for run, schedule in enumerate(schedules):
+        # Each run has another `OwnSchedule` around a user's function.
+        source = id(schedule.function) if isinstance(schedule, OwnSchedule) else schedule
+        runs_by_program[source, length, rates[run] is None].append(run)
     found = dict[int, gj.Round]()
-    for schedule in dict.fromkeys(schedules):
-        runs = [run for run, own in enumerate(schedules) if own == schedule]
+    programs = setups[0].program.drawings
+    for key, runs in runs_by_program.items():
+        if key not in programs:
+            programs[key] = _drawing(schedules[runs[0]], length)
         seeds = np.array([setups[run].config.training.seed for run in runs], np.uint32)
         each = None if rates[runs[0]] is None else np.stack([rates[run] for run in runs])
-        program = _drawing(schedule, length)
         parts = [
-            program(each if each is None else each[:, at : at + length], seeds, first_step + at)
+            programs[key](each if each is None else each[:, at : at + length], seeds, first_step + at)
             for at in range(0, num_steps, length)
         ]
         rounds = jax.tree.map(lambda *leaves: np.concatenate(leaves, axis=1), *jax.device_get(parts))
@@ -124,10 +131,13 @@ def _schedule_of(
     """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
     config, own_p = setup.config, setup.config.communication.p
     each = setup.control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
-    if config.communication.peers not in ("uniform", "pairing"):
+    peers = config.communication.peers
+    has_random_turns = peers == "graph" and config.communication.routes == "at_random"
+    if config.has_own_graph or not (peers in ("uniform", "pairing") or has_random_turns):
         return setup.draw, each
     # One program serves every p and every period. Only at 1 may `pairing` take other routes.
-    schedule = config.schedule(1.0 if each is None and own_p == 1 else 0.5, 1)
+    is_always_paired = peers == "pairing" and each is None and own_p == 1
+    schedule = config.schedule(1.0 if is_always_paired else 0.5, 1)
     each = np.where(steps % setup.draw.period, 0, cast(float, own_p) if each is None else each)
     return schedule, each.astype(np.float32)
 
@@ -140,7 +150,7 @@ def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
             gj.Round(peer, rounds.step, rounds.graph)
 
 
-@functools.lru_cache(maxsize=8)
+@functools.lru_cache(maxsize=8)  # for later calls; a run's `Program` holds all that it needs
 def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., gj.Round]:
     """Returns the program that draws so many rounds for each seed, with each step's p or its own."""
 

@@ -18,7 +18,7 @@ from gossip_jax.runner.report import comparison, plots
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.sweep.outlook import Failed
-from gossip_jax.runner.trainer import feed, run_groups
+from gossip_jax.runner.trainer import feed, plan, run_groups
 from gossip_jax.runner.trainer.compilation import compiler
 from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.cli import DoesNotFitError
@@ -158,6 +158,55 @@ def test_each_run_of_a_group_gets_its_own_numbers_as_in_plain_optax(tmp_path):
 
         (params, _), _ = jax.lax.scan(step, (jnp.ones(3), optimizer.init(jnp.ones(3))), length=24)
         assert scores[rate] == pytest.approx(float(loss(params, batch)), rel=1e-4)
+
+
+@pytest.mark.slow
+def test_a_row_keeps_its_schedule_of_p_beside_rows_with_a_constant_one(tmp_path):
+    settings = {"protocol": "elastic_gossip", "alpha": 0.25, "peers": "graph", "routes": "at_random"}
+    rows = {"constant": {"p": 0.5}, "stops": {"p": "1,0@10"}, "periodic": {"p": 1.0, "period": 4}}
+    found = train(rows, tmp_path, settings)
+    assert sizes(found) == [3, 3, 3]
+    draw = gj.schedules.random_turn(gj.graphs.ring(4), 0.5)
+    constant = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 24).routes.sum()
+    rounds = [record.result.exchanges / 4 for record in found.values()]  # each has four contacts
+    assert sorted(rounds) == sorted([constant, 10, 6])
+
+
+def neighbours(key, step):
+    return gj.pairing(4, 0.5)(key, step)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "options"),
+    [
+        ({"protocol": "dpsgd", "period": list(range(2, 11))}, {}),
+        ({"protocol": "elastic_gossip", "peers": neighbours}, {"seeds": 9}),
+    ],
+)
+def test_a_group_with_many_schedules_compiles_nothing_in_later_epochs(
+    settings, options, tmp_path, monkeypatch
+):
+    epochs, of_next_epoch = [], plan.of_next_epoch
+    lowered_in = collections.Counter()
+
+    def planned(setups, runs, *rest):
+        epochs.append(runs[0].epoch + 1)
+        return of_next_epoch(setups, runs, *rest)
+
+    def count(event, seconds, **_):
+        if epochs and event.endswith("jaxpr_to_mlir_module_duration"):
+            lowered_in[epochs[-1]] += 1
+
+    monkeypatch.setattr(plan, "of_next_epoch", planned)
+    jax.monitoring.register_event_duration_secs_listener(count)
+    try:
+        found = train({"row": {}}, tmp_path, settings | {"steps": 32}, **options)
+    finally:
+        jax.monitoring.unregister_event_duration_listener(count)
+    assert sizes(found) == [9] * 9
+    assert 3 in epochs
+    assert lowered_in[3] == 0
 
 
 @pytest.mark.slow

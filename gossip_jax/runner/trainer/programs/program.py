@@ -3,7 +3,7 @@
 import functools
 import weakref
 import zlib
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import jax
@@ -163,6 +163,7 @@ class Program:
         self.steps: dict[Hashable, Compiled] = {}  # the steps that `Compiler` has compiled
         self.too_large: set[Hashable] = set()  # the launch plans that did not fit in memory
         self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # compiled by `Exchanges`
+        self.drawings: dict[Hashable, Callable[..., gj.Round]] = {}  # with which `plan` draws rounds
         self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # set by `MemoryBudget`
 
     def trace(self, name: str, *arguments: PyTree) -> Trace:
