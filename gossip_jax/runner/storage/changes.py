@@ -108,9 +108,10 @@ def warning(identity: Identity) -> str | None:
 
 
 def starts_in(notes: Mapping[str, Any]) -> list[Start]:
-    """Returns the provenance in a checkpoint's notes, in the form that a record has."""
+    """Returns the provenance in a checkpoint's notes, as a record has it, and with the faults."""
     *earlier, last = notes["provenance"]
-    return [*earlier, last | {name: notes[name] for name in ("decisions", "readings") if name in notes}]
+    so_far = {name: notes[name] for name in ("decisions", "readings", "faults") if name in notes}
+    return [*earlier, last | so_far]
 
 
 def since(

@@ -8,7 +8,7 @@ import pytest
 from gossip_jax import place
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.storage import provenance, records
+from gossip_jax.runner.storage import changes, provenance, records
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 
 RESULTS = Path(__file__).parents[3] / "results"
@@ -48,6 +48,34 @@ def test_old_quasi_global_runs_are_outdated_only_if_their_rate_changed(rate):
     start = [{"protocol_code": "02589cc39d1cdb54"}]
     assert not is_outdated(settings(protocol="quasi_global_momentum"), start)
     assert is_outdated(settings(protocol="quasi_global_momentum", **rate), start)
+
+
+@pytest.mark.parametrize(
+    ("action", "is_affected"),
+    [(None, False), ("continued", False), ("isolated", True), ("restarted from worker 1", True)],
+)
+def test_an_old_checkpoint_of_corrected_gossip_is_outdated_if_a_worker_was_isolated(
+    action, is_affected
+):
+    faults = [{"worker": 0, "update": 5, "epoch": 1, "action": action}] if action else []
+    notes = {"provenance": [{"protocol_revision": 1}], "faults": faults}
+    resumed_with = settings(protocol="corrected_gossip", on_nan="isolate")
+    assert is_outdated(resumed_with, changes.starts_in(notes)) == is_affected
+
+
+@pytest.mark.parametrize(
+    ("on_nan", "gone", "is_affected"),
+    [
+        ("stop", {}, False),
+        ("stop", {"lost": {"3": 7}}, True),
+        ("restart", {}, True),
+        ("continue", {"isolated": {"3": 7}}, True),
+    ],
+)
+def test_an_old_record_of_corrected_gossip_is_outdated_if_a_worker_was_gone(on_nan, gone, is_affected):
+    recorded = settings(protocol="corrected_gossip", on_nan=on_nan)
+    assert is_outdated(recorded, [{"protocol_revision": 1} | gone]) == is_affected
+    assert not is_outdated(recorded, [{"protocol_revision": 2} | gone])
 
 
 def test_versions_leave_out_missing_packages(monkeypatch):

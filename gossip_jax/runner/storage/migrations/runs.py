@@ -122,12 +122,12 @@ def upgrade_parts(parts: Mapping[str, Any], protocol: str) -> dict[str, Any]:
     return {**parts, "revision": re.sub(r"\.1$", ".2", parts["revision"])}
 
 
-def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, Any]]) -> bool:
+def is_outdated(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, Any]]) -> bool:
     """Returns whether any part of a run was trained by a revision that gives other results.
 
     Args:
       settings: the run's settings, in the current form.
-      provenance: an entry for each start and resumption of the run.
+      provenance: an entry for each start and resumption: a record's, or `changes.starts_in` notes.
     """
     protocol = settings["protocol"]
     if protocol not in SPECS:  # a user's own has a digest of its code instead
@@ -135,14 +135,26 @@ def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, A
     equivalent = {SPECS[protocol].revision}
     changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
     is_constant = settings["schedule"] == "constant" and not any(changes)
+    has_constant_gain = settings.get("gain") is not None and not _has_missed_workers(
+        settings, provenance
+    )
     is_unaffected = {  # by what revision 2 has corrected
         "quasi_global_momentum": is_constant,
-        "corrected_gossip": settings.get("gain") is not None,
+        "corrected_gossip": has_constant_gain,
         "local_sgd": settings.get("wire_dtype") is None,
     }
     if equivalent == {2} and is_unaffected.get(protocol):
         equivalent.add(1)
     return any(start.get("protocol_revision", 1) not in equivalent for start in provenance)
+
+
+def _has_missed_workers(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, Any]]) -> bool:
+    """Returns whether a worker was ever lost or isolated, if only until its restart."""
+    if any(start.get("lost") or start.get("isolated") for start in provenance):
+        return True
+    if provenance and "faults" in provenance[-1]:
+        return any(fault["action"] != "continued" for fault in provenance[-1]["faults"])
+    return settings["on_nan"] in ("isolate", "restart")  # a record names the policy only if it acted
 
 
 def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:

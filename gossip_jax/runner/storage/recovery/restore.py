@@ -244,7 +244,7 @@ class _Survey:
             agreement.refuse(group, f"{found}, and with it the length of an epoch: {start_over}", ())
         if found:
             log.warning(f"{found}; the run continues, and records that")
-        elif is_outdated(setup.config.settings(), notes["provenance"]):
+        elif is_outdated(setup.config.settings(), starts):
             log.warning(f"{setup.config.spec.name} was changed since this run began; {start_over}")
         return found
 
