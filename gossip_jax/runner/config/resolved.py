@@ -97,9 +97,14 @@ class Resolved(Config):
         task = (data.task, data.task_args, data.task_dir, data.task_object)
         return (data.dataset, *task, data.data_dir, *self.select(self.task.reads).values())
 
-    def load(self, may_download: bool = True) -> Dataset:
-        """Loads the dataset. Raises ValueError or OSError if that fails."""
+    def load(self, may_download: bool = True, needs_train: bool = True) -> Dataset:
+        """Loads the dataset. Raises ValueError or OSError if that fails.
+
+        Without `needs_train`, the training set of a user's task is neither checked nor read.
+        """
         settings = self.select(("data_dir", *self.task.reads))
+        if self.data.task is not None:
+            settings["needs_train"] = needs_train
         if "download" in settings and not may_download:
             settings["download"] = False
         for name in ("data_dir", "text_file"):

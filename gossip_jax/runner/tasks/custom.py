@@ -105,7 +105,8 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
     )
 
 
-def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
+def _load_data(source: Source, data_dir: Path | None, needs_train: bool = True, **text: Any) -> Dataset:
+    """Calls the data function and checks its splits. One that is not needed stays as it was given."""
     task = source.load()
     data, offered = task.data, {"data_dir": data_dir, **text}
     for name, value in offered.items():
@@ -114,7 +115,9 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
                 f"{flag(name, value)} is not used: the data function of "
                 f"{source.reference} has no argument {name}"
             )
-    with user_code(f"the data function of {source.reference}"):
+    # By default, a GPU or TPU rounds the factors of a product, so each kind would make other data.
+    precision = jax.config.jax_default_matmul_precision or "highest"
+    with user_code(f"the data function of {source.reference}"), jax.default_matmul_precision(precision):
         given = {name: value for name, value in offered.items() if value is not None}
         dataset = keywords.call(data, **given) if callable(data) else data
     if not isinstance(dataset, Dataset):
@@ -122,7 +125,7 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
             f"the data of {source.reference} must be a gossip_jax.runner.Dataset; got "
             f"{type(dataset).__name__}"
         )
-    splits = {} if isinstance(dataset.train, Stream) else {"train": dataset.train}
+    splits = {"train": dataset.train} if needs_train and not isinstance(dataset.train, Stream) else {}
     splits["test"] = dataset.test
     if dataset.validation is not None:
         splits["validation"] = dataset.validation
@@ -183,11 +186,22 @@ def _as_arrays(examples: Any, what: str, may_hold_strings: bool) -> Any:
 
 
 def _load_frozen(source: Source, memory_limit: int | None = None) -> Any:
-    frozen, limit = source.load().frozen, memory_limit or memory.host_limit()
-    with user_code(f"the frozen function of {source.reference}"):
-        frozen = keywords.call(frozen, memory_limit=limit) if callable(frozen) else frozen
-    checks.require_frozen(frozen, f"the frozen function of {source.reference}")
+    frozen = source.load().frozen
+    what = f"the frozen function of {source.reference}"
+    if callable(frozen):
+        # Checkpoints lack these values, and `export` computes them again without an accelerator.
+        with jax.default_device(_cpu()), user_code(what):
+            frozen = keywords.call(frozen, memory_limit=memory_limit or memory.host_limit())
+    checks.require_frozen(frozen, what)
     return frozen
+
+
+def _cpu() -> jax.Device | None:  # pyright: ignore[reportInvalidTypeForm]
+    """Returns a CPU device of this process, or None if `JAX_PLATFORMS` leaves out the CPU."""
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:
+        return None
 
 
 def optimizer(
