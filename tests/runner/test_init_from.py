@@ -554,6 +554,19 @@ def test_a_row_starts_from_a_stored_run_and_anew_if_that_is_replaced(tmp_path):
     assert len(records_in(out)) == 2
 
 
+@slow
+def test_a_table_starts_further_runs_from_the_source_that_it_holds_after_its_deletion(tmp_path):
+    source = train(tmp_path / "a", steps=4, eval_every=2, keep_every=2)
+    rows = {"last": {"init_from": str(source.path)}, "earlier": {"init_from": f"{source.path}@2"}}
+    spec = {"settings": {"batch_size": 12, "steps": 2}, "rows": rows}
+    options = {"out": tmp_path / "table", "backend": "vmap", "quiet": True}
+    runner.table(spec, TASK, seeds=1, **options)
+    shutil.rmtree(source)
+    runner.table(spec, TASK, seeds=2, **options)
+    paths = tmp_path.glob("table/runs/*/*/seed-*.json")
+    assert sorted(records.read(path).settings["origin"]["step"] for path in paths) == [2, 2, 4, 4]
+
+
 def test_a_run_whose_source_has_left_with_its_process_does_not_start_anew():
     config, group = resolve(configured(task="task", task_object=TASK)), ProcessGroup()
     group.is_branch = True

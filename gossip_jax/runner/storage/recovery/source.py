@@ -7,9 +7,11 @@ A source that still trains deletes its older checkpoints. So the chosen one is *
 copied into a folder of the new run or of its table, which then stands for the source.
 """
 
+import contextlib
 import dataclasses
 import itertools
 import json
+import os
 import secrets
 import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -183,7 +185,8 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
     """Returns the `init_folders` with which all runs of a table start from the same checkpoint.
 
     The first process that asks holds that checkpoint below `shelf`, also for other processes and for
-    later commands. An unusable source is returned as it is given, for each run to report.
+    later commands, by which time the source may have been deleted. An unusable source is returned as it
+    is given, for each run to report.
 
     Raises:
       OSError: the checkpoint cannot be copied.
@@ -193,7 +196,9 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
         names, step = _named(given)
     except ValueError, OSError:
         return given
-    folder = shelf.absolute() / xxhash.xxh64_hexdigest(json.dumps([sorted(names), step]).encode())
+    if not names:
+        return _held_of_deleted(config, given, shelf) or given
+    folder = shelf.absolute() / _name_on_shelf(names, step)
     try:
         if not exists(folder):
             _hold(config, partial)
@@ -212,6 +217,25 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
     finally:
         shutil.rmtree(partial, ignore_errors=True)
     return (str(folder),) if exists(folder) else given
+
+
+def _name_on_shelf(runs: Collection[str], step: int | None) -> str:
+    return xxhash.xxh64_hexdigest(json.dumps([sorted(runs), step]).encode())
+
+
+def _held_of_deleted(config: Resolved, given: tuple[str, ...], shelf: Path) -> tuple[str, ...]:
+    """Returns the folder below `shelf` that was last filled from a deleted run, if there is one."""
+    folders, step = split_step(given)
+    wanted = {os.path.realpath(folder) for folder in folders}
+    notes = shelf.absolute().glob(f"[!.]*/{_HELD}")  # a hidden folder is still being filled
+    for note in sorted(notes, key=os.path.getmtime, reverse=True):
+        held = (str(note.parent),)
+        with contextlib.suppress(ValueError, OSError):  # a damaged one may be of another row
+            source = Source(Resolved.unchecked(config, init_folders=held))
+            is_of_step = note.parent.name == _name_on_shelf([source.run], step)
+            if is_of_step and os.path.realpath(source.folder) in wanted:
+                return held
+    return ()
 
 
 def _steps_per_epoch(notes: Mapping[str, Any]) -> int:
