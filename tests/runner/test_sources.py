@@ -17,7 +17,8 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
-from gossip_jax.runner.config import resolve
+from gossip_jax.runner.config import resolve, to_stored, typed
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.data.partition import MOST_VALIDATED
 from tests.support.regression import assert_close, set_up, trained
@@ -414,10 +415,34 @@ def test_a_memory_map_is_not_copied(tmp_path):
         tracemalloc.stop()
 
 
-def test_the_default_validation_set_has_a_largest_size_and_leaves_the_training_set_as_it_is():
-    default, given = (batches_of(task_of(Rows(size=10**5), num_validation=n)) for n in (None, 10**4))
-    assert (len(default.validation), len(given.validation)) == (MOST_VALIDATED, 10**4) == (4096, 10**4)
-    np.testing.assert_array_equal(default.shards, given.shards)
+def test_a_new_run_holds_out_only_the_examples_that_it_scores():
+    batches = batches_of(task_of(Rows(size=10**5)))
+    assert len(batches.validation) == MOST_VALIDATED == 4096
+    assert sorted([*batches.shards.ravel(), *batches.validation.indices]) == list(range(10**5))
+
+
+def test_nothing_is_held_out_of_a_source_that_cannot_validate():
+    class Random(Rows):
+        def __getitem__(self, index):
+            return super().__getitem__(index) | {"x": np.full(3, len(self.read), np.float32)}
+
+    assert batches_of(task_of(Random())).shards.size == 160
+    assert batches_of(task_of(Random()), holds_out_tenth=True).shards.size == 144
+
+
+def test_a_stored_run_and_its_branch_keep_a_tenth_held_out():
+    task = task_of(Rows(size=10**5))
+    stored = to_stored(resolve(Config(task="task", task_object=task, **SETTINGS)))
+    del stored["holds_out_tenth"]
+    origin = {"run": "a", "start": "a", "step": 1, "cursor": {"seed": 0}, "has_outer_momentum": False}
+    tenth = batches_of(task_of(Rows(size=10**5), num_validation=10**4))
+    for settings in (
+        from_stored(stored).select(["holds_out_tenth"]),
+        {"origin": typed("origin", origin)},
+    ):
+        batches = batches_of(task, **settings)
+        np.testing.assert_array_equal(batches.shards, tenth.shards)
+        np.testing.assert_array_equal(batches.validation.indices, tenth.validation.indices[:4096])
 
 
 def noisy(grain, size=20):

@@ -134,6 +134,10 @@ class DataConfig:
     validation_examples: int | None = field(default=None, metadata=COMPILED)
     """Training examples to hold out for validation. Default: the dataset's usual split."""
 
+    holds_out_tenth: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT)
+    """Only a migration turns it on. The default split then holds out a tenth of the training set, also
+    if fewer of those examples are scored, or none."""
+
     train_examples: int | None = field(default=None, metadata=COMPILED)
     """Train on a random subset of this size, taken after the validation split. Default: all."""
 

@@ -23,6 +23,8 @@ class Cursor:
     resized: tuple[int, Cursor] | None = None
     """The workers and the last cursor before their number changed. The order from there on was dealt
     out as the present shards, and `examples` counts from there."""
+    holds_out_tenth: bool = True
+    """That setting of the first run. A cursor that was stored without it had True."""
 
 
 @dataclasses.dataclass(frozen=True)

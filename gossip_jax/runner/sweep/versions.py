@@ -87,7 +87,8 @@ class Matcher:
             runs = [run for run in stored.get(version, ()) if Length.of(run.settings) == length]
             kept = {name: value for run in runs for name, value in run.kept.items()}
             rows.append(dataclasses.replace(row, version=version, kept=(*kept.items(),)))
-            for text in filter(None, (note, describe_kept(kept, config))):
+            starts = [start for run in runs for start in run.provenance]
+            for text in filter(None, (note, describe_kept(kept, config, starts))):
                 notes.setdefault(text, []).append(row.label)
         for text, named in notes.items():
             labelled = "all rows" if len(named) == len(rows) > 1 else ", ".join(named)

@@ -31,8 +31,8 @@ class Dataset:
     Attributes:
       train: the training set, or a `Stream`.
       test: the test set.
-      num_validation: how many training examples are held out for validation. Default: a tenth, of
-        which at most 4,096 are scored.
+      num_validation: how many training examples are held out for validation. Default: a tenth, but
+        at most 4,096.
       validation: a validation set, used instead of holding examples out. `train` must then be in
         random order, because `--train-examples` takes its first examples.
       about: JSON values that describe the data. They are stored with a run, which refuses to resume

@@ -1,7 +1,7 @@
 """Brings stored settings into today's form: those of a `config.json`, a record or a checkpoint."""
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.stored import STORED
 from gossip_jax.runner.tasks import registry, shards
 from gossip_jax.runner.tasks.spec import Reader
+from gossip_jax.runner.trainer.data.partition import MOST_VALIDATED
 from gossip_jax.runner.util import keywords, numerics
 
 # The defaults that have been corrected. A run keeps those with which it began.
@@ -25,6 +26,7 @@ BEFORE_0_9_0 = {
     "text_bytes": 200_000,
 }
 _BEFORE_0_10_0 = {"strict_task": False}
+_BEFORE_0_12_0 = {"holds_out_tenth": True}
 _THESIS = {"momentum": 0.99, "learning_rate": 0.001}  # for SGD, also where a protocol now has its own
 
 REQUIRED = (
@@ -36,6 +38,7 @@ REQUIRED = (
 EARLIER = {
     "aggregate_statistics": "rank0",
     "clip": 0.0,
+    "holds_out_tenth": True,
     "optimizer": "sgd",
     "plain_task": False,
     "schedule": "constant",
@@ -88,6 +91,8 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         found["plain_task"] = True  # it changes nothing for a built-in task
     if registry.is_built_in(found["task"]):
         found["strict_task"] = True
+    if "holds_out_tenth" not in stored:
+        found |= _split_before_0_12_0(found)
     if "reader" not in stored and found["shuffle_intervals"]:
         found["reader"] = Reader.PARTIAL.value
         # Only a config.json has a backend. Its run continues on the same bytes.
@@ -143,7 +148,7 @@ def kept_defaults(
     config: Resolved, stored: Mapping[str, Any], given: Collection[str] = ()
 ) -> dict[str, Any]:
     """Returns a stored run's earlier defaults, of the settings that are neither named nor `given`."""
-    earlier: dict[str, Any] = _BEFORE_0_7_0 | _BEFORE_0_10_0
+    earlier: dict[str, Any] = _BEFORE_0_7_0 | _BEFORE_0_10_0 | _BEFORE_0_12_0
     if not stored["derived_defaults"]:  # before 0.10.0, a short run had the outer momentum as well
         earlier |= outer.open_defaults(config)
     if stored["shuffle_intervals"]:  # which only such runs have
@@ -172,9 +177,15 @@ def kept_defaults(
     return found
 
 
-def describe_kept(settings: Mapping[str, Any], config: Resolved) -> str:
-    """Returns a note about those `kept_defaults` that can affect the runs, or "" if none can."""
+def describe_kept(
+    settings: Mapping[str, Any], config: Resolved, starts: Iterable[Mapping[str, Any]]
+) -> str:
+    """Returns a note about those `kept_defaults` that can affect some runs, or "" if none can.
+
+    `starts` are the entries of those runs' provenance.
+    """
     is_idle = {
+        "holds_out_tenth": not any(map(_may_hold_out_unscored, starts)),
         "reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
         "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
         "strict_task": True,
@@ -185,6 +196,16 @@ def describe_kept(settings: Mapping[str, Any], config: Resolved) -> str:
     if not (listed := ", ".join(shown)):
         return ""
     return f"the runs began with the defaults of an earlier release, and keep them: {listed}"
+
+
+def _may_hold_out_unscored(start: Mapping[str, Any]) -> bool:
+    return start.get("validation_examples") == MOST_VALIDATED or "validated_on_test" in start
+
+
+def _split_before_0_12_0(found: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings of the validation split, which such a run and its cursor did not store."""
+    has_own_split = registry.is_published(found["task"], found["dataset"], found["text_file"])
+    return {"holds_out_tenth": not has_own_split, "origin": as_json(typed("origin", found["origin"]))}
 
 
 def _implied_before_0_9_0(found: dict[str, Any]) -> dict[str, Any]:

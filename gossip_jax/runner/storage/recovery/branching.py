@@ -37,7 +37,7 @@ _LAST_FIELD = re.compile(r"(\.\w+|\['[^']*'\])$")
 _RESTARTED = re.compile(r"\.(hyperparams|hyperparams_states|gradient_step|periods|flight)\b")
 _OF_THE_PROTOCOL = ("protocol", "peers", "graph")  # the settings that give its state a meaning
 _NOT_SHOWN = {"origin", "epochs", "steps", "total_examples", "eval_every", "validate_every"}
-_NOT_SHOWN |= {"derived_defaults", "reader"}
+_NOT_SHOWN |= {"derived_defaults", "reader", "holds_out_tenth"}
 
 
 def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:

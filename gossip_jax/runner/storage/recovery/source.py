@@ -347,7 +347,7 @@ def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
     if (first := then.cursor) is None:
         length = _steps_per_epoch(source.notes)
         epoch = (length, length * then["batch_size"]) if has_epochs(then) else None
-        first = Cursor(then["seed"], epoch=epoch)
+        first = Cursor(then["seed"], epoch=epoch, holds_out_tenth=then["holds_out_tenth"])
     steps, examples = first.steps + source.step, first.examples + source.step * then["batch_size"]
     if isinstance(dataset.train, Stream):  # whether it counts steps or examples, it repeats none
         steps = max(steps, -(-examples // config["batch_size"]))

@@ -24,7 +24,14 @@ FROZEN = "frozen parameters"
 
 OF_THE_ORDER = (
     *("seed", "workers", "batch_size", "steps", "eval_every", "shuffle_intervals", "asynchronous"),
-    *("shards", "dirichlet_alpha", "train_examples", "validation_examples", "origin"),
+    *(
+        "shards",
+        "dirichlet_alpha",
+        "train_examples",
+        "validation_examples",
+        "holds_out_tenth",
+        "origin",
+    ),
 )
 """The settings that decide what each worker reads, and which examples are held out."""
 

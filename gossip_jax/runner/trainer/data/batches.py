@@ -19,7 +19,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer.data.order import Order
-from gossip_jax.runner.trainer.data.partition import missing_validation, partition
+from gossip_jax.runner.trainer.data.partition import as_first_run, missing_validation, partition
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
 
 # Runs store digests of their pieces, so a change to these makes their data count as changed.
@@ -43,9 +43,8 @@ class Batches:
 
     def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
         """Divides the data. `worker` is one whose stream this process can read. Raises ValueError."""
-        if cursor := config.cursor:  # the run's own seed would give another split and order
-            held_out = config.data.validation_examples or cursor.validation_examples
-            config = Resolved.unchecked(config, seed=cursor.seed, validation_examples=held_out)
+        cursor = config.cursor
+        config = as_first_run(config)
         self.settings, self._worker = config.training, worker
         self._steps_before = cursor.steps if cursor else 0
         key = keys.run_key(self.settings.seed)

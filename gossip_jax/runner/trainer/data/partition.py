@@ -6,6 +6,7 @@ import numpy as np
 from jax import Array
 from jaxtyping import PyTree
 
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks import shards as sharding
@@ -27,6 +28,30 @@ class Partition(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
+def as_first_run(config: Resolved) -> Resolved:
+    """Returns the settings that split and order the data. A branch keeps those of its source."""
+    cursor = config.cursor
+    if cursor is None:
+        return config
+    return Resolved.unchecked(
+        config,
+        seed=cursor.seed,
+        validation_examples=config.data.validation_examples or cursor.validation_examples,
+        holds_out_tenth=cursor.holds_out_tenth,
+    )
+
+
+def validation_set(config: Resolved, dataset: Dataset) -> PyTree:
+    """Returns the examples that a run validates on, without sharding the others. Raises ValueError."""
+    if dataset.validation is not None:
+        return dataset.validation
+    if isinstance(dataset.train, Stream) or missing_validation(dataset):
+        return dataset.test
+    config = as_first_run(config)
+    _, validation = _split(config, dataset, keys.run_key(config.training.seed))
+    return without_strings(validation)
+
+
 def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     """Holds out the validation set and divides the rest among the workers, or raises ValueError."""
     settings, how = config.training, config.data
@@ -43,10 +68,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     train, validation = _split(config, dataset, key)
     total, workers, warnings = len(train), settings.workers, list[str]()
     if reason := missing_validation(dataset):
-        warnings.append(
-            f"{reason}. Without one, its held-out examples are not used, and the "
-            f"test set is scored in their place"
-        )
+        warnings.append(f"{reason}. Without one, the test set is scored in its place")
         validation = dataset.test
     is_equal = how.shards in sharding.EQUAL
     if is_equal and how.train_examples is None and total > workers and total % workers:
@@ -108,15 +130,19 @@ def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, 
                 f"must be left out; got {settings.validation_examples}"
             )
         return data.shuffled(data.first(everything, settings.train_examples), key), dataset.validation
+    if missing_validation(dataset) and not settings.holds_out_tenth:
+        return data.first(data.shuffled(everything, key), settings.train_examples), None
     given = settings.validation_examples or dataset.num_validation
-    count = given or max(len(everything) // 10, 1)
+    tenth = max(len(everything) // 10, 1)
+    num_scored = given or min(tenth, MOST_VALIDATED)
+    count = (given or tenth) if settings.holds_out_tenth else num_scored
     train, held_out = data.hold_out(everything, count, key)
     train = data.first(train, settings.train_examples)
     if settings.shards == "by_group":
         ids = data.classes_of(dataset.train, config.task.groups, train)
         if ids is not None and len(np.unique(ids)) < config.training.workers:
             train, held_out = _hold_out_sparing_groups(config, dataset.train, count, key)
-    return train, data.take(dataset.train, held_out[: given or MOST_VALIDATED])
+    return train, data.take(dataset.train, held_out[:num_scored])
 
 
 def _hold_out_sparing_groups(
