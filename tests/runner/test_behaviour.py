@@ -175,6 +175,29 @@ def test_the_examples_that_are_held_out_of_a_source_are_compared_too():
         train(task(edited), seed=1)
 
 
+@pytest.mark.parametrize("split", ["train", "test"])
+def test_a_column_in_memory_is_compared_whole_beside_a_memory_map(split, monkeypatch):
+    monkeypatch.setattr(read_digests, "BUDGET", 64)
+    np.save("x.npy", X)
+
+    def task(labels):
+        usual = X, np.zeros(64, np.int32)
+        splits = {"train": usual, "test": usual, split: (np.load("x.npy", mmap_mode="r"), labels)}
+        return Task(
+            data=Dataset(**splits, validation=usual),
+            init=lambda key: jnp.zeros(()),
+            loss=lambda w, batch: jnp.mean((w * batch[0] - batch[1].astype(jnp.float32)) ** 2),
+        )
+
+    labels = np.zeros(64, np.int32)
+    train(task(labels), steps=4)
+    train(task(labels), steps=4)
+    for index in (3, 19, 42):
+        edited = labels + (np.arange(64) == index)
+        with pytest.raises(ValueError, match=rf"run: the {split}\w* data has changed"):
+            train(task(edited), steps=4)
+
+
 def test_a_controller_is_compared_by_its_answers():
     def controller(p, later=0.5):
         def decide(now):

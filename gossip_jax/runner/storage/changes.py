@@ -12,12 +12,16 @@ import msgspec
 import numpy as np
 
 from gossip_jax.runner.config import Resolved, own
-from gossip_jax.runner.storage import provenance
+from gossip_jax.runner.storage import provenance, rounding
 from gossip_jax.runner.storage.migrations import runs as earlier
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.storage.rounding import Computed
+from gossip_jax.runner.tasks import registry, sketches
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.digests import Floats, floats_of
+from gossip_jax.runner.tasks.sketches import Sketch
 from gossip_jax.runner.trainer.checks import finish_samples
+from gossip_jax.runner.trainer.checks.data_identity import IN_MEMORY
 from gossip_jax.runner.trainer.checks.identity import EXACT, Identity, Parts
 from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.data import read_digests
@@ -30,7 +34,7 @@ Start = Mapping[str, Any]
 """An entry of a run's provenance."""
 
 _SOFTWARE = ("gossip_jax", "jax", "jaxlib", "optax", "flax", "python")
-_WORDS = {"stream": "training data", "revision": "built-in task or protocol"}
+_WORDS = {"stream": "training data", "revision": "built-in task or protocol"} | IN_MEMORY
 _LATER = "accepted_later"  # in the last start of a finished run: what replaces its identity
 _ROUNDING = 1e-6  # of a controller's p and α, relative
 _NAME_A_VERSION = "name a version with Dataset(about={'version': ...})"
@@ -89,9 +93,16 @@ class Changes(NamedTuple):
 def described(identity: Identity) -> dict[str, Any]:
     """Returns an identity as it stands in a provenance entry's list of them."""
     size = identity.config.training.micro_batch
-    found = {"batch_size": size, "parts": identity.parts(size)}
+    parts = identity.parts(size)
+    found = {"batch_size": size, "parts": {name: str(digest) for name, digest in parts.items()}}
     if identity.is_own:
-        found |= {"sketches": identity.data.sketches(), "about": identity.data.description}
+        found["about"] = identity.data.description
+    every = {name: floats_of(digest) for name, digest in parts.items()}
+    rounded = {name: floats for name, floats in every.items() if floats is not None}
+    if identity.is_own or rounded:
+        found["device"] = provenance.device()
+        found["sketches"] = {name: floats.sketch for name, floats in rounded.items()}
+        found["outlines"] = {name: list(floats.outline) for name, floats in rounded.items()}
     if identity.scored_within:
         found["scored_within"] = identity.scored_within
     return found
@@ -136,7 +147,7 @@ def since(
         for stored in start.get("identity", ()):
             if own := left & {*stored.get("workers", workers)}:
                 left -= own
-                found.append(_of_parts(start, stored, now))
+                found.append(_of_identity(start, stored, now))
                 if stored.get("about") is not None:
                     by_checksum -= own
                     is_described &= stored["about"] == now.data.description
@@ -166,15 +177,28 @@ def has_same_training_data(starts: Sequence[Start], now: Identity, worker: int) 
         return provenance.identity(now.about) in checksums
     if not now.is_own or stored["about"] != now.data.description:
         return False
-    before, after = (parts.get("training data") for parts in (stored["parts"], now.data.parts()))
-    sketch = stored.get("sketches", {}).get("training data")
-    is_known = before != after and INCOMPLETE not in (before, after)
-    if is_known and not now.data.is_close("training data", sketch):
+    parts = {name: part for name, part in now.data.parts().items() if name.startswith("training")}
+    if "training data" not in parts and "training data" in stored["parts"]:  # it is now a stream
+        return False
+    if of_parts(last, stored, parts, now).changed:
         return False
     try:
         return _reads_the_same([last], now, {worker}) is not False
+    except _RoundingError:
+        return True
     except ValueError:  # another stream need not serve that run's batches
         return False
+
+
+def of_split(start: Start, now: Identity) -> Changes:
+    """Returns what has changed in the data from which a run has held out its validation set."""
+    stored = next(iter(start.get("identity", ())), {})
+    if stored.get("about") is None or now.data.description is None:  # a checksum stands for the data
+        has_other = _has_other_data([start], now, {0}, any_order=False)
+        return Changes(("data",) if has_other else ())
+    if now.data.has_version and stored["about"] != now.data.description:
+        return Changes(("data",))
+    return of_parts(start, stored, now.data.of_split(), now)
 
 
 def differences(
@@ -193,21 +217,43 @@ def differences(
             unknown.append((words, other))
         else:
             changed.append(words)
-    return Changes((*changed,), (*unknown,))
+    return Changes.of_all([Changes(tuple(changed), tuple(unknown))])  # two parts may have one name
 
 
-def _of_parts(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes:
-    """Like `differences`, but other rounding of the data or the frozen parameters is no change."""
+def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, now: Identity) -> Changes:
+    """Compares some of the present parts with one of a start's identities. Rounding is no change."""
+    before = dict[str, str | None]()
+    after = Parts()
+    doubts = list[tuple[str, str]]()
+    for name, digest in parts.items():
+        old = stored["parts"].get(name, "")
+        if name in IN_MEMORY and not old:  # those columns were in a file, or were not yet compared
+            continue
+        if old != digest and INCOMPLETE not in (old, digest):
+            then = Computed.stored(start, stored, name)
+            here = Computed(floats_of(digest), provenance.device())
+            doubt = rounding.doubt(then, here)
+            if rounding.explains(then, here):
+                old = digest
+            elif now.is_own and now.data.varies(name):
+                old = INCOMPLETE
+            elif doubt:
+                doubts.append((name, doubt))
+                continue
+        before[name] = old
+        after[name] = digest
+    found = differences(start, before, after, now.is_own and now.data.has_version)
+    return Changes.of_all([found, Changes((), tuple(doubts))])
+
+
+def _of_identity(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes:
+    """Compares all parts, also those that the task no longer has."""
     before = earlier.upgrade_parts(stored["parts"], now.config["protocol"])
     parts = now.parts(stored["batch_size"], before)
-    for name in parts if now.is_own else ():
-        if before.get(name) not in (parts[name], INCOMPLETE) and parts[name] != INCOMPLETE:
-            is_close = now.data.is_close(name, stored.get("sketches", {}).get(name))
-            if is_close is not False:
-                before[name] = parts[name] if is_close else INCOMPLETE
     if now.scored_within and stored.get("scored_within") not in (None, now.scored_within):
         before["score"] = "of other batches"
-    return differences(start, before, parts, now.is_own and now.data.has_version)
+    gone = {name: "" for name in before if name not in parts and name not in IN_MEMORY}
+    return of_parts(start, {**stored, "parts": before}, parts | gone, now)
 
 
 _Replay = Callable[[Sequence[Start], Identity, Set[int]], bool | None]
@@ -232,8 +278,27 @@ def _reads_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -
         return True
     if level := max(reading.level for reading in own.values()):
         log.info(f"comparing an even sample of the training data: one step in {2**level}")
-    verdicts = (now.data.has_read(worker, reading) for worker, reading in own.items())
-    return next((one for one in verdicts if not one), True)
+    for worker, reading in own.items():
+        verdict = now.data.has_read(worker, reading)
+        if verdict is False:
+            _require_same_rounding(starts, reading.sketch, now.data.read_again(worker, reading))
+        if not verdict:
+            return verdict
+    return True
+
+
+class _RoundingError(ValueError):
+    """The floats of a stream or a source differ, and another device's rounding may be the cause."""
+
+
+def _require_same_rounding(starts: Sequence[Start], read: Sketch, again: Sketch) -> None:
+    now = Computed(Floats(sketches.to_text(again)), provenance.device())
+    for start in starts:
+        for stored in start.get("identity", ()):
+            before = Computed(Floats(sketches.to_text(read)), rounding.device_of(start, stored))
+            reason = rounding.doubt(before, now)
+            if reason:
+                raise _RoundingError(reason)
 
 
 def _decides_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
@@ -329,14 +394,14 @@ def are_mixed(starts: Sequence[Start]) -> bool:
     """Returns whether runs of one task and batch size are known to have trained different models."""
     if any("accepted_changes" in start or _LATER in start for start in starts):
         return True
-    models: dict[object, set[object]] = {}
+    firsts = dict[object, Start]()
     for start in starts:
         for stored in start.get("identity", ())[:1]:
             key = stored["batch_size"], *map(start["versions"].get, _SOFTWARE)
-            models.setdefault(key, set()).add(
-                (*map(stored["parts"].get, ("initial model", "loss", "score")),)
-            )
-    return any(len(found) > 1 for found in models.values())
+            first = firsts.setdefault(key, start)
+            if not rounding.are_alike(first, start, ("initial model", "loss", "score")):
+                return True
+    return False
 
 
 def _other_software(start: Start) -> str:

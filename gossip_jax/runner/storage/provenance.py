@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import importlib.metadata
+import itertools
 import os
 import platform
 import subprocess
@@ -14,6 +15,8 @@ import jax
 
 import gossip_jax
 from gossip_jax import Placement
+from gossip_jax._base import axis
+from gossip_jax.runner.storage import rounding
 from gossip_jax.runner.util import strict_json, xla
 
 _PACKAGES = ("jax", "jaxlib", "optax", "flax", "numpy", "tensorflow-datasets")
@@ -52,6 +55,13 @@ def processor() -> str:
     return platform.processor()
 
 
+def device() -> str:
+    """Returns the platform and the model of the device on which a user's code computes by default."""
+    if axis.is_on_cpu():
+        return f"cpu {processor()}"
+    return f"{'gpu' if axis.is_on_gpu() else 'tpu'} {jax.local_devices()[0].device_kind}"
+
+
 @functools.cache  # an upgrade does not change the code of this process
 def versions() -> dict[str, str]:
     """Returns the versions of Python, this library and those of its dependencies that are installed."""
@@ -79,10 +89,24 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
 
     The same examples in another order give another split, as another seed does, and are comparable.
     """
-    known = [start["data"] for start in starts if start.get("data")]
-    if len({data.get("unordered_sha256") or identity(data) for data in known}) < 2:
+    known = [start for start in starts if start.get("data")]
+    by_data = {
+        start["data"].get("unordered_sha256") or identity(start["data"]): start for start in known
+    }
+    if all(_has_rounded_data(*pair) for pair in itertools.combinations(by_data.values(), 2)):
         return ""
     return f"runs on {Path(dataset).name} cannot be compared, since their data differ"
+
+
+def _has_rounded_data(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Returns whether two entries have arrays of a user's task that differ only by rounding."""
+    before, after = (start.get("identity", [{}])[0] for start in (first, second))
+    if before.get("about") is None or before["about"] != after.get("about"):
+        return False
+    is_in_arrays = not first.get("readings") and "outlines" in before
+    names = ("training data", "validation data", "test data")
+    differs = any(before["parts"].get(name) != after["parts"].get(name) for name in names)
+    return is_in_arrays and differs and rounding.are_alike(first, second, names)
 
 
 @functools.cache  # a commit made while a table runs does not change the code of this process

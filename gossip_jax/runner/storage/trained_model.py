@@ -343,8 +343,7 @@ class TrainedModel:
             with jax.enable_x64(self.has_x64):
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
                 now = identity.of_model(stored[0]["batch_size"], stored[0]["parts"])
-            before = {name: stored[0]["parts"][name] for name in now}
-            found = changes.differences(self.provenance, before, now, identity.data.has_version)
+                found = changes.of_parts(self.provenance, stored[0], now, identity)
         except (ValueError, OSError) as error:
             found = changes.unreadable(error)
         self._require_unchanged(found)

@@ -30,7 +30,7 @@ from gossip_jax.runner.tasks.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
-from gossip_jax.runner.util import keywords, memory, retracing
+from gossip_jax.runner.util import keywords, memory, numerics, retracing
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.spelling import flag
 
@@ -115,9 +115,7 @@ def _load_data(source: Source, data_dir: Path | None, needs_train: bool = True, 
                 f"{flag(name, value)} is not used: the data function of "
                 f"{source.reference} has no argument {name}"
             )
-    # By default, a GPU or TPU rounds the factors of a product, so each kind would make other data.
-    precision = jax.config.jax_default_matmul_precision or "highest"
-    with user_code(f"the data function of {source.reference}"), jax.default_matmul_precision(precision):
+    with user_code(f"the data function of {source.reference}"), numerics.precise_products():
         given = {name: value for name, value in offered.items() if value is not None}
         dataset = keywords.call(data, **given) if callable(data) else data
     if not isinstance(dataset, Dataset):

@@ -77,6 +77,7 @@ class LazyExamples:
       is_repeatable: whether two readings of the sample were equal.
       redraws: whether its examples depend on the pass.
       unfit: why examples that are held out of it cannot validate, as in "is random"; None if they can.
+      in_memory: the columns of the whole source that lie in memory beside a memory map, by path.
       classes: the results of `classes_of` for the whole source, which all seeds share.
     """
 
@@ -87,6 +88,7 @@ class LazyExamples:
     is_repeatable: bool
     redraws: bool
     unfit: str | None
+    in_memory: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
     classes: dict[object, np.ndarray | None] = dataclasses.field(default_factory=dict)
 
     def __len__(self) -> int:

@@ -61,6 +61,11 @@ def are_close(one: Sketch, other: Sketch) -> bool:
     return bool(moved.max() <= _OF_ONE + summed)
 
 
+def has_as_many_floats(one: Sketch, other: Sketch) -> bool:
+    """Returns whether two sketches cover floats, and equally many."""
+    return bool(0 < one[1] == other[1])
+
+
 def to_text(sketch: Sketch) -> str:
     """Returns a sketch as it is stored. Without floats, that is short."""
     return base64.b64encode(sketch.astype("<i8").tobytes().rstrip(b"\0")).decode()

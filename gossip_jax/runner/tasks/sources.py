@@ -19,7 +19,7 @@ from jaxtyping import PyTree
 from gossip_jax.runner.tasks import data, grain_passes, hashing
 from gossip_jax.runner.tasks.data import LazyExamples
 from gossip_jax.runner.tasks.loading import UserCodeError, user_code
-from gossip_jax.runner.util import memory
+from gossip_jax.runner.util import memory, numerics
 
 _SAMPLED = 16  # examples that are read twice, to find out whether a source is random
 _MOST_COLUMNS = 7  # in a list; a longer list of arrays holds examples
@@ -54,14 +54,14 @@ def _is_list_of_examples(split: object) -> bool:
 
 def _is_mapped(split: Any) -> bool:
     """Returns whether a split is a pytree of equally long arrays, and one is a view of a file."""
-
-    def is_in_file(array: Any) -> bool:
-        base = array.obj if isinstance(array, memoryview) else getattr(array, "base", None)
-        return isinstance(array, mmap.mmap) or (base is not None and is_in_file(base))
-
     leaves = jax.tree.leaves(split)
-    is_mapped = any(isinstance(leaf, np.ndarray) and leaf.ndim and is_in_file(leaf) for leaf in leaves)
+    is_mapped = any(isinstance(leaf, np.ndarray) and leaf.ndim and _is_in_file(leaf) for leaf in leaves)
     return is_mapped and len({np.shape(leaf)[:1] for leaf in leaves}) == 1
+
+
+def _is_in_file(array: object) -> bool:
+    base = array.obj if isinstance(array, memoryview) else getattr(array, "base", None)
+    return isinstance(array, mmap.mmap) or (base is not None and _is_in_file(base))
 
 
 class Readers:
@@ -142,7 +142,8 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     is_repeatable = hashing.of_arrays(sample) == hashing.of_arrays(read(spread))
     is_random = redraws or not is_repeatable
     unfit = "is random" if is_random else "repeats its examples" if repeats else None
-    return LazyExamples(read, require, range(size), sample, is_repeatable, redraws, unfit)
+    in_memory = source.in_memory() if is_mapped else {}
+    return LazyExamples(read, require, range(size), sample, is_repeatable, redraws, unfit, in_memory)
 
 
 class _Mapped:
@@ -156,6 +157,11 @@ class _Mapped:
 
     def __getitem__(self, index: int) -> PyTree:
         return data.take(self.arrays, index)
+
+    def in_memory(self) -> dict[str, np.ndarray]:
+        """Returns the columns of numbers that are in no file, by their paths."""
+        columns = jax.tree.leaves_with_path(data.without_strings(self.arrays))
+        return {keystr(path): column for path, column in columns if not _is_in_file(column)}
 
 
 def _length(source: Any, what: str) -> int:
@@ -181,7 +187,7 @@ def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
     """Returns copies of some examples, since the source may overwrite a buffer for the next one."""
     found, batched = list[PyTree](), getattr(source, "__getitems__", None)  # as in PyTorch's DataLoader
     try:
-        with user_code(f"reading {what}"):
+        with user_code(f"reading {what}"), numerics.precise_products():
             for example in batched(indices) if batched else (source[index] for index in indices):
                 # JAX takes other mappings than dicts, such as the result of a tokeniser, for leaves.
                 found.append(_copied(dict(example) if isinstance(example, Mapping) else example))

@@ -301,7 +301,7 @@ def _with_data_by_worker(
 def _require_same_code(identity: Identity, group: ProcessGroup) -> None:
     """Raises ValueError unless all processes communicate alike. Their tasks may name other paths."""
     for name, digest in identity.of_communication().items():
-        if len({*group.all_gather(digest, f"the code of the {name}")}) > 1:
+        if len({*group.all_gather(str(digest), f"the code of the {name}")}) > 1:
             raise ValueError(
                 f"the {name} differs between the processes: give all the same files, and seed what is "
                 f"random in them"

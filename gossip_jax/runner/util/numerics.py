@@ -4,6 +4,7 @@ The settings are stored with a run, and compared on resuming and between process
 rounds.
 """
 
+from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
@@ -44,6 +45,15 @@ def require_same(kept: dict[str, Any], where: str) -> None:
                 f"{name} is {value}, but was {before} in {where}, and it changes the result: {remedy} "
                 f"in the environment to resume"
             )
+
+
+def precise_products() -> AbstractContextManager[object]:
+    """The context in which a user's code makes data, so that all devices make nearly the same.
+
+    By default, a GPU or TPU rounds the factors of a float32 product. A precision that the user has set
+    stays in effect.
+    """
+    return jax.default_matmul_precision(jax.config.jax_default_matmul_precision or "highest")
 
 
 def compute_type(name: str) -> str:

@@ -19,9 +19,10 @@ from jaxtyping import PyTree
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Resolved, own
-from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.storage.provenance import identity
-from gossip_jax.runner.tasks import hashing, loading, registry, sketches
+from gossip_jax.runner.storage import leaves, rounding
+from gossip_jax.runner.storage.provenance import device, identity
+from gossip_jax.runner.tasks import hashing, loading, registry
+from gossip_jax.runner.tasks.digests import Floats
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.errors import prefixed
 
@@ -76,14 +77,14 @@ def changes(
 
 
 def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
-    """Compares frozen parameters: by hash or sketch, or else by shapes and sums over each corner."""
+    """Compares frozen parameters: up to rounding, or else by shapes and sums over each corner."""
     if "identity" in start:
         hashes = {one["parts"].get("frozen parameters") for one in start["identity"]}
         if None in hashes or hashing.of_arrays(frozen) in hashes:  # a built-in task checks its own
             return True
-        stored = (one.get("sketches", {}).get("frozen parameters") for one in start["identity"])
-        known = map(sketches.from_text, {*stored} - {None})
-        return any(sketches.are_close(one, sketches.of(frozen)) for one in known)
+        now = rounding.Computed(Floats.of(frozen), device())
+        known = (rounding.Computed.stored(start, one, "frozen parameters") for one in start["identity"])
+        return any(rounding.explains(before, now) for before in known)
     shapes, total, magnitude, stored = hashlib.sha256(), 0.0, 0.0, start["frozen"]
     for name, leaf in leaves.by_name(frozen).items():
         local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)

@@ -11,16 +11,21 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.tasks import custom, data, hashing, sketches
+from gossip_jax.runner.tasks import custom, data, hashing, outlines, sketches
 from gossip_jax.runner.tasks.data import Dataset, LazyExamples
+from gossip_jax.runner.tasks.digests import Digest, Floats
 from gossip_jax.runner.tasks.sketches import Sketch
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.batches import Batches
+from gossip_jax.runner.trainer.data.partition import validation_set
 from gossip_jax.runner.trainer.data.read_digests import Reading
 from gossip_jax.runner.trainer.tracing.lowering import INCOMPLETE
 
 FROZEN = "frozen parameters"
+
+IN_MEMORY = {f"{name} in memory": name for name in ("training data", "validation data", "test data")}
+"""The parts for the columns that lie in memory beside a memory map, each with the part of its split."""
 
 OF_THE_ORDER = (
     *("seed", "workers", "batch_size", "steps", "eval_every", "shuffle_intervals", "asynchronous"),
@@ -79,35 +84,41 @@ class DataIdentity:
 
     def parts(self) -> dict[str, str]:
         """Returns the exact digest of each part."""
-        found = {name: self._digest(name) for name in self._sets}
-        train, shards = self._dataset.train, self._config.data.shards
+        found = {name: self._part(name) for name in self._sets} | self._of_reading()
+        if self._config.data.shards != "iid":
+            found |= self._of_shards()
+        return found
+
+    def of_split(self) -> dict[str, str]:
+        """Returns the parts that decide which examples are held out of the training set."""
+        names = (name for name in self._sets if name.startswith(("training", "validation")))
+        found = {name: self._part(name) for name in names} | self._of_reading()
+        if self._config.data.shards == "by_group":  # the split leaves each group an example
+            found |= self._of_shards()
+        return found
+
+    def _of_shards(self) -> dict[str, str]:
+        if isinstance(self._dataset.train, Stream | LazyExamples):
+            return {}
+        return {"shards": self._once("shards", self._classes, self._config.data.shards == "by_group")}
+
+    def _of_reading(self) -> dict[str, str]:
+        """Returns the part of a stream or a source that is trained on."""
+        train = self._dataset.train
+        found = dict[str, str]()
         if isinstance(train, Stream) and not self._has_checksum:
             found["stream"] = "described" if self.has_version else self._as_read("read")
         elif isinstance(train, LazyExamples) and not self._has_checksum:
             found["training data"] = self._as_read(_shapes_of(train))
             if train.redraws and self.has_version:  # no reading would show that
                 found["training data"] += " in passes"
-        elif shards != "iid" and not isinstance(train, Stream | LazyExamples):
-            found["shards"] = self._once("shards", self._classes, shards == "by_group")
         return found
 
-    def sketches(self) -> dict[str, str]:
-        """Returns the sketches of the parts that rounding can change, as they are stored."""
-        names = (name for name, arrays in self._sets.items() if self._has_floats(arrays))
-        return {name: sketches.to_text(self._sketch(name)) for name in names}
-
-    def is_close(self, name: str, stored: str | None) -> bool | None:
-        """Returns whether a part whose digest differs has only other rounding than a stored sketch.
-
-        Returns None if the part is a source that differs between two readings.
-        """
-        if name not in self._sets:
+    def varies(self, name: str) -> bool:
+        """Returns whether a part is a source that differs between two readings."""
+        if self.has_version or not isinstance(self._sets.get(name), LazyExamples):
             return False
-        if stored is not None and sketches.are_close(sketches.from_text(stored), self._sketch(name)):
-            return True
-        if not isinstance(self._sets[name], LazyExamples) or self.has_version:
-            return False
-        return False if sketches.are_close(self._sketch(name), self._sketch_anew(name)) else None
+        return not sketches.are_close(self._sketch(name), self._sketch_anew(name))
 
     def has_read(self, worker: int, reading: Reading) -> bool | None:
         """Returns whether a worker would read the same again, or None if two readings differ.
@@ -116,15 +127,22 @@ class DataIdentity:
           ValueError: the source or the stream fails.
         """
 
+        def compare() -> bool | None:
+            now = self.read_again(worker, reading)
+            if sketches.are_close(now, reading.sketch):
+                return True
+            again = read_digests.read_again(self.batches, worker, reading.sample())
+            return False if sketches.are_close(now, again) else None
+
+        return self._once("reading", compare, self._order, worker, reading)
+
+    def read_again(self, worker: int, reading: Reading) -> Sketch:
+        """Returns the sketch that a reading's sample has now. Raises like `has_read`."""
+
         def read() -> Sketch:
             return read_digests.read_again(self.batches, worker, reading.sample())
 
-        def compare() -> bool | None:
-            if sketches.are_close(now := read(), reading.sketch):
-                return True
-            return False if sketches.are_close(now, read()) else None
-
-        return self._once("reading", compare, self._order, worker, reading)
+        return self._once("sample", read, self._order, worker, reading)
 
     def first_batches(self) -> str:
         """Digests the first batch of each worker, if the run is compared by what it reads."""
@@ -146,9 +164,28 @@ class DataIdentity:
                 found["training data"] = data.without_strings(dataset.train)
             elif dataset.validation is None and is_source and not self.has_version:
                 found["validation data"] = self._once(
-                    "held out", lambda: self.batches.validation, self._order
+                    "held out", lambda: validation_set(self._config, dataset), self._order
                 )
+            splits = dataset.train, dataset.validation, dataset.test
+            for name, split in zip(IN_MEMORY, splits, strict=True):
+                if isinstance(split, LazyExamples) and split.in_memory:
+                    found[name] = split.in_memory
         return found | ({} if self._config.task.own().frozen is None else {FROZEN: self._frozen()})
+
+    def _part(self, name: str) -> str:
+        digest = self._digest(name)
+        if not self._has_floats(self._sets[name]):
+            return digest
+        return Digest(digest, functools.partial(self._floats, name))
+
+    def _floats(self, name: str) -> Floats:
+        examples = self._sets[name]
+        sketch = sketches.to_text(self._sketch(name))
+        if isinstance(examples, LazyExamples):
+            return Floats(sketch)
+        outline = self._once(f"outline of {name}", lambda: outlines.of(examples))
+        place = self._held_out if name == "validation data" else 0
+        return Floats(sketch, (hashing.of_text(place), *outline))
 
     def _digest(self, name: str) -> str:
         examples = self._sets[name]

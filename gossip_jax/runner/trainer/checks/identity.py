@@ -22,8 +22,9 @@ from gossip_jax._training.training import draw_rounds
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks import custom, data, hashing, registry
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.digests import Digest, Floats
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.trainer.checks.data_identity import DataIdentity
+from gossip_jax.runner.trainer.checks.data_identity import IN_MEMORY, DataIdentity
 from gossip_jax.runner.trainer.checks.finish_samples import Totals
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.programs import scoring
@@ -41,6 +42,7 @@ EXACT = (
     "training data",
     "validation data",
     "test data",
+    *IN_MEMORY,
     "shards",
     "frozen parameters",
     "graph",
@@ -92,7 +94,7 @@ class Identity:
             return revision | self.of_communication()
         found = revision | self.data.parts()
         found |= self.of_model(batch_size, stored)
-        return found | self._of_optimizer() | self.of_communication()
+        return found | self.of_optimizer() | self.of_communication()
 
     def of_model(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
         """Returns the parts of a user's model, without what cannot change a result.
@@ -210,7 +212,8 @@ class Identity:
             "score": _joined(score, "replayed" if task.finish else "", size),
         }
 
-    def _of_optimizer(self) -> Parts:
+    def of_optimizer(self) -> Parts:
+        """Returns the part of a user's optimizer, with its schedule, wrapper and `eval_params`."""
         config, task, settings = self.config, self._task, self.config.optimization
         rate = settings.learning_rate if callable(task.optimizer) else None
         key = rate, settings.optimizer, settings.schedule, config.own_optimizer_args
@@ -290,4 +293,10 @@ def _joined(*values: object) -> str:
     if INCOMPLETE in digests:
         return INCOMPLETE
     prefix = INCOMPLETE if any(one.startswith(INCOMPLETE) for one in digests) else ""
-    return prefix + hashing.of_text(values)
+    exact = prefix + hashing.of_text(values)
+    described = [digest.floats() for digest in digests if isinstance(digest, Digest)]
+    if not described:
+        return exact
+    others = [None if isinstance(value, Digest) else value for value in values]
+    floats = functools.reduce(Floats.joined, described, Floats.of(None, others))
+    return Digest(exact, lambda: floats)

@@ -21,6 +21,7 @@ from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer.data.order import Order
 from gossip_jax.runner.trainer.data.partition import as_first_run, missing_validation, partition
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
+from gossip_jax.runner.util import numerics
 
 # Runs store digests of their pieces, so a change to these makes their data count as changed.
 _PIECE_BYTES = 2**20  # unless a single step has more
@@ -154,7 +155,7 @@ class Batches:
 
     def _call(self, worker: int, steps: range) -> PyTree:
         settings, shape = self.settings, (len(steps), self.settings.local_batch)
-        with user_code("the task's stream"):
+        with user_code("the task's stream"), numerics.precise_products():
             first = self._steps_before + steps.start
             batches = self.train.batches(worker, settings.workers, first, *shape, settings.seed)
             batches = jax.tree.map(np.array, batches)  # copies, since a stream may reuse its buffers

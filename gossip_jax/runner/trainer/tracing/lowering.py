@@ -14,6 +14,8 @@ import xxhash
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.digests import Digest, Floats
+from gossip_jax.runner.trainer.tracing.constants import separate
 from gossip_jax.runner.trainer.tracing.traces import (
     Trace,
     cached,
@@ -37,6 +39,7 @@ def digest_program(trace: Callable[[], Trace]) -> str:
 
     The digest begins with `INCOMPLETE` if the result depends on a callback, and then covers only the
     JAX code around the callback. It is just `INCOMPLETE` if the function cannot be traced or lowered.
+    It is a `Digest` if the function has constants that a device may have computed.
     """
     try:
         traced = trace()
@@ -62,7 +65,12 @@ def _digest(traced: Trace) -> str:
     digest = hashing.of_text([program, choices or ""])  # stored runs hold digests of this form
     # A library's own primitive may become a callback only when it is lowered.
     calls_python = any(map(_is_callback, live)) or _CALLBACK.search(text)
-    return INCOMPLETE + digest if calls_python else digest
+    digest = INCOMPLETE + digest if calls_python else digest
+    form, others, computed = separate(text, jax.tree.leaves(constants))
+    if not computed:
+        return digest
+    floats = Floats.of(computed, [_of_main(form), others, choices])
+    return Digest(digest, lambda: floats)
 
 
 def _is_callback(equation: JaxprEqn) -> bool:

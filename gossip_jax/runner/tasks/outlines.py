@@ -1,0 +1,128 @@
+"""Outlines of arrays, which tell an edit from the coarse rounding of another kind of device.
+
+A sketch allows for some last bits. But a GPU rounds the factors of a product to 10 bits, a TPU rounds
+them to 7, and a sine magnifies the last bit of its argument. Such rounding moves a good share of an
+array's values, each by little and in either direction. So an outline holds, for each array of floats:
+
+- probes, which are one byte of a hash of some values, and show which share of them has changed;
+- sums with random signs, which show how far the values have moved, relative to their column;
+- the mean logarithm of the columns' magnitudes, which shows a common factor.
+
+Runs store outlines, so a change to this arithmetic makes their data count as changed on another device.
+"""
+
+import base64
+import functools
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import PyTree
+
+from gossip_jax.runner.tasks import hashing
+
+Outline = tuple[str, ...]
+"""An entry for each array. That of floats is FORM:HASH:PROBES:MEASURES, and any other is its hash."""
+
+_SAMPLED = 2**18  # values of an array, in whole rows
+_PROBES = 32
+_LEAST_CHANGED = 1 / 16  # the share of the probes, below which a difference is an edit
+_SUMS = 16
+_FEWEST_ROWS = 32  # for a column to have a magnitude of its own
+_LARGEST = 1e30  # a larger value is a mask
+_OF_NARROW_FLOATS = 0.02  # the least tolerance for a type with less than 32 bits
+
+
+def of(tree: PyTree) -> Outline:
+    """Returns the outline of a pytree of arrays."""
+    return tuple(_entry(hashing.on_host(leaf)) for leaf in jax.tree.leaves(tree))
+
+
+def are_close(before: Outline, after: Outline, tolerance: float) -> bool:
+    """Returns whether rounding explains the difference between two outlines.
+
+    Args:
+      before: an outline.
+      after: another.
+      tolerance: the largest relative error of an array, as a root mean square.
+    """
+    if len(before) != len(after):
+        return False
+    pairs = zip(before, after, strict=True)
+    return all(old == new or _is_rounded(old, new, tolerance) for old, new in pairs)
+
+
+def _entry(array: np.ndarray) -> str:
+    exact = hashing.of_arrays(array)
+    dtype = jax.dtypes.canonicalize_dtype(array.dtype)
+    if not (array.size and jnp.issubdtype(dtype, jnp.inexact)):
+        return exact
+    rows = _sample(array)
+    is_number = np.abs(rows) < _LARGEST
+    masks = hashing.of_arrays([is_number, np.sign(rows[~is_number])])
+    form = f"{jnp.finfo(dtype).bits}/{hashing.of_text([dtype.name, array.shape, masks])[:8]}"
+    measures = _measures(np.where(is_number, rows, 0).astype(np.float64))
+    return ":".join([form, exact, _encoded(_probes(rows)), _encoded(measures)])
+
+
+def _sample(array: np.ndarray) -> np.ndarray:
+    """Returns an even sample as a float32 matrix, whose columns are those of the last axis."""
+    if array.ndim < 2:
+        array = array.reshape(-1, 1)
+    array = array[..., :: math.ceil(array.shape[-1] / _SAMPLED)]
+    num_rows = math.prod(array.shape[:-1])
+    count = min(num_rows, _SAMPLED // array.shape[-1])
+    sample = array[np.unravel_index(np.arange(count) * num_rows // count, array.shape[:-1])]
+    if np.iscomplexobj(sample):
+        sample = np.concatenate([np.real(sample), np.imag(sample)])
+    if len(sample) < _FEWEST_ROWS:
+        sample = sample.reshape(-1, 1)
+    with np.errstate(over="ignore"):
+        return sample.astype(np.float32)
+
+
+def _probes(rows: np.ndarray) -> np.ndarray:
+    places = np.arange(rows.size)
+    if rows.size > _PROBES:
+        places = (_uniform()[:_PROBES] * rows.size).astype(np.int64)
+    bits = rows.ravel()[places].view(np.uint32)
+    return (bits * np.uint32(0x9E3779B1) >> 24).astype(np.uint8)
+
+
+def _measures(rows: np.ndarray) -> np.ndarray:
+    """Returns the logarithm of the magnitude, and then the sums, each scaled to the size of a value."""
+    magnitudes = np.sqrt(np.mean(rows**2, axis=0)) + 1 / _LARGEST
+    values = (rows / magnitudes).ravel()
+    values *= np.resize(np.where(_uniform() < 0.5, -1, 1), values.size)
+    parts = np.array_split(values, min(values.size, _SUMS))
+    sums = [part.sum() / math.sqrt(part.size) for part in parts]
+    return np.array([np.log(magnitudes).mean(), *sums], "<f4")
+
+
+def _is_rounded(before: str, after: str, tolerance: float) -> bool:
+    """Compares two unequal entries."""
+    if before.partition(":")[0] != after.partition(":")[0]:
+        return False
+    form, _, old_probes, old_measures = before.split(":")
+    _, _, new_probes, new_measures = after.split(":")
+    if np.mean(_decoded(old_probes, "u1") != _decoded(new_probes, "u1")) < _LEAST_CHANGED:
+        return False
+    if int(form.partition("/")[0]) < 32:
+        tolerance = max(tolerance, _OF_NARROW_FLOATS)
+    factor, *sums = np.abs(_decoded(old_measures, "<f4") - _decoded(new_measures, "<f4"))
+    return bool(factor <= tolerance / 4 and max(sums) <= tolerance)
+
+
+def _encoded(array: np.ndarray) -> str:
+    return base64.b64encode(array.tobytes()).decode()
+
+
+def _decoded(text: str, dtype: str) -> np.ndarray:
+    return np.frombuffer(base64.b64decode(text), dtype)
+
+
+@functools.cache
+def _uniform() -> np.ndarray:
+    # Unlike a Generator's, this stream is the same in every NumPy. The length is a prime.
+    return np.random.RandomState(0).random_sample(32_749)
