@@ -5,7 +5,7 @@ processes with the same data divide that work.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -243,20 +243,31 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
     if None in shares:
         raise ReadingStopped
     sums = [np.array(row, float) for rows in of_processes for row in rows]
-    total = sum(np.array(share, float) for share in shares)
+    total = np.asarray(sum(np.array(share, float) for share in shares))
     if are_all_equal and not has_own_data:
-        sums = [np.asarray(total)] * len(sums)
+        sums = [total] * len(sums)
     elif equals and not share:
         total = sums[setup.rows(equals)[0]]
-    of_workers = [finished(setup, row) for row in sums]
     counts = np.array([row[-1] for row in sums]) if has_own_data else None
-    return Scores(by_name(of_workers), counts, mean and finished(setup, np.asarray(total)), timesheets)
+    scores = scores_of(setup, sums, None if mean is None else total)
+    return scores._replace(counts=counts, timesheets=timesheets)
 
 
-def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:
-    """Returns each score of several workers as an array, with NaN for the workers that lack it."""
-    names = dict.fromkeys(name for row in rows for name in row)
-    return {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
+def scores_of(setup: Setup, of_workers: Iterable[np.ndarray], of_mean: np.ndarray | None) -> Scores:
+    """Returns the scores of the workers and of their mean, given the `scoring.sums_of` each.
+
+    A worker that lacks a score gets NaN. Workers with equal sums share one call of a task's `finish`.
+    """
+    by_sums = dict[bytes, dict[str, float]]()
+    rows = []
+    for sums in of_workers:
+        key = sums.tobytes()
+        if key not in by_sums:
+            by_sums[key] = finished(setup, sums)
+        rows.append(by_sums[key])
+    names = dict.fromkeys(name for row in by_sums.values() for name in row)
+    by_metric = {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
+    return Scores(by_metric, of_mean=None if of_mean is None else finished(setup, of_mean))
 
 
 def finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:

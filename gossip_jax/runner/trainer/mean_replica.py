@@ -7,14 +7,14 @@ On the accelerators of one process, no replica leaves the devices. On CPUs, NumP
 it reads the same memory and compiles nothing. Several processes compare checksums.
 """
 
-import functools
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import Array
 from jaxtyping import PyTree
 
@@ -90,6 +90,28 @@ def _form(setup: Setup, progress: Progress, is_final: bool) -> MeanReplica | Non
     return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
 
 
+class Formed(NamedTuple):
+    """A mean replica that was formed within a program."""
+
+    model: Model
+    distance: Array  # the consensus distance
+    are_equal: Array  # bool: whether all workers have this very model
+
+
+def in_program(models: Model, averages_statistics: bool) -> Formed:
+    """Forms the mean of all workers' stacked models, which count equally, within a larger program."""
+    params, model_state = models
+    are_params_equal, are_states_equal = _are_equal(models)
+    are_equal = are_params_equal & are_states_equal
+    mean, distance = _mean_and_distance(params, weights=None, reuses_mean=False)
+    # The mean of equal values might be rounded.
+    mean = optax.tree.where(are_params_equal, _row(params, 0), mean)
+    mean_state = _row(model_state, 0)
+    if averages_statistics:
+        mean_state = optax.tree.where(are_equal, mean_state, metrics.mean_replica(model_state))
+    return Formed((mean, mean_state), jnp.where(are_params_equal, 0, distance), are_equal)
+
+
 def count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None:
     """Counts the bytes of a mean between hosts, given what it reads of one worker's state."""
     if setup.group.spans_hosts:
@@ -153,8 +175,8 @@ def _exact_mean(
 
 
 def _mean_and_distance(
-    stacked: list[Array], weights: Values | None, reuses_mean: bool
-) -> tuple[list[Array], Array]:
+    stacked: PyTree, weights: Values | None, reuses_mean: bool
+) -> tuple[PyTree, Array]:
     mean = jax.block_until_ready(metrics.mean_replica(stacked, weights))
     return mean, metrics.consensus_distance(stacked, mean if reuses_mean else None)
 
@@ -196,27 +218,32 @@ def _placed(setup: Setup, placement: gj.Placement, tree: PyTree) -> PyTree:
 def _common(setup: Setup, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
     """Returns the active workers' parameters if all are equal, and whether their model states are."""
     rows = setup.rows(active)
-    is_active = np.isin(np.arange(len(setup.workers)), rows)
-    compare = setup.program.jit(are_equal, static_argnums=2)
+    is_active = None
+    if len(rows) < len(setup.workers):
+        is_active = np.isin(np.arange(len(setup.workers)), rows)
+    compare = setup.program.jit(_are_equal, static_argnums=2)
     params, model_state = jax.device_get(compare(models, is_active, rows[0]))
     if not params:
         return None, False
     return _placed(setup, setup.program.local, row_of(setup, models[0], rows[0])), bool(model_state)
 
 
-def are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: int) -> list[Array]:
-    """Like `_equal_rows`, for each tree."""
+def _are_equal(models: Model, is_active: Array | None = None, first: int = 0) -> list[Array]:
+    """Returns whether the active rows of the parameters are finite and equal, and those of the state.
 
-    def by_row(leaf: Array) -> Array:
+    Args:
+      models: stacked models.
+      is_active: bool [W], or None if all rows count.
+      first: an active row.
+    """
+
+    def of_leaf(leaf: Array) -> Array:
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-            return jnp.zeros(len(leaf), bool)
-        return ((leaf == leaf[first][None]) & jnp.isfinite(leaf)).all(axis=range(1, leaf.ndim))
+            return jnp.bool(False)
+        matches = (leaf == leaf[first][None]) & jnp.isfinite(leaf)
+        return matches.all(axis=range(1, leaf.ndim)).all(where=is_active)
 
-    every = jnp.ones_like(is_active)
-    found = (
-        functools.reduce(jnp.logical_and, map(by_row, jax.tree.leaves(one)), every) for one in trees
-    )
-    return [(is_equal | ~is_active).all() for is_equal in found]
+    return [jnp.array([of_leaf(leaf) for leaf in jax.tree.leaves(tree)], bool).all() for tree in models]
 
 
 def _row(stacked: PyTree, row: int) -> PyTree:
@@ -250,9 +277,11 @@ def _equal_rows(setup: Setup, stacked: Any, rows: list[int]) -> list[np.ndarray]
     for leaf in (_on_host(setup, leaf) for leaf in jax.tree.leaves(stacked)):
         if not (rows and isinstance(leaf, np.ndarray)):
             return None
-        found.append(first := leaf[rows[0], ...])
-        if not (all(np.array_equal(first, leaf[row]) for row in rows[1:]) and np.isfinite(first).all()):
+        first = leaf[rows[0], ...]
+        others = rows[1 : len(leaf)]  # fewer, if the workers of a device share a row
+        if not (all(np.array_equal(first, leaf[row]) for row in others) and np.isfinite(first).all()):
             return None
+        found.append(first)
     return found
 
 
@@ -263,5 +292,5 @@ def _on_host(setup: Setup, leaf: Any) -> Any:
 
 
 def select(stacked: Any, rows: list[int]) -> Any:
-    """Returns some rows of stacked values."""
-    return jax.tree.map(lambda leaf: leaf if len(leaf) == len(rows) else leaf[np.array(rows)], stacked)
+    """Returns the rows of some workers. Workers that share rows are always selected together."""
+    return jax.tree.map(lambda leaf: leaf if len(leaf) <= len(rows) else leaf[np.array(rows)], stacked)

@@ -4,6 +4,7 @@ A group's runs share their compiled steps and their length. They may differ in t
 traced settings, their rounds and their shards. While they train, their states are stacked [W, S, ...].
 """
 
+import operator
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
@@ -14,7 +15,6 @@ from jax import Array, lax
 from jaxtyping import PyTree
 
 from gossip_jax._base import axis
-from gossip_jax._training import metrics
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.trainer import evaluation, mean_replica, plan
@@ -23,7 +23,7 @@ from gossip_jax.runner.trainer.devices.resident import Rows
 from gossip_jax.runner.trainer.evaluation import Evaluated
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.programs.scoring import Model, Scored
-from gossip_jax.runner.trainer.progress.state import MeanReplica, Progress, Scores
+from gossip_jax.runner.trainer.progress.state import MeanReplica, Progress
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
@@ -93,14 +93,12 @@ def _unstack(state: WorkerState, count: int) -> list[WorkerState]:
     return [_of_run(state, run) for run in range(count)]
 
 
-class _Found(NamedTuple):
-    """The evaluation of a group, with a leading axis for its runs."""
+class _Evaluation(NamedTuple):
+    """The evaluation of one run of a group, or with a leading axis, of all its runs."""
 
-    of_workers: Scored  # [S, W, batches]
-    of_mean: Scored  # [S, batches]
-    distance: Array
-    are_equal: Array  # bool: whether all workers have the same model
-    mean: Model
+    mean: mean_replica.Formed
+    of_workers: Scored
+    of_mean: Scored
 
 
 def evaluate(
@@ -110,29 +108,39 @@ def evaluate(
 
     That takes one launch. The result is None for each run if they must be evaluated one by one.
     """
-    setup, distinct = setups[0], [*{id(one): one for one in sets}.values()]
-    if len(runs) == 1 or any(one.isolated for one in runs) or (rows := _rows(setup, distinct)) is None:
+    first = setups[0]
+    distinct = {id(examples): examples for examples in sets}
+    rows = None
+    if len(runs) > 1 and all(map(_counts_all_workers_equally, setups, runs)):
+        rows = _rows(first, list(distinct.values()))
+    if rows is None:
         return [None] * len(runs)
-    size, program = data.number_of(sets[0]), setup.program
-    starts = np.array([size * [*map(id, distinct)].index(id(one)) for one in sets], np.int32)
+
+    program = first.program
+    size = data.number_of(sets[0])
+    start_of_set = {key: index * size for index, key in enumerate(distinct)}
+    starts = np.array([start_of_set[id(examples)] for examples in sets], np.int32)
     options = xla.compiler_options(program.placement.devices[0].platform)
     launch = program.jit(_evaluate, program.scorer, static_argnums=(4, 5), compiler_options=options)
-    models = stacked(setup, runs)
-    arguments = (models.params, models.model_state), rows, starts, program.frozen
-    found: _Found = launch(*arguments, size, setup.config.averages_statistics)
-    is_last = runs[0].epoch == setup.config.training.epochs  # only then is the mean replica kept
-    found = jax.device_get(found if is_last else found._replace(mean=(None, None)))
+    states = stacked(first, runs)
+    models = (states.params, states.model_state)
+    of_group = launch(models, rows, starts, program.frozen, size, first.config.averages_statistics)
+    if runs[0].epoch < first.config.training.epochs:  # only the final mean replica is kept
+        of_group = of_group._replace(mean=of_group.mean._replace(model=(None, None)))
+    of_group = jax.device_get(of_group)
 
-    def of_run(run: int, setup: Setup) -> Evaluated:
-        own: _Found = jax.tree.map(lambda leaf: leaf[run], found)
-        of_mean = program.scorer.sums_of_stacked(own.of_mean)
-        workers = (jax.tree.map(lambda x, row=row: x[row], own.of_workers) for row in setup.workers)
-        sums = [of_mean if own.are_equal else program.scorer.sums_of_stacked(one) for one in workers]
-        *scores, of_mean = (evaluation.finished(setup, one) for one in (*sums, of_mean))
-        scored = Scores(evaluation.by_name(scores), of_mean=of_mean)
-        return Evaluated(MeanReplica(*own.mean, float(own.distance)), scored)
+    evaluated = []
+    for run, setup in enumerate(setups):
+        mean, of_workers, of_mean = jax.tree.map(operator.itemgetter(run), of_group)
+        mean_sums = program.scorer.sums_in(of_mean)
+        worker_sums = mean_sums if mean.are_equal else program.scorer.sums_in(of_workers)
+        scores = evaluation.scores_of(setup, worker_sums, mean_sums[0])
+        evaluated.append(Evaluated(MeanReplica(*mean.model, float(mean.distance)), scores))
+    return evaluated
 
-    return [of_run(*pair) for pair in enumerate(setups)]
+
+def _counts_all_workers_equally(setup: Setup, progress: Progress) -> bool:
+    return not progress.isolated and setup.mean_weights(progress) is None
 
 
 def _rows(setup: Setup, sets: Sequence[PyTree]) -> Rows | None:
@@ -158,29 +166,13 @@ def _evaluate(
     frozen: PyTree,
     size: int,
     averages_statistics: bool,
-) -> _Found:
-    """Takes one run at a time, so that it needs no more memory for more runs."""
+) -> _Evaluation:
+    """Evaluates one run at a time, so that a group needs no more memory for it than a single run."""
 
-    def of_run(run: Array) -> _Found:
-        (params, state), start = _of_run(models, run), starts[run]
-        everyone = np.ones(scorer.workers.num_workers, bool)
-        same_params, same_state = mean_replica.are_equal((params, state), everyone, 0)
-        mean = _mean_unless(same_params, params)
-        mean_state = _mean_unless(same_params & same_state if averages_statistics else True, state)
-        distance = jnp.where(same_params, 0, metrics.consensus_distance(params))
-
-        def score(model: Model, mean: Model, rows: Rows, start: Array, frozen: PyTree) -> PyTree:
-            return [scorer.all_batches(one, rows, start, size, frozen) for one in (model, mean)]
-
-        of_all = scorer.workers.map(score, (0, None, None, None, None))
-        of_workers, of_mean = of_all((params, state), (mean, mean_state), rows, start, frozen)
-        of_mean = jax.tree.map(lambda leaf: leaf[0], of_mean)
-        return _Found(of_workers, of_mean, distance, same_params & same_state, (mean, mean_state))
+    def of_run(run: Array) -> _Evaluation:
+        own = _of_run(models, run)
+        mean = mean_replica.in_program(own, averages_statistics)
+        scored = scorer.in_program(own, mean.model, mean.are_equal, rows, starts[run], size, frozen)
+        return _Evaluation(mean, *scored)
 
     return lax.map(of_run, jnp.arange(len(starts)))
-
-
-def _mean_unless(takes_first: Array | bool, stacked: PyTree) -> PyTree:
-    """Returns the first worker's values or the mean. A mean of equal values might be rounded."""
-    pairs = jax.tree.map(lambda leaf: leaf[0], stacked), metrics.mean_replica(stacked)
-    return jax.tree.map(lambda first, mean: jnp.where(takes_first, first, mean), *pairs)

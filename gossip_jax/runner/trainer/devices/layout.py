@@ -105,7 +105,7 @@ def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool
         assert isinstance(leaf.sharding, NamedSharding)
         spec, shape = leaf.sharding.spec, leaf.shape
         if is_stacked:
-            shape = target.num_workers, *shape[1:]
+            shape = len(leaf) * target.num_workers // source.num_workers, *shape[1:]
             spec = PartitionSpec(target.mesh_axis, *spec[1:])  # JAX may drop an axis of one device
             if not leaf.size:  # JAX replicates empty results
                 return target.scatter(np.empty(shape, leaf.dtype))
@@ -113,6 +113,55 @@ def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool
         return jax.make_array_from_single_device_arrays(shape, NamedSharding(mesh, spec), shards)
 
     return jax.tree.map(moved, tree)
+
+
+def of_devices(placement: gj.Placement) -> gj.Placement:
+    """Returns the placement with a single worker on each of the same devices."""
+    return dataclasses.replace(placement, num_workers=len(placement.devices))
+
+
+def for_each_worker(rows: np.ndarray, num_workers: int) -> np.ndarray:
+    """Returns a row for each worker, also if the workers of a device share one. It may be a view."""
+    if len(rows) == num_workers:
+        return rows
+    if len(rows) == 1:
+        return np.broadcast_to(rows, (num_workers, *rows.shape[1:]))
+    return np.repeat(rows, num_workers // len(rows), axis=0)
+
+
+def over_devices(
+    placement: gj.Placement,
+    function: Callable[..., PyTree],
+    in_axes: Sequence[int | None],
+    donate_argnums: int | None = None,
+) -> Mapped:
+    """Compiles a function that runs once on each device, where `Placement.map` runs once a worker.
+
+    Args:
+      placement: where the workers are.
+      function: gets all of its device's rows of the stacked arguments, and returns rows.
+      in_axes: for each argument, 0 if it is stacked, and None if all devices share it.
+      donate_argnums: the argument whose buffers may be reused for the results.
+    """
+    mesh = placement.mesh
+    if mesh is None:
+        return jax.jit(function, donate_argnums=donate_argnums)
+    rows = PartitionSpec(placement.mesh_axis)
+    sharded = jax.shard_map(
+        function,
+        mesh=mesh,
+        axis_names={placement.mesh_axis},
+        in_specs=tuple(PartitionSpec() if in_axis is None else rows for in_axis in in_axes),
+        out_specs=rows,
+        check_vma=False,
+    )
+
+    def on_mesh(*arguments: PyTree) -> PyTree:
+        with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # overrides jax.set_mesh
+            return sharded(*arguments)
+
+    # Without `out_shardings`, JAX would replicate empty results.
+    return jax.jit(on_mesh, donate_argnums=donate_argnums, out_shardings=NamedSharding(mesh, rows))
 
 
 def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:

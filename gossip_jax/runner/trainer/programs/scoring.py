@@ -1,10 +1,12 @@
-"""Scores replicas batch by batch, with one compiled function for workers and their mean alike."""
+"""Scores replicas batch by batch: the workers of a run or of a group of runs, and their mean.
 
-import dataclasses
+One launch scores all replicas of a device. It takes them in turn, or small ones a few at a time.
+"""
+
 import functools
 import itertools
 import operator
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -16,15 +18,14 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax._base import axis
-from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer.devices import capacity, layout
 from gossip_jax.runner.trainer.devices.resident import Rows
+from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.tracing import rounding_bounds
 from gossip_jax.runner.trainer.tracing.traces import Cache, Traces, compiled_once
-from gossip_jax.runner.util import xla
 
 Model = tuple[PyTree, PyTree]
 """The parameters and the model's state."""
@@ -60,23 +61,28 @@ def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
 def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.ndarray:
     """Returns each `recorded` score's sum over all units, and then their number. Sums can be added.
 
-    Without `metrics`, the scores are sums already, and their entries are laid end to end. No batch at
-    all gives a single 0.
+    Without `metrics`, the scores are sums already, and their entries are laid end to end. If the
+    batches hold the scores of n replicas, the result has a row for each. No batch at all gives a
+    single 0.
     """
     total = np.zeros(1)
-    for scores, *sizes in batches:
-        units, examples = np.array(sizes, float)
+    for batch in batches:
+        units = np.asarray(batch.units, float)[..., None]
         if metrics is None:
-            sums = [np.asarray(leaf, float).ravel() for leaf in jax.tree.leaves(scores)]
-        elif units > 0:
-            sums = [
-                float(scores[one.name]) * (units / examples if one.is_mean else units)
-                for one in recorded(metrics, scores)
-            ]
-        else:  # the scores may be NaN
-            sums = [0.0] * len(scores)
-        total = total + np.hstack([*sums, units])
+            leaves = jax.tree.leaves(batch.scores)
+            sums = [np.asarray(leaf, float).reshape(*units.shape[:-1], -1) for leaf in leaves]
+        else:
+            sums = [_sum_over_units(metric, batch) for metric in recorded(metrics, batch.scores)]
+        total = total + np.concatenate([*sums, units], axis=-1)
     return total
+
+
+def _sum_over_units(metric: Metric, batch: Scored) -> np.ndarray:
+    """Returns a score's sum over the units of a batch, as a column."""
+    units = np.asarray(batch.units, float)
+    score = np.where(units > 0, np.asarray(batch.scores[metric.name], float), 0)  # it may be NaN
+    factor = units / np.maximum(batch.examples, 1) if metric.is_mean else units
+    return (score * factor)[..., None]
 
 
 def totals_of(sums: np.ndarray, like: PyTree) -> PyTree:
@@ -88,38 +94,13 @@ def totals_of(sums: np.ndarray, like: PyTree) -> PyTree:
     )
 
 
-def _over_batches(
-    learner: Learner, model: Model, rows: Rows, first: ArrayLike, total: int, is_chosen: Array | None
-) -> Scored:
-    """Scores the batches of `total` rows from the `first` on. One that is not chosen has no units."""
-
-    def of_batch(index: ArrayLike, length: int) -> Scored:
-        def scored() -> Scored:
-            batch = rows.slice(first + index * size, length)
-            return jax.tree.map(jnp.asarray, score_batch(learner, model, batch))
-
-        if is_chosen is None:
-            return scored()
-        zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
-        return lax.cond(is_chosen[index], scored, lambda: zeros)
-
-    size = min(learner.eval_batch_size or total, total)
-    full, rest = divmod(total, size)
-    found = lax.map(lambda index: of_batch(index, size), jnp.arange(full, dtype=jnp.int32))
-    if not rest:
-        return found
-    last = of_batch(full, rest)
-    return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
-
-
 class Scorer:
-    """Scores on this process's devices, each of which takes one replica and one batch at a time.
+    """Scores on this process's devices, each of which takes one batch at a time.
 
     A set of examples is either on the host, or the result of `place`.
 
     Attributes:
       metrics: those that the task lists.
-      workers: the placement of this process's workers.
     """
 
     def __init__(
@@ -130,22 +111,38 @@ class Scorer:
         model: Model,
         metrics: Sequence[Metric],
         cache: Cache,
+        shares_params: bool = False,
     ):
-        """`local` holds this process's workers and `frozen`. `model` has the shapes of a replica."""
-        self._traces, self._model, self._cache, learner = traces, model, cache, traces.learner
-        self._rows, self._frozen, self.metrics = local.workers_per_device, frozen, metrics
-        self._learner, self.workers = learner(frozen), local
-        self._devices = dataclasses.replace(local, num_workers=len(local.devices))
+        """Builds the functions. Each is compiled when it is first needed.
 
-        def score(model: Model, batch: PyTree, frozen: PyTree) -> Scored:
-            return score_batch(learner(frozen), model, batch)
+        Args:
+          local: the placement of this process's workers.
+          traces: those of the task.
+          frozen: the task's frozen parameters, placed by `local`.
+          model: the shapes of a replica.
+          metrics: those that the task lists.
+          cache: holds the compiled programs.
+          shares_params: whether the workers of a device have one row of parameters together.
+        """
+        self.metrics = metrics
+        self._traces = traces
+        self._model = model
+        self._cache = cache
+        self._frozen = frozen
+        self._learner = traces.learner(frozen)
+        self._workers = local
+        self._devices = layout.of_devices(local)
+        self._shares_params = shares_params
 
-        def score_chosen(model: Model, rows: Rows, is_chosen: Array, frozen: PyTree) -> Scored:
-            return _over_batches(learner(frozen), model, rows, 0, len(rows.leaves[0]), is_chosen)
+        def score(models: Model, batch: PyTree, frozen: PyTree) -> Scored:
+            return _of_replicas(traces, frozen, models, _first_row(batch))
 
-        self._is_vmapped = local.mesh is None
-        self._row_of_each_device = xla.Jits()(_row_of_each_device, static_argnums=2)
-        self._score, self._score_chosen = self._mapped(score, 2), self._mapped(score_chosen, 3)
+        def score_chosen(models: Model, rows: Rows, is_chosen: Array, frozen: PyTree) -> Scored:
+            rows = _first_row(rows)
+            return _of_batches(traces, frozen, models, rows, 0, len(rows.leaves[0]), is_chosen[0])
+
+        self._score = layout.over_devices(local, score, (0, 0, None))
+        self._score_chosen = layout.over_devices(local, score_chosen, (0, 0, 0, None))
         self._copy = self._devices.map(lambda model: model, in_axes=None)
 
     def place(self, examples: PyTree) -> Rows:
@@ -154,24 +151,49 @@ class Scorer:
 
     def of_workers(self, models: Model, examples: Rows | PyTree) -> np.ndarray:
         """Returns `sums_of` each of this process's workers, given their stacked models."""
-        if isinstance(examples, data.LazyExamples):  # each part is read once for all workers
+        if isinstance(examples, data.LazyExamples):  # each part is read once for all devices
             parts = examples.parts(self._batch_size(len(examples)))
-            return sum((self.of_workers(models, data.read(one)) for one in parts), np.zeros(1))
-        count, batches = self._devices.num_workers, range(len(self._sizes(examples)))
-        found = []
-        for row in range(self._rows):
-            chosen = models if self._rows == 1 else self._row_of_each_device(models, row, self._rows)
-            found.append(self._sums(chosen, examples, [[batch] * count for batch in batches]))
-        return np.stack(found, axis=1).reshape(count * self._rows, -1)
+            return sum((self.of_workers(models, data.read(part)) for part in parts), np.zeros(1))
+        batches = range(len(self._sizes(examples)))
+        groups = [[batch] * self._devices.num_workers for batch in batches]
+        return layout.for_each_worker(self._sums(models, examples, groups), self._workers.num_workers)
 
-    def all_batches(self, model: Model, rows: Rows, first: Array, total: int, frozen: PyTree) -> Scored:
-        """Within a program, scores each batch of `total` rows, from the `first` on."""
-        return _over_batches(self._traces.learner(frozen), model, rows, first, total, None)
+    def in_program(
+        self,
+        models: Model,
+        mean: Model,
+        are_equal: Array,
+        rows: Rows,
+        first: Array,
+        total: int,
+        frozen: PyTree,
+    ) -> tuple[Scored, Scored]:
+        """Scores the workers and their mean within a larger program. See `sums_in`.
 
-    def sums_of_stacked(self, batches: Scored) -> np.ndarray:
-        """Returns `sums_of` a result of `all_batches`, which is on the host."""
-        rows = map(operator.itemgetter, range(np.size(batches.units)))
-        return self._sums_of(jax.tree.map(row, batches) for row in rows)
+        Args:
+          models: the stacked models of the workers.
+          mean: their mean replica.
+          are_equal: whether all workers have the mean's model. They are then not scored themselves.
+          rows: examples that all devices share.
+          first: the row at which the set begins.
+          total: the number of its examples.
+          frozen: the task's frozen parameters.
+        """
+        num_batches = -(-total // self._batch_size(total))
+
+        def on_device(models: Model, shared: PyTree) -> tuple[Scored, Scored]:
+            mean, are_equal, rows, first, frozen = shared
+            is_chosen = jnp.full(num_batches, ~are_equal)
+            of_workers = _of_batches(self._traces, frozen, models, rows, first, total, is_chosen)
+            of_mean = _of_batches(self._traces, frozen, _as_row(mean), rows, first, total, None)
+            return of_workers, of_mean
+
+        mapped = layout.over_devices(self._workers, on_device, (0, None))
+        return mapped(models, (mean, are_equal, rows, first, frozen))
+
+    def sums_in(self, scored: Scored) -> np.ndarray:
+        """Returns `sums_of` each worker, given a result of `in_program` on the host."""
+        return layout.for_each_worker(self._sums_over_batches(scored), self._workers.num_workers)
 
     def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
         """Returns all scores, given `sums_of` a whole set and the shapes of a user's score."""
@@ -192,12 +214,12 @@ class Scorer:
 
     def of_each(self, model: Model, batches: Sequence[PyTree]) -> np.ndarray:
         """Returns `sums_of` one model on each of several batches, which the devices divide."""
-        copies, count, found = self._place(self._copies(model)), self._devices.num_workers, []
+        copies = self._place(self._copies(model))
+        sums = []
         for _, of_size in itertools.groupby(batches, data.number_of):
-            equal = [*of_size]
-            for start in range(0, len(equal), count):
-                found += self._scored(copies, equal[start : start + count])
-        return np.array([self._sums_of([one]) for one in found])
+            for group in itertools.batched(of_size, self._devices.num_workers, strict=False):
+                sums.extend(self._sums_of([self._scored(copies, group)]))
+        return np.array(sums)
 
     def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
         """Like `of_one` on a batch, with a bound on the rounding error in place of each score."""
@@ -218,6 +240,7 @@ class Scorer:
         return temporary + capacity.num_bytes(batch), data.number_of(batch)
 
     def _temporary_bytes(self, batch: PyTree) -> int:
+        """Compiles the programs for the mean and for the workers, and returns the larger figure."""
         count = self._devices.num_workers
 
         def zeros(leaf: jax.ShapeDtypeStruct) -> ArrayLike:
@@ -225,41 +248,57 @@ class Scorer:
                 return jnp.zeros((count, *leaf.shape), leaf.dtype)
             return np.broadcast_to(np.zeros((), leaf.dtype), (count, *leaf.shape))
 
-        # Placed like the arguments of `_sums`, which then finds the compiled program.
-        models = self._devices.scatter(jax.tree.map(zeros, self._model))
+        def of_all_workers(leaf: Array) -> jax.ShapeDtypeStruct:
+            shape = (self._workers.num_workers, *leaf.shape[1:])
+            return jax.ShapeDtypeStruct(shape, leaf.dtype, sharding=leaf.sharding)
+
+        # Placed like the arguments of `_scored`, which then finds the compiled programs.
+        params, model_state = self._devices.scatter(jax.tree.map(zeros, self._model))
         batches = self._place(jax.tree.map(lambda leaf: np.stack([leaf] * count), batch))
-        sizes = self._program(models, batches, batch).memory_analysis()
-        return 0 if sizes is None else sizes.temp_size_in_bytes
+        of_workers = (
+            params if self._shares_params else jax.tree.map(of_all_workers, params),
+            jax.tree.map(of_all_workers, model_state),
+        )
+        most = 0
+        for models in ((params, model_state), of_workers):
+            sizes = self._program(models, batches, batch).memory_analysis()
+            if sizes is not None:
+                most = max(most, sizes.temp_size_in_bytes)
+        return most
 
     def _sums(self, models: Model, examples: Rows | PyTree, groups: list[list[int]]) -> np.ndarray:
-        """Scores groups of at most one batch for each device, and returns the sums of each device."""
+        """Returns `sums_of` each row of stacked models, over groups of batches. See `_scored`."""
         count = self._devices.num_workers
-        models, found = self._place(models), [list[Scored]() for _ in range(count)]
+        models = self._place(models)
         if isinstance(examples, Rows):
             is_chosen = np.zeros((count, len(self._sizes(examples))), bool)
             for group in groups:
                 is_chosen[range(len(group)), group] = True
             scored = self._score_chosen(models, examples, self._place(is_chosen), self._frozen)
-            scored = jax.device_get(scored)
-            for device, batch in np.argwhere(is_chosen).tolist():
-                found[device].append(jax.tree.map(operator.itemgetter((device, batch)), scored))
-        else:
-            batches = batches_of(self._learner, examples)
-            for group in groups:
-                read = {batch: data.read(batches[batch]) for batch in dict.fromkeys(group)}
-                for device, one in enumerate(self._scored(models, [read[batch] for batch in group])):
-                    found[device].append(one)
-        return np.array(np.broadcast_arrays(*map(self._sums_of, found)))
+            return self._sums_over_batches(jax.device_get(scored))
+        batches = batches_of(self._learner, examples)
+        total = np.zeros((1, 1))
+        for group in groups:
+            read = {batch: data.read(batches[batch]) for batch in dict.fromkeys(group)}
+            sums = self._sums_of([self._scored(models, [read[batch] for batch in group])])
+            idle = count - len(group)
+            total = total + np.pad(sums, [(0, idle), (0, 0)])
+        return total
 
-    def _scored(self, models: Model, batches: list[PyTree]) -> list[Scored]:
-        """Scores at most one batch on each device. The batches have one size."""
+    def _scored(self, models: Model, batches: Sequence[PyTree]) -> Scored:
+        """Scores the replicas of the first devices on one batch each. The batches have one size."""
         count = self._devices.num_workers
-        stacked = self._place(
-            jax.tree.map(lambda *leaves: np.stack(leaves), *(batches * count)[:count])
-        )
+        dealt = itertools.islice(itertools.cycle(batches), count)  # all devices run the program
+        stacked = self._place(jax.tree.map(lambda *leaves: np.stack(leaves), *dealt))
         program = self._program(models, stacked, batches[0])
         scored = jax.device_get(program(models, stacked, self._frozen))
-        return [jax.tree.map(operator.itemgetter(device), scored) for device in range(len(batches))]
+        return jax.tree.map(lambda leaf: leaf[: len(leaf) * len(batches) // count], scored)
+
+    def _sums_over_batches(self, scored: Scored) -> np.ndarray:
+        """Returns `sums_of` each replica, given their scores [replicas, batches, ...]."""
+        batches = range(np.shape(scored.units)[1])
+        columns = (operator.itemgetter(np.s_[:, batch]) for batch in batches)
+        return self._sums_of(jax.tree.map(column, scored) for column in columns)
 
     def _sums_of(self, batches: Iterable[Scored]) -> np.ndarray:
         return sums_of(None if self._learner.finish else self.metrics, batches)
@@ -277,19 +316,8 @@ class Scorer:
         scores = self._traces("score", self._frozen, *self._model, batch)
         return scores.code, self._traces("count", self._frozen, batch).code
 
-    def _mapped(self, function: Callable[..., Scored], num_stacked: int) -> Mapped:
-        """Runs a function on each device. Its last argument is the frozen parameters."""
-
-        def unbatched(*arguments: PyTree) -> Scored:
-            found = function(*jax.tree.map(lambda leaf: leaf[0], arguments[:-1]), arguments[-1])
-            return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], found)
-
-        if self._is_vmapped:  # `jax.vmap` would run both branches of conditionals
-            return jax.jit(unbatched)
-        return self._devices.map(function, (*[0] * num_stacked, None))
-
     def _place(self, stacked: PyTree) -> PyTree:
-        return stacked if self._is_vmapped else self._devices.scatter(stacked)
+        return stacked if self._devices.mesh is None else self._devices.scatter(stacked)
 
     def _broadcast(self, leaf: Array) -> ArrayLike:
         is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)  # which NumPy cannot hold
@@ -305,7 +333,66 @@ class Scorer:
         return [min(size, total - start) for start in range(0, total, size)]
 
 
-def _row_of_each_device(stacked: PyTree, row: int, rows: int) -> PyTree:
-    return jax.tree.map(
-        lambda leaf: leaf.reshape(len(leaf) // rows, rows, *leaf.shape[1:])[:, row], stacked
-    )
+def _of_replicas(traces: Traces, frozen: PyTree, models: Model, batch: PyTree) -> Scored:
+    """Scores each row of a device's models on a batch. An array with one row serves all of them."""
+    learner = traces.learner(frozen)
+
+    def of_row(row: ArrayLike) -> Scored:
+        model = jax.tree.map(lambda leaf: leaf[row] if len(leaf) > 1 else leaf[0], models)
+        return jax.tree.map(jnp.asarray, score_batch(learner, model, batch))
+
+    count = max((len(leaf) for leaf in jax.tree.leaves(models)), default=1)
+    if count == 1:
+        return _as_row(of_row(0))
+    at_once = _replicas_at_once(traces, frozen, _first_row(models), batch, count)
+    return lax.map(of_row, jnp.arange(count), batch_size=at_once if at_once > 1 else None)
+
+
+def _replicas_at_once(traces: Traces, frozen: PyTree, model: Model, batch: PyTree, count: int) -> int:
+    """Returns how many of `count` replicas it takes to fill a device. One fills a CPU's cache."""
+    if axis.is_on_cpu():
+        return 1
+    score = traces("score", frozen, *model, batch).jaxpr
+    most = workload.of(score, capacity.num_bytes(model)).workers_at_once
+    # A remainder would be compiled separately.
+    return max((size for size in range(1, most + 1) if count % size == 0), default=1)
+
+
+def _of_batches(
+    traces: Traces,
+    frozen: PyTree,
+    models: Model,
+    rows: Rows,
+    first: ArrayLike,
+    total: int,
+    is_chosen: Array | None,
+) -> Scored:
+    """Scores a device's models on `total` rows from the `first` on: [replicas, batches, ...].
+
+    A batch that is not chosen has no units.
+    """
+    size = min(traces.learner(frozen).eval_batch_size or total, total)
+
+    def of_batch(index: ArrayLike, length: int) -> Scored:
+        def scored() -> Scored:
+            return _of_replicas(traces, frozen, models, rows.slice(first + index * size, length))
+
+        if is_chosen is None:
+            return scored()
+        zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
+        return lax.cond(is_chosen[index], scored, lambda: zeros)
+
+    full, rest = divmod(total, size)
+    scored = lax.map(lambda index: of_batch(index, size), jnp.arange(full, dtype=jnp.int32))
+    if rest:
+        last = _as_row(of_batch(full, rest))
+        scored = jax.tree.map(lambda *parts: jnp.concatenate(parts), scored, last)
+    return jax.tree.map(lambda leaf: leaf.swapaxes(0, 1), scored)
+
+
+def _first_row(stacked: PyTree) -> PyTree:
+    return jax.tree.map(lambda leaf: leaf[0], stacked)
+
+
+def _as_row(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda leaf: leaf[None], tree)

@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array, lax
-from jax.sharding import NamedSharding, PartitionSpec
 from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.steps.compiled import Split
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
 from gossip_jax.runner.trainer.update.accumulation import Gradient
@@ -149,14 +149,9 @@ class ByRow(InPlace):
         donated: int | None = None,
     ) -> jax.stages.Compiled:
         """Compiles a function that gets all of a device's rows of the stacked arguments."""
-        jitted = jax.jit(function, donate_argnums=donated)
-        if (mesh := self._placement.mesh) is not None:
-            rows = PartitionSpec(self._placement.mesh_axis)
-            specs = (rows,) * len(stacked) + (PartitionSpec(),) * len(shared)
-            mapped = jax.shard_map(function, mesh=mesh, in_specs=specs, out_specs=rows, check_vma=False)
-            # JAX would replicate empty results.
-            jitted = jax.jit(mapped, donate_argnums=donated, out_shardings=NamedSharding(mesh, rows))
-        return self._add(name, jitted, *stacked, *shared)
+        in_axes = [0] * len(stacked) + [None] * len(shared)
+        mapped = layout.over_devices(self._placement, function, in_axes, donated)
+        return self._add(name, mapped, *stacked, *shared)
 
     @override
     def _gradient(self, state: WorkerState, inputs: Inputs, index: Array) -> Gradient:

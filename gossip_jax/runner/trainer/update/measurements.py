@@ -15,8 +15,11 @@ from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import checks
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.update.optimizer import nodes_of
 from gossip_jax.runner.util import xla
+
+_CHECKED_BYTES = 2**20  # that NumPy checks at once
 
 
 @jax.tree_util.register_static
@@ -39,12 +42,8 @@ def infinities(state: WorkerState) -> WorkerState:
 
 def is_healthy(state: WorkerState, infinite: Infinite) -> Array:
     """Returns whether a worker's state has no NaN, and infinities only where they belong."""
-    found = [
-        ~jnp.isnan(leaf).any() if name in infinite else jnp.isfinite(leaf).all()
-        for name, leaf in _leaves(state)
-        if _is_float(leaf)
-    ]
-    return jnp.stack(found).all()
+    floats = ((name, leaf) for name, leaf in _leaves(state) if _is_float(leaf))
+    return jnp.stack([_is_sound(leaf, name in infinite) for name, leaf in floats]).all()
 
 
 def healthy_workers(
@@ -52,19 +51,34 @@ def healthy_workers(
 ) -> np.ndarray:
     """Returns `is_healthy` for each of this process's workers."""
     if not axis.is_on_cpu():
-        return np.asarray(on_own_mesh(jit(_are_healthy))(stacked, infinite))
-    found = np.ones(local.num_workers, bool)  # NumPy reads the same memory, and compiles nothing
-    for name, leaf in _leaves(stacked):
-        if _is_float(leaf):
-            rows = local.gather(leaf)
-            found &= [
-                not np.isnan(row).any() if name in infinite else np.isfinite(row).all() for row in rows
-            ]
-    return found
+        by_leaf = jax.device_get(on_own_mesh(jit(_healthy_rows))(stacked, infinite))
+    else:  # NumPy reads the same memory, and compiles nothing
+        floats = ((name, leaf) for name, leaf in _leaves(stacked) if _is_float(leaf))
+        by_leaf = [_healthy_on_host(local.gather(leaf), name in infinite) for name, leaf in floats]
+    return np.all([layout.for_each_worker(rows, local.num_workers) for rows in by_leaf], axis=0)
 
 
-def _are_healthy(stacked: WorkerState, infinite: Infinite) -> Array:
-    return jax.vmap(is_healthy, (0, None))(stacked, infinite)
+def _healthy_rows(stacked: WorkerState, infinite: Infinite) -> list[Array]:
+    """Returns for each floating-point array whether each of its rows is healthy."""
+    floats = ((name, leaf) for name, leaf in _leaves(stacked) if _is_float(leaf))
+    return [
+        jax.vmap(functools.partial(_is_sound, may_be_infinite=name in infinite))(leaf)
+        for name, leaf in floats
+    ]
+
+
+def _is_sound(array: Array, may_be_infinite: bool) -> Array:
+    return ~jnp.isnan(array).any() if may_be_infinite else jnp.isfinite(array).all()
+
+
+def _healthy_on_host(rows: np.ndarray, may_be_infinite: bool) -> np.ndarray:
+    """Returns whether each row is healthy. It checks a few rows at a time, to need little memory."""
+    num_parts = min(len(rows), 1 + rows.nbytes // _CHECKED_BYTES)
+    verdicts = []
+    for part in np.array_split(rows.reshape(len(rows), -1), num_parts):
+        entries = ~np.isnan(part) if may_be_infinite else np.isfinite(part)
+        verdicts.append(entries.all(axis=1))
+    return np.concatenate(verdicts)
 
 
 def _is_float(leaf: Array) -> bool:

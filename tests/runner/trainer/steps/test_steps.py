@@ -239,7 +239,7 @@ def test_equal_replicas_and_equal_sets_are_scored_once(period, backend, passes, 
     setup = setup._replace(validation=setup.test)
     progress, _ = trained(setup)
     result = evaluation.result(setup, progress)
-    assert sum(one.examples for one in scored) == passes * len(setup.test)
+    assert sum(np.sum(one.examples) for one in scored) == passes * len(setup.test)
     expected = jax.vmap(TASK.score, (0, None))(progress.state.params, setup.test)["loss"]
     assert result.scores["worker_loss"] == pytest.approx(expected.tolist(), rel=1e-5)
 
