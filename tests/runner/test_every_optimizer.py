@@ -98,6 +98,7 @@ REFUSED_FOR_SEVERAL_WORKERS = {
     "backtracking": "runs a line search",
     "sophia": "needs further all-reduces, whose bytes cannot be counted",
 }
+COUNT_MORE_SLOWLY = ("MultiSteps", "sam")  # they get the rate of the run's step
 WITHOUT_SCHEDULE = ("optimistic_adam", "sm3")  # a plain loop injects its value
 
 # Each optimizer runs in both dtypes and with both numbers of workers. One of each kind that the trainer
@@ -116,13 +117,13 @@ def by_optax(name, params):
     factory = OPTIMIZERS[name]
     if name in WITHOUT_SCHEDULE:
         factory = optax.inject_hyperparams(lambda rate: OPTIMIZERS[name](rate), hyperparam_dtype=float)
-    optimizer = factory(SCHEDULE)
 
     def objective(params):
         return loss(params, X)
 
     @jax.jit
-    def step(params, state):
+    def step(params, state, steps_done):
+        optimizer = factory((lambda _: SCHEDULE(steps_done)) if name in COUNT_MORE_SLOWLY else SCHEDULE)
         value, grads = jax.value_and_grad(objective)(params)
         grads, extra = getattr(grads, "fast", grads), {}
         if name in ("polyak_sgd", "momo", "momo_adam", "reduce_on_plateau"):
@@ -136,9 +137,9 @@ def by_optax(name, params):
         updates, state = optimizer.update(grads, state, params, **extra)
         return optax.apply_updates(params, updates), state
 
-    state = optimizer.init(params)
-    for _ in range(STEPS):
-        params, state = step(params, state)
+    state = factory(SCHEDULE).init(params)
+    for steps_done in range(STEPS):
+        params, state = step(params, state, steps_done)
     return contrib.schedule_free_eval_params(state, params) if "schedule_free" in name else params
 
 

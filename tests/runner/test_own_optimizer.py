@@ -190,11 +190,11 @@ WARM_UP = [min(step / 4, 1) for step in range(1, STEPS + 1)]
     [
         (optax.inject_hyperparams(optax.sgd), {}, WARM_UP),
         (lambda rate: optax.scale(-rate), {}, WARM_UP),
-        (lambda rate: optax.MultiSteps(optax.sgd(rate), 4), {}, WARM_UP[:2]),
+        (lambda rate: optax.MultiSteps(optax.sgd(rate), 4), {}, WARM_UP[3::4]),
         (optax.inject_hyperparams(optax.sgd), {"pace": (2, 1, 1, 1)}, WARM_UP[1::2]),
         (optax.inject_hyperparams(optax.sgd), {"plain_task": False}, WARM_UP[:1] * STEPS),
     ],
-    ids=["schedule", "only a number", "its own count", "skipped steps", "stored run"],
+    ids=["schedule", "only a number", "a slower count", "skipped steps", "stored run"],
 )
 def test_a_schedule_reaches_the_optimizer(optimizer, settings, rates):
     task = dataclasses.replace(SLOPE, optimizer=optimizer)

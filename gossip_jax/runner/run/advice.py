@@ -31,6 +31,7 @@ def warnings(setup: Setup) -> list[str]:
         _disconnected,
         _period_too_long,
         _warmup_too_long,
+        _milestones_after_the_end,
         _outer_momentum_overshoots,
         _weight_drains,
         _mixes_too_rarely,
@@ -101,6 +102,22 @@ def _warmup_too_long(setup: Setup) -> str | None:
     return (
         f"the warm-up of {warmup} steps exceeds the run's {steps}, so the learning rate reaches only "
         f"{steps / warmup:.2g} of its peak: give a shorter {flag('warmup')}"
+    )
+
+
+def _milestones_after_the_end(setup: Setup) -> str | None:
+    config = setup.config
+    steps = setup.batches.num_steps
+    named = []
+    for name in ("halve_after", "tenth_after"):
+        late = [epoch for epoch in config[name] if epoch * setup.updates_per_epoch >= steps]
+        if late and name not in config.unused:
+            named.append(f"{flag(name)} {' '.join(map(str, late))}")
+    if not named:
+        return None
+    return (
+        f"the run ends before these milestones lower the learning rate: {' and '.join(named)}. They "
+        f"count epochs of {setup.updates_per_epoch} steps, and the run has {steps} steps"
     )
 
 

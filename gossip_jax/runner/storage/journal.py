@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 
 from gossip_jax.runner.config import names_that_may_change, portable
-from gossip_jax.runner.storage import changes, leaves, parts, records
+from gossip_jax.runner.storage import changes, corrections, leaves, parts, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations.checkpoints import upgrade_progress
@@ -29,6 +29,7 @@ from gossip_jax.runner.trainer.progress.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import numerics
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic
 
@@ -294,6 +295,11 @@ class Journal:
         if every := setup.config.output.keep_every:
             entry["keep_every"] = every
         entry["identity"] = self._identities()
+        corrected = corrections.since(self.provenance, setup.program.step)
+        for sentence in corrected:
+            log.warning(f"an earlier release began this run, and {sentence}; the run records that")
+        if corrected:
+            entry["corrected"] = corrected
         if accepted:
             entry["accepted_changes"] = accepted
         if (task := setup.config.data.task) and (source := digest_of(task, setup.config.data.task_dir)):

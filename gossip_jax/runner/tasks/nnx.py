@@ -5,6 +5,7 @@ its key, so they differ between workers, steps and micro-batches, and a checkpoi
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import draws
+from gossip_jax.runner.tasks import arguments, draws
 from gossip_jax.runner.util import keywords, retracing
 
 _MODES = ("deterministic", "use_running_average")  # the attributes that `Module.eval` sets
@@ -161,21 +162,39 @@ def parts(
         }
         return result, _read(model, shapes().state, kept)
 
-    def train(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
-        result, state = run(loss, params, batch, state, frozen, key, trains=True)
+    def loss_at(step: Array | None, model: PyTree, batch: PyTree, key: Array) -> PyTree:
+        with arguments.naming_unknown(loss, "loss", ("key", "step")):
+            return keywords.call(loss, model, batch, key=key, **arguments.of_loss(loss, step))
+
+    def train(
+        params: PyTree,
+        batch: PyTree,
+        state: PyTree,
+        frozen: PyTree,
+        key: Array,
+        step: Array | None = None,
+    ) -> Any:
+        result, state = run(
+            functools.partial(loss_at, step), params, batch, state, frozen, key, trains=True
+        )
         value, *further = result if isinstance(result, tuple) else (result,)
         return value, state, *further
 
     def evaluate(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
-        result, state = run(loss, params, batch, state, frozen, key, trains=False)
+        result, state = run(
+            functools.partial(loss_at, None), params, batch, state, frozen, key, trains=False
+        )
         value, values = result if isinstance(result, tuple) else (result, {})
         return value, state, values
 
     def score(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree) -> Any:
-        def without_key(model: Any, batch: PyTree) -> Any:
-            return given["score"](model, batch)
+        def of_model(model: PyTree, batch: PyTree, key: Array) -> PyTree:
+            function = given["score"]
+            offered = {"key": key} if arguments.needs_key(function) else {}
+            with arguments.naming_unknown(function, "score", ("key",)):
+                return function(model, batch, **offered)
 
-        return run(without_key, params, batch, state, frozen, jax.random.key(0), trains=False)[0]
+        return run(of_model, params, batch, state, frozen, jax.random.key(0), trains=False)[0]
 
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
@@ -185,6 +204,8 @@ def parts(
         given["export"](evaluated(params, state, frozen), folder)
 
     made: dict[str, Any] = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
+    if not arguments.takes_step(loss):
+        made["loss"] = functools.partial(train, step=None)
     if own["score"] in (None, loss):
         if given.get("finish") is not None:
             raise ValueError(

@@ -44,6 +44,14 @@ class Learner(NamedTuple):
     """Replaces `gradient`"""
     finish: Callable[[PyTree], Mapping[str, float]] | None = None
     """The total of all results of `score`, which are then sums -> each metric; called on the host"""
+    loss_at: Callable[[Array], Callable[..., tuple[Array, PyTree]]] | None = None
+    """steps done -> the `loss` of that step; None if the loss does not take the step"""
+
+    def at(self, steps_done: Array | None) -> Learner:
+        """Returns the functions of the step that follows so many."""
+        if self.loss_at is None or steps_done is None:
+            return self
+        return self._replace(loss=self.loss_at(steps_done))
 
     def gradient(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: Array

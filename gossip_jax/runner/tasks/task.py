@@ -43,6 +43,10 @@ class Task:
     keyword arguments that its signature names, unless `functools.partial` has bound them:
 
     - `key` (`loss`, `sample`): a random key that differs between workers and steps;
+    - `key` (`score`): a random key that is the same for every worker, batch and validation. A default
+      of this argument stays;
+    - `step` (`loss`): the number of steps that the run has done, an int32 that counts from 0 as in an
+      optax schedule. A default that is a float other than 0, such as a step size, stays;
     - `frozen`: the frozen parameters;
     - `state`: the model's state, such as batch statistics. All-reduce averages the part that training
       reads. If `loss` names it, `init` returns `(params, state)` and `loss` returns
@@ -140,7 +144,7 @@ class Task:
 
         Args:
           make_model: `nnx.Rngs -> nnx.Module`.
-          loss: `(model, batch) -> scalar`. It may also name `key`.
+          loss: `(model, batch) -> scalar`. It may also name `key` and `step`.
           data: as for `Task`.
           wrt: an NNX filter of the variables to train. Any other `nnx.Param` is frozen. Default:
             `nnx.Param`.

@@ -1,5 +1,6 @@
 """Traces a user's task and the protocol before anything is written, for their errors and needs."""
 
+import contextlib
 from typing import NamedTuple
 
 import jax
@@ -12,9 +13,9 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved, own
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks import arguments, data
 from gossip_jax.runner.tasks.custom import OWN
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.loading import UserCodeError, user_code
 from gossip_jax.runner.tasks.nnx import LossAsScore
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.programs import scoring
@@ -23,6 +24,7 @@ from gossip_jax.runner.trainer.tracing import worker_keys
 from gossip_jax.runner.trainer.tracing.loss_analysis import Effects, TracedLoss
 from gossip_jax.runner.trainer.tracing.traces import Trace, signature
 from gossip_jax.runner.trainer.update import optimizer
+from gossip_jax.runner.trainer.update.accumulation import OnceAStep
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
@@ -40,6 +42,7 @@ class Findings(NamedTuple):
     streams: frozenset[str]  # the paths in the model's state of the keys from which the loss draws
     shared: tuple[int, ...]  # see `Step`
     warnings: tuple[str, ...]
+    once_a_step: OnceAStep
 
 
 def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
@@ -68,8 +71,10 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     if learner.finish is not None:  # for its errors
         learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums))
     first = len(jax.tree.leaves((program.frozen, model[0])))
-    traced, listed = TracedLoss(gradient, first), {metric.name for metric in task.metrics}
+    traced = _traced_loss(program, gradient)
+    listed = {metric.name for metric in task.metrics}
     streams = traced.effects(()).streams if worker_keys.paths_of_keys(model[1]) else frozenset[str]()
+    once_a_step = _once_a_step(config, program, traced, batch, streams)
     shared = traced.drifting(streams) if _shares_state(config, program) else ()
     if shared and config.communication.share_statistics is None:
         path = jax.tree_util.keystr(jax.tree.leaves_with_path(model[1])[shared[0]][0])
@@ -82,9 +87,15 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     warnings = list[str]()
     if is_loss_default_score(task):
         if isinstance(task.score, LossAsScore):
-            arguments = program.frozen, *model, next(iter(by_shape.values())), keys.run_key(0)
-            traced = TracedLoss(_in_evaluation_mode(task.score, *arguments), first)
+            inputs = program.frozen, *model, next(iter(by_shape.values())), keys.run_key(0)
+            traced = TracedLoss(_in_evaluation_mode(task.score, *inputs), first)
         warnings += _as_score(config, traced.effects(listed))
+        if arguments.takes_step(task.loss):
+            warnings.append(
+                f"the task has no score, so its loss is scored, always with the same step: that "
+                f"argument's default, or else {arguments.SCORED_STEP}, by when any annealing has "
+                f"ended. Give it score=, or score=loss if that is the right score"
+            )
     if config.optimization.optimizer == OWN and (task.stacked or task.outputs_first):
         warnings.append(
             "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
@@ -92,8 +103,63 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
         )
     names = tuple(sorted(values))
     return Findings(
-        model[0], loss, values=names, sums=sums, streams=streams, shared=shared, warnings=(*warnings,)
+        model[0],
+        loss,
+        values=names,
+        sums=sums,
+        streams=streams,
+        shared=shared,
+        warnings=tuple(warnings),
+        once_a_step=once_a_step,
     )
+
+
+def _traced_loss(program: Program, gradient: Trace) -> TracedLoss:
+    params, _ = program.initial_model.result
+    takes_step = program.learner(program.frozen).loss_at is not None
+    return TracedLoss(gradient, takes_step + len(jax.tree.leaves((program.frozen, params))))
+
+
+def _once_a_step(
+    config: Resolved, program: Program, traced: TracedLoss, batch: PyTree, streams: frozenset[str]
+) -> OnceAStep:
+    """Returns the model state that advances once a step, however many micro-batches that has.
+
+    Raises:
+      ValueError: training reads state that micro-batches cannot advance as the whole batch does.
+    """
+    model = program.initial_model.result
+    paths = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model[1])]
+    if config.training.accumulate == 1 or not paths:
+        return OnceAStep()
+    sources = traced.sources()
+    of_batch = sources.downstream(sources.reads_batch)
+    others = sources.of_leaf.keys() - of_batch
+    if others:
+        # A count of examples reads only the batch's shape, which shows in the code for another size.
+        with contextlib.suppress(UserCodeError):  # the loss may take only the size of a micro-batch
+            shapes = data.batch_shapes(batch, data.number_of(batch))
+            whole = _traced_loss(program, program.trace("gradient", *model, shapes, keys.run_key(0)))
+            of_size = {
+                index for index in others if whole.code_of_leaf(index) != traced.code_of_leaf(index)
+            }
+            of_batch = sources.downstream(of_batch | of_size)
+    read = sources.upstream(sources.of_training)
+    if read & of_batch:
+        raise ValueError(
+            f"{flag('accumulate', config.training.accumulate)} would train another model: the task's "
+            f"loss reads state{paths[min(read & of_batch)]}, which depends on the batch, and would "
+            f"advance with each micro-batch. Give {flag('accumulate', 1)}, and a smaller "
+            f"{flag('batch_size')} if memory is short. To follow the run's progress, a loss can take "
+            f"the argument step"
+        )
+    # What serves only the statistics of batches, such as their count, must advance with them.
+    with_each_batch = sources.upstream(of_batch) - read
+    leaves = sources.of_leaf.keys() - with_each_batch
+    if not leaves:
+        return OnceAStep()
+    drawn_from = {index for index, path in enumerate(paths) if path in streams} - with_each_batch
+    return OnceAStep(leaves=tuple(sorted(leaves | drawn_from)), keys=tuple(sorted(drawn_from)))
 
 
 def is_loss_default_score(task: Task) -> bool:
@@ -130,14 +196,14 @@ def _shares_state(config: Resolved, program: Program) -> bool:
     return is_wanted and program.step.averages_until > 0 and config.training.workers > 1
 
 
-def _in_evaluation_mode(score: LossAsScore, *arguments: PyTree) -> Trace:
+def _in_evaluation_mode(score: LossAsScore, *inputs: PyTree) -> Trace:
     """Traces the loss of an NNX model as it is scored, in the form that `TracedLoss` takes."""
 
     def loss(frozen: PyTree, params: PyTree, state: PyTree, batch: PyTree, key: Array) -> PyTree:
         value, state, values = score.loss(params, batch, state, frozen, key)
         return (value, (state, values)), None
 
-    return Trace(loss, *arguments)
+    return Trace(loss, *inputs)
 
 
 def _as_score(config: Resolved, effects: Effects) -> list[str]:

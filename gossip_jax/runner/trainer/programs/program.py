@@ -36,6 +36,7 @@ from gossip_jax.runner.trainer.tracing.traces import (
     signature,
 )
 from gossip_jax.runner.trainer.update import measurements
+from gossip_jax.runner.trainer.update.accumulation import OnceAStep
 from gossip_jax.runner.trainer.update.optimizer import GRADIENTS_ONLY, Usage, as_arguments, placeholders
 from gossip_jax.runner.trainer.update.step import FROZEN, Step
 from gossip_jax.runner.util import retracing, xla
@@ -60,12 +61,13 @@ class Programs:
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
+        once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
     ) -> Program:
         """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
         # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
         # A program built without that code would be cached for later calls under the wrong key.
         compiled, without_code = config.compiled(), usage._replace(code=bool(usage.code))
-        key = compiled, updates_per_epoch, without_code, values, shared
+        key = compiled, updates_per_epoch, without_code, values, shared, once_a_step
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -85,6 +87,7 @@ class Programs:
                 usage=usage,
                 values=values,
                 shared=shared,
+                once_a_step=once_a_step,
                 is_reusable=config.output.cache,
             )
         return self._programs[key]
@@ -119,6 +122,7 @@ class Program:
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
+        once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
         is_reusable: bool = False,
     ):
         """Builds the functions.
@@ -134,6 +138,7 @@ class Program:
           usage: what the task's optimizer needs beside gradients.
           values: the names of the further values that the loss returns.
           shared: the leaves of the model state that are averaged with the gradients.
+          once_a_step: the leaves of the model state that micro-batches do not advance.
           is_reusable: whether later runs of this process may use what is compiled here.
         """
         self._config, self.is_uniform = compiled, is_uniform
@@ -147,15 +152,25 @@ class Program:
         self.traces, self.learner = traces, traces.learner
         self.cache = make_cache(placement, for_process=is_reusable and traces.is_portable)
 
-        def learner(frozen: PyTree) -> Learner:  # a method's cycle would keep arrays alive
-            return layout.data_parallel(placement, traces.learner(frozen))
+        # A method's cycle would keep arrays alive.
+        def learner(frozen: PyTree, step: Array | int = 1) -> Learner:
+            return layout.data_parallel(placement, traces.learner(frozen, step))
 
-        self.step = Step(compiled, learner, updates_per_epoch, usage, values=values, shared=shared)
+        self.step = Step(
+            compiled,
+            learner,
+            updates_per_epoch,
+            usage,
+            values=values,
+            shared=shared,
+            once_a_step=once_a_step,
+        )
         # A user's protocol has no complete trace, so its programs are never reused. The cache key
         # leaves out the task object, which would keep its data alive.
         is_own = own.is_own(compiled.communication.protocol) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
-        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, usage, values, shared)
+        of_task = usage, values, shared, once_a_step
+        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, *of_task)
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None

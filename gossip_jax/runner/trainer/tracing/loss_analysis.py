@@ -1,6 +1,6 @@
 """Finds from the trace of a loss whether it is random, and how it uses the model's state."""
 
-from collections.abc import Container
+from collections.abc import Container, Hashable, Set
 from typing import NamedTuple
 
 import jax
@@ -32,11 +32,36 @@ class Effects(NamedTuple):
     streams: frozenset[str]
 
 
+class Sources(NamedTuple):
+    """From what a loss computes its results. The leaves of the model's state go by their indices.
+
+    Attributes:
+      of_leaf: for each leaf that changes, the leaves from which its new value is computed.
+      reads_batch: the leaves whose new value is also computed from the batch.
+      of_training: the leaves from which the loss and its gradient are computed.
+    """
+
+    of_leaf: dict[int, set[int]]
+    reads_batch: set[int]
+    of_training: set[int]
+
+    def upstream(self, leaves: Set[int]) -> set[int]:
+        """Returns these leaves, and all that affect them in any number of steps."""
+        more = set(leaves).union(*(self.of_leaf.get(index, ()) for index in leaves))
+        return more if more == leaves else self.upstream(more)
+
+    def downstream(self, leaves: Set[int]) -> set[int]:
+        """Returns these leaves, and all that they affect in any number of steps."""
+        more = set(leaves) | {index for index, read in self.of_leaf.items() if read & leaves}
+        return more if more == leaves else self.downstream(more)
+
+
 class TracedLoss:
     """Examines the trace of a loss.
 
     Args:
       trace: takes (frozen, params, state, batch, key), and returns ((loss, (state, values)), grads).
+        The step may come before those arguments.
       first: the index of the state's first leaf among the leaves of the arguments.
     """
 
@@ -86,13 +111,34 @@ class TracedLoss:
         reached = _indices(self._part(loss=True, grads=True)[1])
         while pending := (reached & self._changed) - keys - sources.keys():
             for index in pending:
-                state = self._structure.unflatten(other == index for other in range(count))
-                sources[index] = _indices(self._part(state=state)[1])
+                sources[index] = _indices(self._part(state=self._only(index))[1])
                 reached |= sources[index]
         differing = keys | {index for index in reached if index >= count}
         while more := {index for index in sources.keys() - differing if sources[index] & differing}:
             differing |= more
         return (*sorted(differing & sources.keys()),)
+
+    def sources(self) -> Sources:
+        """Returns from what each leaf of the state that the loss changes is computed."""
+        count = len(self._leaves)
+        of_leaf = dict[int, set[int]]()
+        reads_batch = set[int]()
+        for index in self._changed:
+            _, is_read = self._part(state=self._only(index))
+            of_leaf[index] = _indices(is_read[:count])
+            if any(is_read[count:-1]):
+                reads_batch.add(index)
+        _, is_read = self._part(loss=True, grads=True)
+        return Sources(of_leaf, reads_batch, _indices(is_read[:count]))
+
+    def code_of_leaf(self, index: int) -> Hashable:
+        """Returns the `Trace.code` that computes the new value of one leaf of the state."""
+        code, _ = self._part(state=self._only(index))
+        return self._trace.with_jaxpr(code).code
+
+    def _only(self, index: int) -> PyTree:
+        """Returns a tree like the state, in which one leaf is marked."""
+        return self._structure.unflatten(other == index for other in range(len(self._leaves)))
 
     def _part(
         self, loss: bool = False, state: PyTree = False, values: PyTree = False, grads: bool = False

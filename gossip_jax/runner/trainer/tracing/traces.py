@@ -120,28 +120,39 @@ class Traces:
         self._make, self.is_portable, self._made = make, is_portable, dict[Hashable, Trace]()
 
     def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
-        """Returns the cached trace of `init`, `gradient`, `score` or `count` for these shapes."""
+        """Returns the cached trace of `init`, `gradient`, `score` or `count` for these shapes.
 
-        def function(frozen: PyTree, *arguments: PyTree) -> PyTree:
-            found = getattr(self._make(frozen), name)
+        If the loss takes the number of steps done, the trace of `gradient` takes that before `frozen`.
+        """
+
+        def function(steps_done: jax.Array | None, frozen: PyTree, *arguments: PyTree) -> PyTree:
+            found = getattr(self._make(frozen).at(steps_done), name)
             return found and found(*arguments)
 
         if (key := (name, signature(jax.tree.map(shape_of, (frozen, arguments))))) not in self._made:
-            self._made[key] = Trace(function, frozen, *arguments)
+            takes_step = name == "gradient" and self._make(frozen).loss_at is not None
+            steps_done = jax.ShapeDtypeStruct((), jnp.int32) if takes_step else None
+            self._made[key] = Trace(function, steps_done, frozen, *arguments)
         return self._made[key]
 
-    def learner(self, frozen: PyTree) -> Learner:
-        """Returns the task's functions, in a form that evaluates their cached traces if it can."""
+    def learner(self, frozen: PyTree, step: jax.Array | int = 1) -> Learner:
+        """Returns the task's functions, in a form that evaluates their cached traces if it can.
 
-        def traced(name: str) -> Callable[..., PyTree]:
-            return lambda *arguments: self(name, frozen, *arguments)(frozen, *arguments)
+        The loss is that of a step of the run, counted from 1.
+        """
+
+        def traced(name: str, first: jax.Array | None = None) -> Callable[..., PyTree]:
+            return lambda *arguments: self(name, frozen, *arguments)(first, frozen, *arguments)
 
         plain = self._make(frozen)
+        steps_done = None if plain.loss_at is None else jnp.asarray(step - 1, jnp.int32)
+        plain = plain.at(steps_done)
         if not self.is_portable:
             return plain
+        backward = traced("gradient", steps_done)
         count = plain.count and traced("count")
         return plain._replace(
-            init=traced("init"), backward=traced("gradient"), score=traced("score"), count=count
+            init=traced("init"), backward=backward, score=traced("score"), count=count
         )
 
 

@@ -9,6 +9,8 @@ from jax import Array
 from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.trainer.tracing import worker_keys
+from gossip_jax.runner.trainer.update import shared_state
 
 
 class Gradient(NamedTuple):
@@ -33,16 +35,40 @@ class Gradient(NamedTuple):
         return sums._replace(model_state=later.model_state)
 
 
+class OnceAStep(NamedTuple):
+    """The part of a model state that does not depend on the batch, such as a teacher or a counter.
+
+    All micro-batches of a step read the same values, and the last one advances them.
+
+    Attributes:
+      leaves: their indices among the leaves of the state.
+      keys: those of them that are random keys. Each micro-batch derives its own from them.
+    """
+
+    leaves: tuple[int, ...] = ()
+    keys: tuple[int, ...] = ()
+
+
 def of_batch(
-    learner: Learner, micro_batches: int, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
+    learner: Learner,
+    micro_batches: int,
+    params: PyTree,
+    model_state: PyTree,
+    batch: PyTree,
+    key: Array,
+    once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
 ) -> Gradient:
     """Returns the gradient of a batch. Only one micro-batch's activations exist at a time."""
+
+    def of_part(state: PyTree, index: Array | int) -> Gradient:
+        return of_micro_batch(learner, micro_batches, params, state, batch, key, index, once_a_step)
+
     if micro_batches == 1:
-        return _backward(learner, params, model_state, batch, key)
+        return of_part(model_state, 0)
 
     def add(carry: tuple[PyTree, PyTree], index: Array) -> tuple[tuple[PyTree, PyTree], Gradient]:
         total, state = carry
-        found = of_micro_batch(learner, micro_batches, params, state, batch, key=key, index=index)
+        found = of_part(state, index)
         carry = jax.tree.map(jnp.add, total, found.grads), found.model_state
         return carry, found._replace(grads=None, model_state=None)
 
@@ -59,16 +85,35 @@ def of_micro_batch(
     model_state: PyTree,
     batch: PyTree,
     key: Array,
-    index: Array,
+    index: Array | int,
+    once_a_step: OnceAStep,
 ) -> Gradient:
     """Returns the gradient of one of equal parts of a batch, times its share of the batch's count."""
     if micro_batches == 1:
-        return _backward(learner, params, model_state, batch, key)
+        return _unless_empty(_backward(learner, params, model_state, batch, key), model_state)
     part = jax.tree.map(lambda leaf: leaf.reshape(micro_batches, -1, *leaf.shape[1:])[index], batch)
-    found = _backward(learner, params, model_state, part, jax.random.split(key, micro_batches)[index])
-    share = 1 / micro_batches if learner.count is None else ratio(found.units, learner.count(batch))
+    num_later = micro_batches - 1 - index
+    before = jax.tree.leaves(model_state)
+    own_keys = {leaf: _key_of_part(before[leaf], num_later) for leaf in once_a_step.keys}
+    state = shared_state.replaced(model_state, own_keys)
+    raw = _backward(learner, params, state, part, jax.random.split(key, micro_batches)[index])
+    found = _unless_empty(raw, model_state)
+
+    units = None if learner.count is None else learner.count(batch)
+    if once_a_step.leaves:
+        advances = num_later == 0 if units is None else (num_later == 0) & (units > 0)
+        after = jax.tree.leaves(raw.model_state)
+        held = {leaf: jnp.where(advances, after[leaf], before[leaf]) for leaf in once_a_step.leaves}
+        found = found._replace(model_state=shared_state.replaced(found.model_state, held))
+    share = 1 / micro_batches if units is None else ratio(found.units, units)
     loss, grads, values = scaled((found.loss, found.grads, found.values), share)
     return found._replace(loss=loss, grads=grads, values=values)
+
+
+def _key_of_part(key: Array, num_later: Array | int) -> Array:
+    """Returns a micro-batch's key. The last gets the step's own, and no other gets a worker's."""
+    other = worker_keys.derived(key, jnp.iinfo(jnp.int32).max - num_later)
+    return jnp.where(num_later == 0, key, other)
 
 
 def ratio(part: PyTree, whole: Array) -> PyTree:
@@ -89,11 +134,18 @@ def _backward(
     with jax.named_scope("gradient"):
         (loss, (new_state, named)), grads = learner.gradient(params, model_state, batch, key)
     values = jnp.stack([named[name] for name in sorted(named)]) if named else None
-    found = Gradient(loss.astype(float), grads, units=None, values=values, model_state=new_state)
-    if learner.count is None:
+    loss = loss.astype(float)
+    units = None if learner.count is None else learner.count(batch)
+    return Gradient(loss, grads, units=units, values=values, model_state=new_state)
+
+
+def _unless_empty(found: Gradient, model_state: PyTree) -> Gradient:
+    """Returns zeros and the earlier model state in place of the result of a batch without units."""
+    units = found.units
+    if units is None:
         return found
     # A mean over nothing may be NaN, which multiplying by 0 would keep.
-    units = learner.count(batch)
+    found = found._replace(units=None)
     zeros = jax.tree.map(jnp.zeros_like, found._replace(model_state=None))
     empty = zeros._replace(model_state=model_state)
     found = jax.tree.map(lambda new, old: jnp.where(units > 0, new, old), found, empty)

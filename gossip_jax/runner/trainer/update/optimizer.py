@@ -35,6 +35,9 @@ class Usage(NamedTuple):
     schedule: Literal["itself", "held", "value"] = "value"
     """What the task's optimizer gets of a schedule: that function, which it reads by its own count; or
     its value at the run's step, as a constant function or as a number."""
+    has_own_pace: bool = False
+    """Whether the optimizer or the wrapper counts otherwise than the run, as in `optax.MultiSteps`.
+    Both then get a schedule that has the value at the run's step for every count."""
     injected: frozenset[str] = frozenset()
     """The paths of the hyperparameters in its state that it computes from the number at the start, as
     with `optax.inject_hyperparams`. Each step computes them again."""
@@ -66,6 +69,7 @@ def make_optimizer(
     usage: Usage = GRADIENTS_ONLY,
     inputs: Inputs = MappingProxyType({}),
     join: Join | None = None,
+    step: Array | None = None,
 ) -> Optimizer:
     """Returns the local optimizer with its protocol and the task's wrapper. It takes `round=`.
 
@@ -77,13 +81,21 @@ def make_optimizer(
       usage: that of the task's optimizer and wrapper.
       inputs: those of this step. They bypass the protocol.
       join: combines the local optimizer and the protocol. Default: `decentralise`.
+      step: the run's step, counted from 1, if the optimizer is made to take it.
     """
     rate, protocol = make_parts(compiled, traced, updates_per_epoch, key, usage)
+    if usage.has_own_pace and step is not None and callable(rate):
+        rate = _held_at(rate, step - 1)
     joined = join or functools.partial(decentralised, compiled)
     local = functools.partial(local_optimizer, compiled, rate, usage, traced=traced)
     if usage.is_around:
         return wrapped(compiled, rate, usage, lambda given: joined(local(given), protocol), inputs)
     return joined(wrapped(compiled, rate, usage, local, inputs), protocol)
+
+
+def _held_at(schedule: optax.Schedule, steps_done: Array) -> optax.Schedule:
+    """Returns a schedule that ignores an optimizer's count. A constant count, such as 0, stays."""
+    return lambda count: schedule(count if isinstance(count, int | float) else steps_done)
 
 
 def make_parts(

@@ -18,7 +18,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer.tracing.traces import Trace, Unique, as_unknown
-from gossip_jax.runner.trainer.update import optimizer, rate_injection
+from gossip_jax.runner.trainer.update import optimizer, rate_injection, schedule_count
 from gossip_jax.runner.trainer.update.optimizer import Inputs, Usage, nodes_of
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.spelling import flag
@@ -89,6 +89,8 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     if task.eval_params is not None or optimizer.schedule_free_states(own_state):
         usage = usage._replace(evaluated=jax.tree.structure(own_state))
     _require_supported(config, updates_per_epoch, usage, params)
+    has_own_pace = schedule_count.differs_from_steps(config, updates_per_epoch, usage, params, inputs)
+    usage = usage._replace(has_own_pace=has_own_pace)
     if usage.is_around and not optimizer.is_alone(config):
         _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
         _require_wrapper_fits(config, own_state, local_state, protocol.turns is not None)
@@ -143,9 +145,7 @@ def _of_optimizer(
     config: Resolved, usage: Usage, trace: Callable[[Usage], _Trace]
 ) -> tuple[Usage, _Trace]:
     """Gives the optimizer a schedule as such, or else its value, as `optax.inject_hyperparams` does."""
-    settings = config.communication
-    may_skip = config.skips_steps or settings.balance or settings.participation < 1
-    passing = "held" if may_skip or config.asynchrony.asynchronous else "itself"
+    passing = "held" if schedule_count.may_skip(config) else "itself"
     try:
         return _with_accepted(usage._replace(schedule=passing), "accepted", trace)
     except TypeError, ValueError:  # without a schedule, the same error comes again

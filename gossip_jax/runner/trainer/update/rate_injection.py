@@ -96,8 +96,3 @@ def require_known_rate(
             f"{what}, and the task's optimizer changes its rate by itself. Keep the schedule outside, "
             f"as in Task(optimizer=optax.adamw, schedule=...)"
         )
-    sums = optimizer.nodes_of(state, lambda node: isinstance(node, optax.MultiStepsState))
-    if sums and callable(rate) and usage.schedule == "itself" and protocol.correcting:
-        raise ValueError(
-            f"{what}, which optax.MultiSteps reads more slowly: replace it by {flag('accumulate')}"
-        )

@@ -38,7 +38,7 @@ from gossip_jax.runner.trainer.update import (
     optimizer_needs,
     shared_state,
 )
-from gossip_jax.runner.trainer.update.accumulation import Gradient
+from gossip_jax.runner.trainer.update.accumulation import Gradient, OnceAStep
 from gossip_jax.runner.trainer.update.measurements import Infinite, is_healthy
 from gossip_jax.runner.trainer.update.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
 from gossip_jax.runner.util import retracing
@@ -118,19 +118,21 @@ class Step:
 
     Attributes:
       config: the settings that are compiled in.
-      learner: maps the frozen parameters to the task's functions.
+      learner: maps the frozen parameters, and the step if it matters, to the task's functions.
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
       usage: how the task's optimizer and wrapper are called.
       values: the names of the further values that the loss returns, sorted.
       shared: the indices of the leaves of the model state that are averaged with the gradients.
+      once_a_step: the leaves of the model state that micro-batches do not advance.
     """
 
     config: Resolved
-    learner: Callable[[PyTree], Learner]
+    learner: Callable[..., Learner]
     updates_per_epoch: int
     usage: Usage = GRADIENTS_ONLY
     values: tuple[str, ...] = ()
     shared: tuple[int, ...] = ()
+    once_a_step: OnceAStep = OnceAStep()  # noqa: RUF009
 
     @functools.cached_property
     def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
@@ -246,10 +248,13 @@ class Step:
         key: Array,
     ) -> tuple[WorkerState, Array]:
         """Computes a batch's gradient and applies it. Returns the state and the step's `Column`s."""
-        learner, parts = self.learner(traced.get(FROZEN)), self.config.training.accumulate
+        learner = self.learner(traced.get(FROZEN), round.step)
+        parts = self.config.training.accumulate
 
         def gradient_at(params: PyTree) -> Gradient:
-            return accumulation.of_batch(learner, parts, params, state.model_state, batch, key)
+            return accumulation.of_batch(
+                learner, parts, params, state.model_state, batch, key, self.once_a_step
+            )
 
         found = gradient_at(trained_params(state))
         return self._apply(
@@ -318,10 +323,13 @@ class Step:
         micro_batch: Array,
     ) -> Gradient:
         """Returns a micro-batch's gradient for the worker at a `position`. It needs no worker axis."""
-        learner, worker = self.learner(shared.common.get(FROZEN)), _worker(shared, position)
-        key = keys.derive(shared.key, Purpose.MODEL, shared.rounds.step[index], worker)
+        step = shared.rounds.step[index]
+        learner = self.learner(shared.common.get(FROZEN), step)
+        key = keys.derive(shared.key, Purpose.MODEL, step, _worker(shared, position))
         parts, batch = self.config.training.accumulate, batch_at(batches, index)
-        return accumulation.of_micro_batch(learner, parts, params, model_state, batch, key, micro_batch)
+        return accumulation.of_micro_batch(
+            learner, parts, params, model_state, batch, key, micro_batch, self.once_a_step
+        )
 
     def update(
         self,
@@ -424,7 +432,8 @@ class Step:
                 return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
             return optimizer.decentralised(self.config, local, protocol)
 
-        made, has_two = self._optimizer(traced, run_key, inputs, join), isinstance(opt_state, Trained)
+        made = self._optimizer(traced, run_key, inputs, join, round.step)
+        has_two = isinstance(opt_state, Trained)
         with jax.named_scope("optimizer"):
             params, opt_state = gj.apply_gradients(
                 made,
@@ -479,11 +488,23 @@ class Step:
         return exchange.when(round.step <= self.averages_until, change, tree, "workers")
 
     def _optimizer(
-        self, traced: Traced, key: Array | None, inputs: Inputs, join: optimizer.Join
+        self,
+        traced: Traced,
+        key: Array | None,
+        inputs: Inputs,
+        join: optimizer.Join,
+        step: Array | None = None,
     ) -> Optimizer:
         settings, length = _settings(traced), self.updates_per_epoch
         return optimizer.make_optimizer(
-            self.config, settings, length, key=key, usage=self.usage, inputs=inputs, join=join
+            self.config,
+            settings,
+            length,
+            key=key,
+            usage=self.usage,
+            inputs=inputs,
+            join=join,
+            step=step,
         )
 
 

@@ -143,7 +143,7 @@ FALLING = optax.cosine_decay_schedule(0.1, 10)
             lambda rate: optax.chain(optax.sgd(rate), optax.scale_by_schedule(FALLING)),
             "by itself",
         ),
-        ("corrected_gossip", lambda rate: optax.MultiSteps(optax.sgd(rate), 2), "more slowly"),
+        ("corrected_gossip", lambda rate: optax.MultiSteps(optax.sgd(rate), 2), None),
         ("corrected_gossip", optax.adam(optax.constant_schedule(0.1)), None),
         ("corrected_gossip", optax.inject_hyperparams(optax.sgd)(0.1, momentum=FALLING), None),
         ("slowmo", optax.inject_hyperparams(optax.adam), None),
