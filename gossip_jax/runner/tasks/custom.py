@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from jax import Array
 from jaxtyping import PyTree
 
 from gossip_jax._base.signatures import parameters_of
+from gossip_jax.runner.tasks import arguments as named
 from gossip_jax.runner.tasks import checks, sources
 from gossip_jax.runner.tasks.data import (
     Dataset,
@@ -312,7 +313,7 @@ def call_of(task: Task, frozen: PyTree, name: str, *arguments: Any, **offered: A
     for unset in ["frozen"] * (frozen is None) + ["state"] * (not keywords.takes(task.loss, "state")):
         if keywords.has_default(function, unset):
             offered.pop(unset, None)
-    with user_code(f"the task's {name} function"):
+    with user_code(f"the task's {name} function"), named.naming_unknown(function, name):
         return keywords.call(function, *arguments, **offered)
 
 
@@ -328,8 +329,10 @@ def _learner(task: Task, frozen: Any) -> Learner:
         checks.require_arrays(state, "the task's init function")
         return params, state
 
-    def forward(params: Any, state: Any, batch: Any, key: Array) -> tuple[Any, Any, Any]:
-        result = call("loss", params, batch, key=key, state=state)
+    def forward(
+        params: PyTree, state: PyTree, batch: PyTree, key: Array, step: Array | None = None
+    ) -> tuple[PyTree, PyTree, PyTree]:
+        result = call("loss", params, batch, key=key, state=state, **named.of_loss(task.loss, step))
         if has_state and not (isinstance(result, tuple) and len(result) in (2, 3)):
             raise ValueError(
                 f"{_TAKES_STATE} loss function must return (loss, state), or (loss, state, values)"
@@ -341,8 +344,10 @@ def _learner(task: Task, frozen: Any) -> Learner:
         checks.require_loss(value)
         return value, state, values
 
-    def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        value, new_state, values = forward(params, state, batch, key)
+    def loss(
+        params: PyTree, state: PyTree, batch: PyTree, key: Array, step: Array | None = None
+    ) -> tuple[Array, PyTree]:
+        value, new_state, values = forward(params, state, batch, key, step)
         checks.require_same_state(state, new_state)
         checks.require_values(values)
         return value, (new_state, {name: jnp.asarray(one, jnp.float32) for name, one in values.items()})
@@ -353,6 +358,8 @@ def _learner(task: Task, frozen: Any) -> Learner:
             checks.require_values(values)
             listed = {metric.name for metric in task.metrics}
             scores = {"loss": value} | {name: one for name, one in values.items() if name in listed}
+        elif task.score is not None and named.needs_key(task.score):
+            scores = call("score", params, batch, state=state, key=jax.random.key(0))
         else:
             scores = call("score", params, batch, state=state)
         if task.finish is not None:
@@ -372,6 +379,9 @@ def _learner(task: Task, frozen: Any) -> Learner:
     def write(params: Any, state: Any, key: Array) -> str:
         return call("sample", params, key=key, state=state)
 
+    def loss_at(step: Array) -> Callable[..., tuple[Array, PyTree]]:
+        return functools.partial(loss, step=step)
+
     return Learner(
         init,
         loss,
@@ -380,6 +390,7 @@ def _learner(task: Task, frozen: Any) -> Learner:
         count=task.count and functools.partial(_count, task),
         eval_batch_size=task.eval_batch_size,
         finish=task.finish and finish,
+        loss_at=loss_at if named.takes_step(task.loss) else None,
     )
 
 

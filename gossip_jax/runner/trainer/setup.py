@@ -314,7 +314,7 @@ def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
     setup.batches.require(used_columns.used(setup.program, setup.batches.batch, setup.test))
     used = optimizer_needs.find(config, setup.updates_per_epoch, found.params, found.loss)
-    program = program_for(used, found.values, found.shared)
+    program = program_for(used, found.values, found.shared, found.once_a_step)
     return setup._replace(
         program=program,
         warnings=(*setup.warnings, *found.warnings),
