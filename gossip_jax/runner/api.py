@@ -221,9 +221,11 @@ def evaluate(
 
     Args:
       run: the run's directory, or a table's kept model.
-      task: a `Task` or "FILE.py:NAME" with the run's model. It may have another score and other data.
-        Default: the run's own, if that was given by name and you have trained the run.
-      split: the examples to score. The same validation examples are held out as in the run.
+      task: a `Task` or "FILE.py:NAME" with the run's model. It may have another score and other data,
+        such as `Dataset(train=None, test=...)`, but no other `eval_params`. Default: the run's own, if
+        that was given by name and you have trained the run.
+      split: the examples to score. "validation" is the task's own validation set, or else the examples
+        that the run has held out, for which the training data must be unchanged.
       data_dir: holds the dataset, if that has moved.
 
     Returns:
@@ -231,7 +233,8 @@ def evaluate(
       worker that was lost, or is on another machine, are NaN.
 
     Raises:
-      ValueError: there is no usable checkpoint, or the task is invalid or has another model.
+      ValueError: there is no usable checkpoint, the task is invalid or has another model or
+        `eval_params`, or the run's held-out examples cannot be found again.
       OSError: a file cannot be read.
     """
     directory = None if data_dir is None else Path(os.path.expanduser(data_dir))

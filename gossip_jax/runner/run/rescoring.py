@@ -1,22 +1,38 @@
-"""Scores the replicas of a stored run again, with its task as that is now. The run stays as it is."""
+"""Scores the replicas of a stored run again, with its task as that is now. The run stays as it is.
 
+No training is set up: the replicas are read and scored one after another, on one device.
+"""
+
+import math
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, get_args
 
 import jax
+from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Config, Resolved, resolve
-from gossip_jax.runner.storage import leaves
+from gossip_jax._base import keys
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.config import Config, Resolved, own, resolve
+from gossip_jax.runner.storage import changes, leaves
 from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.trainer import evaluation, score_checks
-from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.tasks import custom, data, hashing, registry
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.task import Stream, Task
+from gossip_jax.runner.trainer import score_checks
+from gossip_jax.runner.trainer.checks import inspection, used_columns
+from gossip_jax.runner.trainer.checks.identity import Identity
+from gossip_jax.runner.trainer.data.partition import validation_set
+from gossip_jax.runner.trainer.programs.program import Program, Programs
+from gossip_jax.runner.trainer.programs.scoring import Model
+from gossip_jax.runner.trainer.update.step import FROZEN
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 Split = Literal["test", "validation"]
+_Scores = dict[str, float]
 
 
 def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | None) -> dict[str, Any]:
@@ -26,42 +42,146 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
     if not isinstance(task, Task | str | None):
         raise ValueError(f"evaluate: task must be a Task or 'FILE.py:NAME'; got {type(task).__name__}")
     model = TrainedModel(run, task=task)
-    config = _for_scoring(model, keeps_optimizer=task is None, data_dir=data_dir)
+    config = _for_scoring(model, data_dir)
     with jax.enable_x64(model.has_x64):
         log.info(f"reading {config.task.name}")
-        setup = set_up(config, config.load())
-        if split == "validation" and not setup.has_validation:
-            raise ValueError("the task's data has no validation set")
-        if model.has_frozen and not has_frozen(model.provenance, setup.program.local_frozen):
+        dataset = config.load(needs_train=split == "validation")
+        program = Programs(dataset)(config.of_workers(1), updates_per_epoch=1)
+        if model.has_frozen and not has_frozen(model.provenance, program.local_frozen):
             raise ValueError(f"the task has other frozen parameters than the run in {run} had")
-        examples, found = getattr(setup, split), dict[int | None, dict[str, float]]()
-        for worker, arrays in model.replicas():
-            with prefixed(f"the task has another model than the run in {run}"):
-                state = leaves.to_tree(arrays, setup.worker_state._replace(opt_state=()))
-            log.info("scoring the mean replica" if worker is None else f"scoring worker {worker}")
-            replica = state.params, state.model_state
-            if worker is None:
-                score_checks.require_means(setup, lambda one=replica: one, seed=0, is_training=False)
-            found[worker] = evaluation.of_model(setup, replica, examples)
-        for warning in model.warnings:
-            log.warning(warning)
-        of_workers = evaluation.by_name([found.get(worker, {}) for worker in setup.workers])
-        return evaluation.named(setup, of_workers, found[None], examples)
+        identity = Identity(config, dataset, lambda: program.local_frozen)
+        examples = dataset.test if split == "test" else _validation_set(model, dataset, identity)
+        score = _scorer(config, program, examples)
+        if identity.is_own:
+            _require_same_eval_params(model, dataset, identity)
+        by_worker = _of_replicas(model, config, program, examples, score)
+        named = _named(by_worker, config.training.workers)
+        if _scores_initial(config, dataset):
+            initial = score(_initial_model(config, program))
+            named |= {f"aggregate_initial_{name}": value for name, value in initial.items()}
+    for warning in model.warnings:
+        log.warning(warning)
+    return named
 
 
-def _for_scoring(model: TrainedModel, keeps_optimizer: bool, data_dir: Path | None) -> Resolved:
+def _for_scoring(model: TrainedModel, data_dir: Path | None) -> Resolved:
     """Returns settings with the run's data and model, which need none of its other code or devices."""
     stored = model.with_present_task()
-    optimization = {"optimization": stored.optimization} if keeps_optimizer else {}
     return resolve(
         Config(
             data=stored.data,
             architecture=stored.architecture,
-            **optimization,
-            **stored.select(("workers", "batch_size", "accumulate", "seed", "origin")),
+            **stored.select(("workers", "batch_size", "seed", "origin")),
             task_info=None,
             data_dir=data_dir.absolute() if data_dir else stored["data_dir"],
             protocol="no_communication",
+            backend="vmap",
             steps=1,
         )
     )
+
+
+def _validation_set(model: TrainedModel, dataset: Dataset, identity: Identity) -> PyTree:
+    """Returns the task's own validation set, or the examples that the run has held out."""
+    if dataset.validation is not None:
+        return dataset.validation
+    examples = validation_set(identity.config, dataset)
+    if not dataset.selects_by(examples):
+        raise ValueError("the task's data has no validation set")
+    changed = changes.of_split(model.provenance, identity, data.number_of(examples))
+    if changed:
+        raise ValueError(
+            f"the examples that the run in {model.path} has held out cannot be found again, and others "
+            f"may have been trained on: {changed}. Give the run's data, or the examples to score as "
+            f"Dataset(validation=...)"
+        )
+    return examples
+
+
+def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: Identity) -> None:
+    """Raises ValueError if the task would score other parameters than the run has stored."""
+    task = identity.config.task.own()
+    refusal = (
+        f"evaluate scores the replicas that the run in {model.path} has stored, and cannot apply "
+        f"another eval_params"
+    )
+    remedy = f"or train a run with the new one, perhaps with {flag('init_from', str(model.path))}"
+    if not model.has_eval_params:
+        if task.eval_params is not None:
+            raise ValueError(f"{refusal}: that run had none. Leave it out, {remedy}")
+        return
+    is_for_scoring = task.optimizer is None and task.wrapper is None and task.eval_params is None
+    if model.has_same_source or (is_for_scoring and model.config["optimizer"] == custom.OWN):
+        return
+    as_trained = Resolved.unchecked(model.with_present_task())
+    if own.is_own(as_trained["protocol"]) or as_trained.has_own_compressor:  # they are not imported
+        as_trained = Resolved.unchecked(as_trained, protocol="no_communication", protocol_info=None)
+    now = Identity(as_trained, dataset, identity.frozen)
+    for stored in model.provenance.get("identity", ())[:1]:
+        changed = changes.of_parts(model.provenance, stored, now.of_optimizer(), now)
+        if changed:
+            raise ValueError(
+                f"{refusal}. It is compared together with the optimizer, and {changed}. Give the "
+                f"run's optimizer, wrapper and eval_params, {remedy}"
+            )
+
+
+def _scorer(config: Resolved, program: Program, examples: PyTree) -> Callable[[Model], _Scores]:
+    """Checks the task's score on some examples, and returns the function that scores a replica."""
+    shapes = None
+    if config.data.task is not None:
+        task = config.task.own()
+        batch = data.batch_shapes(examples, min(task.eval_batch_size, data.number_of(examples)))
+        if inspection.is_loss_default_score(task):  # refuses a loss in training mode
+            inspection.inspect(config, program, batch, examples)
+        shapes = program.trace("score", *program.initial_model.result, batch).result
+        used_columns.require_scored(program, examples)
+    examples = data.read_if_small(examples)  # once for all replicas
+    return lambda replica: program.scorer.finished(program.scorer.of_one(replica, examples), shapes)
+
+
+def _of_replicas(
+    model: TrainedModel,
+    config: Resolved,
+    program: Program,
+    examples: PyTree,
+    score: Callable[[Model], _Scores],
+) -> dict[int | None, _Scores]:
+    """Returns the scores of each worker on this machine, and under None those of the mean replica."""
+    params, model_state = program.initial_model.result
+    by_worker = dict[int | None, _Scores]()
+    by_digest = dict[str, _Scores]()
+    for worker, arrays in model.replicas():
+        with prefixed(f"the task has another model than the run in {model.path}"):
+            state = leaves.to_tree(arrays, WorkerState(params, (), model_state))
+        replica = state.params, state.model_state
+        if worker is None and not registry.is_built_in(config.data.task):
+            score_checks.require_means_of(config, program, replica, examples)
+        digest = hashing.of_arrays(arrays)
+        if digest not in by_digest:  # the replicas of All-reduce are equal
+            log.info("scoring the mean replica" if worker is None else f"scoring worker {worker}")
+            by_digest[digest] = score(replica)
+        by_worker[worker] = by_digest[digest]
+    return by_worker
+
+
+def _named(by_worker: Mapping[int | None, _Scores], num_workers: int) -> dict[str, Any]:
+    """Returns the scores by their names in a run's result. An absent worker has NaN."""
+    named: dict[str, Any] = {}
+    for name, of_mean in by_worker[None].items():
+        every = [by_worker.get(worker, {}).get(name, math.nan) for worker in range(num_workers)]
+        named |= {f"rank0_{name}": every[0], f"aggregate_{name}": of_mean, f"worker_{name}": every}
+    return named
+
+
+def _scores_initial(config: Resolved, dataset: Dataset) -> bool:
+    if config.training.origin is not None:
+        return False
+    if dataset.scores_initial is None:
+        return isinstance(dataset.train, Stream)
+    return dataset.scores_initial
+
+
+def _initial_model(config: Resolved, program: Program) -> Model:
+    stacked = program.init_model(keys.run_key(config.training.seed), {FROZEN: program.frozen})
+    return jax.tree.map(lambda leaf: leaf[0], stacked)

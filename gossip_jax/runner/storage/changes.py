@@ -190,8 +190,10 @@ def has_same_training_data(starts: Sequence[Start], now: Identity, worker: int) 
         return False
 
 
-def of_split(start: Start, now: Identity) -> Changes:
+def of_split(start: Start, now: Identity, num_held_out: int) -> Changes:
     """Returns what has changed in the data from which a run has held out its validation set."""
+    if start.get("validated_on_test") or start.get("validation_examples", num_held_out) != num_held_out:
+        return Changes(("number of held-out examples",))
     stored = next(iter(start.get("identity", ())), {})
     if stored.get("about") is None or now.data.description is None:  # a checksum stands for the data
         has_other = _has_other_data([start], now, {0}, any_order=False)

@@ -181,20 +181,30 @@ def read_notes(path: Path) -> Any:
     return strict_json.loads((path / _NOTES_FILE).read_bytes())
 
 
-def read_leaves(path: Path, prefixes: tuple[str, ...]) -> dict[str, np.ndarray]:
-    """Returns the arrays whose names start with one of the prefixes."""
+def read_shapes(path: Path, prefixes: tuple[str, ...]) -> dict[str, tuple[int, ...]]:
+    """Returns the shapes of the arrays whose names start with one of the prefixes."""
     if _declared_format(path) in earlier.IN_ORBAX:
-        return earlier.orbax_leaves(path, prefixes)
+        return {name: leaf.shape for name, leaf in earlier.orbax_leaves(path, prefixes).items()}
+    layout = strict_json.read(path / _LAYOUT_FILE)
+    return {name: tuple(shape) for name, (_, shape) in layout.items() if name.startswith(prefixes)}
+
+
+def read_leaves(path: Path, prefixes: tuple[str, ...], row: int | None = None) -> dict[str, np.ndarray]:
+    """Returns the arrays whose names start with one of the prefixes, or only one row of each."""
+    if _declared_format(path) in earlier.IN_ORBAX:
+        stored = earlier.orbax_leaves(path, prefixes)
+        return stored if row is None else {name: leaf[row, ...] for name, leaf in stored.items()}
     layout, found = strict_json.read(path / _LAYOUT_FILE), dict[str, np.ndarray]()
     if packing.size(layout) != (path / _ARRAYS_FILE).stat().st_size:
         raise ValueError(f"{_LAYOUT_FILE} does not describe {_ARRAYS_FILE}")
     with (path / _ARRAYS_FILE).open("rb") as file:
+        start = 0
         for name, (dtype, shape) in layout.items():
             if name.startswith(prefixes):
-                found[name] = np.empty(shape, jnp.dtype(dtype))
+                found[name] = np.empty(shape if row is None else shape[1:], jnp.dtype(dtype))
+                file.seek(start + (row or 0) * found[name].nbytes)
                 file.readinto(packing.as_bytes(found[name]).data)
-            else:
-                file.seek(packing.size({name: (dtype, shape)}), os.SEEK_CUR)
+            start += packing.size({name: (dtype, shape)})
     return found
 
 

@@ -76,10 +76,15 @@ class Checkpoint:
         """Whether it holds the stacked states of all workers, and is not a part."""
         return self.path.name.removesuffix(_REPLACED) == folder_name(self.position)
 
-    def arrays(self, *prefixes: str) -> dict[str, np.ndarray]:
-        """Returns the stored leaves whose names start with one of the prefixes, by name."""
+    def shapes(self, *prefixes: str) -> dict[str, tuple[int, ...]]:
+        """Returns the shapes of the stored leaves whose names start with one of the prefixes."""
         with _reading(self.path):
-            return checkpoint_files.read_leaves(self.path, prefixes)
+            return checkpoint_files.read_shapes(self.path, prefixes)
+
+    def arrays(self, *prefixes: str, row: int | None = None) -> dict[str, np.ndarray]:
+        """Returns the stored leaves whose names start with one of the prefixes, or a row of each."""
+        with _reading(self.path):
+            return checkpoint_files.read_leaves(self.path, prefixes, row)
 
     def state(self, like: Any) -> Any:
         """Returns the state to resume from as NumPy arrays.

@@ -32,6 +32,7 @@ from gossip_jax.runner.util.position import Position
 
 MEAN = "mean"
 PARAMS, MODEL_STATE = ".params", ".model_state"  # the fields of `WorkerState` that make up a model
+MODEL = PARAMS, MODEL_STATE
 START_ID = "start_id"
 """The key, in a provenance entry, of a random name that the processes of one start have in common."""
 RUN_ID = "run_id"
@@ -189,12 +190,29 @@ class Saved(Checkpoint):
         """Returns whether a worker's model is here."""
         return self.is_whole or worker in self.by_worker
 
-    def models(self, workers: Sequence[int], total: int) -> leaves.Arrays:
-        """Returns the stacked models of some of the `total` workers, or raises ValueError."""
+    def model(self, worker: int, total: int, prefixes: tuple[str, ...] = MODEL) -> leaves.Arrays:
+        """Reads the model of one of the `total` workers alone, or those of its leaves with a prefix.
+
+        Raises:
+          ValueError: the checkpoint has another number of replicas.
+        """
         if not self.is_whole:
-            rows = [self.by_worker[worker].arrays(PARAMS, MODEL_STATE) for worker in workers]
+            return self.by_worker[worker].arrays(*prefixes)
+        self._require_replicas(total)
+        return self.arrays(*prefixes, row=worker)
+
+    def models(
+        self, workers: Sequence[int], total: int, prefixes: tuple[str, ...] = MODEL
+    ) -> leaves.Arrays:
+        """Like `model`, with the stacked models of several workers."""
+        if not self.is_whole:
+            rows = [self.model(worker, total, prefixes) for worker in workers]
             return {name: np.stack([row.pop(name) for row in rows]) for name in list(rows[0])}
-        stacked = self.arrays(PARAMS, MODEL_STATE)
-        if not stacked or any(leaf.shape[:1] != (total,) for leaf in stacked.values()):
-            raise ValueError(f"the checkpoint {self.path} does not hold {total} replicas")
+        self._require_replicas(total)
+        stacked = self.arrays(*prefixes)
         return {name: stacked.pop(name)[list(workers)] for name in list(stacked)}
+
+    def _require_replicas(self, total: int) -> None:
+        shapes = self.shapes(*MODEL).values()
+        if not shapes or any(shape[:1] != (total,) for shape in shapes):
+            raise ValueError(f"the checkpoint {self.path} does not hold {total} replicas")

@@ -1,7 +1,7 @@
 """Reads one replica from a run's checkpoints, without the dataset and without setting up training."""
 
 import functools
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import custom, registry
-from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.tasks.loading import Source, digest_of
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
@@ -30,11 +30,15 @@ from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
 
+_MOST_STACKED = 2**23  # values of all workers together, beyond which `replicas` does not stack them
+_TRAINED = ".opt_state.params"  # the trained parameters, if `eval_params` makes the model from them
+
 
 class TrainedModel:
     """One replica at one checkpoint of a run. Arguments and errors are those of `runner.load_model`.
 
     Attributes:
+      path: the run's directory.
       config: the run's settings.
       position: that of the checkpoint.
       worker: the worker whose replica this is, or None for the mean replica.
@@ -56,6 +60,7 @@ class TrainedModel:
         task_dir: Path | None = None,
         accept_changes: bool = False,
     ):
+        self.path = run
         self._directory = RunDirectory(run, writes=False)
         self.config = self._directory.read_config()
         self.worker, self._accepts_changes = worker, accept_changes
@@ -92,6 +97,21 @@ class TrainedModel:
     def has_frozen(self) -> bool:
         """Whether the run had frozen parameters."""
         return "frozen" in self.provenance
+
+    @property
+    def has_eval_params(self) -> bool:
+        """Whether the stored replicas were computed from other parameters, which were trained."""
+        parts = self._checkpoint.by_worker.values() or [self._checkpoint]
+        return any(part.shapes(_TRAINED) for part in parts)
+
+    @property
+    def has_same_source(self) -> bool:
+        """Whether the task is the run's own, and was imported from files with the same code."""
+        source = self._source
+        if source is None or source.given or source.reference != self.config.data.task:
+            return False
+        digest = digest_of(source.reference, source.directory)
+        return digest is not None and digest == self.provenance.get("source")
 
     @functools.cached_property
     def test_scores(self) -> dict[str, float]:
@@ -136,16 +156,18 @@ class TrainedModel:
         return found
 
     def replicas(self) -> Iterator[tuple[int | None, dict[str, np.ndarray]]]:
-        """Yields the leaves of this replica, under None, and those of each worker on this machine."""
-        yield None, self._arrays
+        """Yields the leaves of the mean replica, under None, and those of each worker on this machine.
+
+        It needs the memory of a few replicas, however many workers there are.
+        """
+        yield None, self._mean_replica()
         saved, count = self._checkpoint, self.config.training.workers
         lost = {*map(int, saved.notes.get("lost", {}))}
         held = [worker for worker in range(count) if worker not in lost and saved.holds(worker)]
         if absent := sorted({*range(count)} - lost - {*held}):
             self.warnings.append(f"this machine lacks worker {', '.join(map(str, absent))}")
-        stacked = saved.models(held, count)
-        for row, worker in enumerate(held):
-            yield worker, {name: leaf[row] for name, leaf in stacked.items()}
+        for worker in held:
+            yield worker, saved.model(worker, count)
 
     def with_present_task(self) -> Config:
         """Returns the run's settings with its task where it is now. ValueError if that is unknown."""
@@ -305,18 +327,48 @@ class TrainedModel:
             stacked = saved.models(
                 self.workers if self.worker is None else [self.worker], settings.workers
             )
-            averaged: tuple[str, ...] = ()
-            if self.worker is None:
-                averaged = (PARAMS, MODEL_STATE) if self.config.averages_statistics else (PARAMS,)
-            replica, weights = {}, saved.notes.get("mean_weights")
-            weights = None if weights is None else np.array(weights, np.float32)[self.workers]
-            if weights is not None and not weights.any():  # none of those here took part in the period
-                weights = None
+            averaged = self._averaged if self.worker is None else ()
+            weights = self._weights
+            replica = {}
             for name in list(stacked):
                 leaf = stacked.pop(name)  # frees the other replicas as it goes
                 replica[name] = _mean(leaf, weights) if name.startswith(averaged) else np.array(leaf[0])
         if any(np.isnan(leaf).any() for leaf in replica.values()):
             self.warnings.append("the model holds NaN: training diverged")
+        return replica
+
+    @property
+    def _averaged(self) -> tuple[str, ...]:
+        """The prefixes of the leaves that the mean replica averages. The others are one worker's."""
+        return (PARAMS, MODEL_STATE) if self.config.averages_statistics else (PARAMS,)
+
+    @property
+    def _weights(self) -> np.ndarray | None:
+        """What each of `workers` counts in the mean replica; None if all count equally."""
+        stored = self._checkpoint.notes.get("mean_weights")
+        if stored is None:
+            return None
+        weights = np.array(stored, np.float32)[self.workers]
+        return weights if weights.any() else None  # else none of those here took part in the period
+
+    def _mean_replica(self) -> dict[str, np.ndarray]:
+        """Like `_arrays`, but a large model is averaged leaf by leaf."""
+        saved = self._checkpoint
+        total = self.config.training.workers
+        if saved.mean is not None:
+            return self._arrays
+        replica = saved.model(self.workers[0], total)
+        if sum(leaf.size for leaf in replica.values()) * total <= _MOST_STACKED:
+            return self._arrays
+        for name, leaf in replica.items():
+            if not (name.startswith(self._averaged) and jnp.issubdtype(leaf.dtype, jnp.inexact)):
+                continue
+            if leaf.size * total <= _MOST_STACKED:
+                replica[name] = _mean(saved.models(self.workers, total, (name,))[name], self._weights)
+            else:
+                others = (saved.model(worker, total, (name,))[name] for worker in self.workers[1:])
+                weights = np.ones(len(self.workers)) if self._weights is None else self._weights
+                replica[name] = _running_mean(leaf, others, weights)
         return replica
 
     @functools.cached_property
@@ -420,6 +472,18 @@ def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:
 def _as_trained(leaf: Any) -> Any:
     """Returns a leaf on the host, in the dtype that it had on the devices: float32 for float64."""
     return leaf if leaves.is_key(leaf) else np.asarray(leaf, jnp.result_type(leaf))
+
+
+def _running_mean(first: np.ndarray, others: Iterable[np.ndarray], weights: np.ndarray) -> np.ndarray:
+    """Averages arrays that are read one after another. It may round otherwise than `_mean`."""
+    wide = np.result_type(first.dtype, np.float32)
+    shares = (weights / weights.sum()).tolist()
+    offset = np.zeros(first.shape, wide)
+    for leaf, share in zip(others, shares[1:], strict=True):
+        # Equal values keep their bits, and the infinities of a mask give no NaN.
+        differs = leaf != first
+        offset += share * np.subtract(leaf, first, out=np.zeros_like(offset), where=differs, dtype=wide)
+    return np.asarray(first + offset, first.dtype)
 
 
 def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:

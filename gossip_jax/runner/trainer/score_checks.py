@@ -2,10 +2,15 @@
 
 from collections.abc import Callable
 
+from jaxtyping import PyTree
+
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import data, registry
 from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.checks import batch_dependence, inspection
+from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.scoring import Model
 from gossip_jax.runner.trainer.progress.state import (
     Progress,
@@ -37,22 +42,51 @@ def after_validation(setup: Setup, progress: Progress, count: int) -> None:
         require_means(setup, lambda: mean_replica.row_of(setup, models, 0), seed=count)
 
 
-def require_means(
-    setup: Setup, model: Callable[[], Model], seed: int, is_training: bool = True
-) -> None:
+def require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
     """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
-    config, found = setup.config, list[str]()
+    config = setup.config
     if registry.is_built_in(config.data.task):
         return
-    task, examples = config.task.own(), max(setup.validation, setup.test, key=data.number_of)
-    is_batched = data.number_of(examples) > task.eval_batch_size > 1
-    if is_batched and not inspection.is_loss_declared_score(task):
-        check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
-        share = batch_dependence.share_of(setup.group.rank, setup.group.size)
-        found = check(setup.program, model(), examples, seed, share)
-    every = setup.group.barrier("the check of the scores", found)
-    if not (names := ", ".join(dict.fromkeys(name for names in every for name in names))):
+    examples = max(setup.validation, setup.test, key=data.number_of)
+    share = batch_dependence.share_of(setup.group.rank, setup.group.size)
+    own = _dependent(config.task.own(), setup.program, model, examples, seed, share)
+    every = setup.group.barrier("the check of the scores", own)
+    names = list(dict.fromkeys(name for names in every for name in names))
+    if not names:
         return
+    text = _explanation(config.task.own(), names)
+    if config.data.strict_task:
+        accepting = flag("accept_changes", True)
+        raise UserCodeError(
+            f"{text}. After that edit, {accepting} lets the run resume from its checkpoint"
+        )
+    if seed == 0:
+        log.warning(text)
+
+
+def require_means_of(config: Resolved, program: Program, model: Model, examples: PyTree) -> None:
+    """Like `require_means`, for a stored model of a user's task, outside any run."""
+    task = config.task.own()
+    names = _dependent(task, program, lambda: model, examples, 0, batch_dependence.share_of(0, 1))
+    if names and config.data.strict_task:
+        raise UserCodeError(_explanation(task, names))
+    if names:
+        log.warning(_explanation(task, names))
+
+
+def _dependent(
+    task: Task, program: Program, model: Callable[[], Model], examples: PyTree, seed: int, share: range
+) -> list[str]:
+    """Returns the names of the scores that depend on how the examples are grouped into batches."""
+    is_batched = data.number_of(examples) > task.eval_batch_size > 1
+    if not is_batched or inspection.is_loss_declared_score(task):
+        return []
+    check = batch_dependence.means_among_sums if task.finish else batch_dependence.dependent_scores
+    return check(program, model(), examples, seed, share)
+
+
+def _explanation(task: Task, dependent: list[str]) -> str:
+    names = ", ".join(dependent)
     text = (
         f"the task's score {names} depends on how examples are grouped into batches, so its mean over "
         f"batches is not its value on the whole set: let score return sums, and compute it from their "
@@ -65,10 +99,4 @@ def require_means(
         )
     elif inspection.is_loss_default_score(task):
         text += ". If the loss's mean over batches is the right score, give score=loss"
-    text += ". A score that is defined within a batch needs Metric(is_in_batch=True)"
-    if config.data.strict_task:
-        accepting = flag("accept_changes", True)
-        hint = f"After that edit, {accepting} lets the run resume from its checkpoint"
-        raise UserCodeError(f"{text}. {hint}" if is_training else text)
-    if seed == 0:
-        log.warning(text)
+    return f"{text}. A score that is defined within a batch needs Metric(is_in_batch=True)"

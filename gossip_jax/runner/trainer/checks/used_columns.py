@@ -4,18 +4,31 @@ import jax
 from jax.tree_util import KeyPath
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks import data, sources
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.tracing.traces import Trace
 
 
 def used(program: Program, batch: PyTree, scored: PyTree) -> set[KeyPath]:
     """Returns the paths of the leaves that training reads of `batch`, and scoring of `scored`."""
-    size = min(program.learner(program.frozen).eval_batch_size or 1, data.number_of(scored))
-    model, scored = program.initial_model.result, data.batch_shapes(scored, size)
-    found = _read_by(program.gradient(batch), batch, num_later=1)  # the key
-    found |= _read_by(program.trace("score", *model, scored), scored)
-    return found.union(*(_read_by(program.trace("count", one), one) for one in (batch, scored)))
+    of_loss = _read_by(program.gradient(batch), batch, num_later=1)  # the key
+    return of_loss | _read_by(program.trace("count", batch), batch) | _scored(program, scored)
+
+
+def require_scored(program: Program, examples: PyTree) -> None:
+    """Raises ValueError, now or when they are read, unless JAX can hold the columns that are scored."""
+    columns = _scored(program, examples)
+    if isinstance(examples, data.LazyExamples):
+        examples.require(columns)
+    else:
+        sources.require_32_bits(examples, columns, "the scored set", range(data.number_of(examples)))
+
+
+def _scored(program: Program, examples: PyTree) -> set[KeyPath]:
+    size = min(program.learner(program.frozen).eval_batch_size or 1, data.number_of(examples))
+    batch = data.batch_shapes(examples, size)
+    of_score = _read_by(program.trace("score", *program.initial_model.result, batch), batch)
+    return of_score | _read_by(program.trace("count", batch), batch)
 
 
 def _read_by(trace: Trace, batch: PyTree, num_later: int = 0) -> set[KeyPath]:
