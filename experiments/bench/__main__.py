@@ -6,7 +6,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -14,7 +14,7 @@ import jax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import feed, finetuning, host, tables, thesis, tpu
+from experiments.bench import feed, finetuning, host, many_workers, tables, thesis, tpu
 from experiments.bench.interfaces import library, ratios, trainer
 from experiments.bench.interfaces.ratios import Interface, Size, Timing
 from gossip_jax._base import checks
@@ -34,7 +34,7 @@ from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 from gossip_jax.runner.util.spelling import flag
 
-Section = Literal["interfaces", "thesis", "host", "feed", "finetune", "qlora", "tpu"]
+Section = Literal["interfaces", "many", "thesis", "host", "feed", "finetune", "qlora", "tpu"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,6 +47,7 @@ class Bench:
 
     sections: tuple[Section, ...] = ("interfaces",)
     """What to measure. interfaces: each function, protocol, call and command, worst ratio first.
+    many: the functions, the protocols, the trainer and a table, with many workers on one device.
     thesis: the row EG-4-0.031 of both datasets on the CPU, as a whole command.
     host: what a step of the thesis's rows costs the host of an accelerator, beside a plain lax.scan.
     feed: the time and the memory of sources, streams and repeated calls.
@@ -61,13 +62,16 @@ class Bench:
     """The inputs of interfaces."""
 
     protocols: tuple[ProtocolName, ...] | None = None
-    """Protocols to measure. Default: all for optax, and a few common ones for tpu."""
+    """Protocols to measure. Default: all for optax and many, and a few common ones for tpu."""
 
     backend: Literal["vmap", "pmap", "shard_map"] = "vmap"
     """How functions and optax map their four workers."""
 
     workers: tuple[int, ...] = (4, 8)
     """Numbers of workers for host. Those that exceed the devices are skipped."""
+
+    many: tuple[int, ...] = (32, 256)
+    """Even numbers of workers for the section many."""
 
     width: int = 1024
     """Units in each hidden layer of the MLP of thesis."""
@@ -95,6 +99,9 @@ class Bench:
             checks.at_least_one("bench", "--contexts", context)
         for number in self.workers:
             checked_workers("bench", number, "--workers")
+        for number in self.many:
+            if checked_workers("bench", number, "--many") % 2:
+                raise ValueError(f"--many must be even, since workers form pairs; got {number}")
 
 
 def main() -> None:
@@ -121,7 +128,7 @@ def main() -> None:
             found.setdefault(section, []).extend(row._asdict() for row in rows)
             write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
             console.print(grid.rich(console.width), "")
-            if section == "interfaces":
+            if section in ("interfaces", "many"):
                 console.print(ratios.summary(rows), "", sep="\n", soft_wrap=True)
     console.print(f"see {out}", soft_wrap=True)
 
@@ -130,6 +137,8 @@ def _measure(bench: Bench) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
     """Runs the selected sections, and yields each table with its section and rows."""
     if "interfaces" in bench.sections and (rows := ratios.medians(_interfaces(bench))):
         yield "interfaces", rows, ratios.table(rows)
+    if "many" in bench.sections and (rows := ratios.medians(_many_workers(bench))):
+        yield "many", rows, ratios.table(rows)
     if "thesis" in bench.sections:
         counts: dict[thesis.Name, int] = {
             "mnist": 8 * bench.updates,
@@ -160,13 +169,23 @@ def _measure(bench: Bench) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
 
 
 def _interfaces(bench: Bench) -> Iterator[Timing]:
-    """Times the chosen interfaces, and reports each timing on standard error."""
+    return _shown(timing for size in bench.sizes for timing in _of_size(bench, size))
+
+
+def _many_workers(bench: Bench) -> Iterator[Timing]:
+    names = tuple(gj.protocols.SPECS) if bench.protocols is None else bench.protocols
+    for count in bench.many:
+        timings = many_workers.measure(count, bench.interfaces, names, bench.repeats)
+        yield from _shown(timing._replace(size=f"{count} workers") for timing in timings)
+
+
+def _shown(timings: Iterable[Timing]) -> Iterator[Timing]:
+    """Passes timings on, and reports each on standard error."""
     began = time.monotonic()
-    for size in bench.sizes:
-        for one in _of_size(bench, size):
-            case = f"{size} {one.interface}: {one.case}"
-            print(f"{time.monotonic() - began:4.0f} s  {case}, ratio {one.ratio:.1f}", file=sys.stderr)
-            yield one
+    for timing in timings:
+        case = f"{timing.size} {timing.interface}: {timing.case}"
+        print(f"{time.monotonic() - began:4.0f} s  {case}, ratio {timing.ratio:.1f}", file=sys.stderr)
+        yield timing
 
 
 def _of_size(bench: Bench, size: Size) -> Iterator[Timing]:

@@ -8,7 +8,7 @@ import pytest
 
 import gossip_jax as gj
 from experiments.bench import __main__ as bench
-from experiments.bench import feed, finetuning, host, processes
+from experiments.bench import feed, finetuning, host, many_workers, processes
 from experiments.bench.gpu import arrays
 from experiments.bench.interfaces import library, ratios, trainer
 from tests.support import tiny_llama
@@ -30,6 +30,7 @@ def measured(called, monkeypatch, tmp_path):
 
 def test_every_protocol_has_a_counterpart():
     assert {case.partition(",")[0] for case in library.protocols()} == {*gj.protocols.SPECS}
+    assert {case.partition(",")[0] for case in many_workers._SETTINGS} == set(gj.protocols.SPECS)
 
 
 def test_the_worst_ratio_of_medians_comes_first():
@@ -49,6 +50,18 @@ def test_interfaces_can_be_restricted(measured):
     cases = {f"{row['interface']}: {row['case']}" for row in found["interfaces"]}
     assert cases == {"optax: dpsgd, start", "optax: dpsgd, step", "peers: step"}
     assert all(f"| {case} |" in out for case in cases)
+
+
+@pytest.mark.slow
+def test_many_workers_are_timed_in_the_trainer_and_in_a_table(measured, monkeypatch):
+    monkeypatch.setattr(many_workers, "_TABLE_SEEDS", 2)
+    monkeypatch.setattr(jax, "clear_caches", lambda: None)  # later tests would compile again
+    with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
+        flags = "--interfaces", "runner", "--protocols", "dpsgd", "--many", 6
+        results, out = measured("--sections", "many", *flags)
+    cases = {row["case"] for row in results["many"]}
+    assert cases == {"MLP, dpsgd, start", "MLP, dpsgd, step", "table, beside one run at a time"}
+    assert "6 workers" in out
 
 
 @pytest.mark.slow

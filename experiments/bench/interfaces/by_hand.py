@@ -10,7 +10,6 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-WORKERS = 4
 FRACTION = 1 / 32  # of an array's entries, which top-k keeps
 
 Result = tuple[Array, Array, Array]
@@ -113,7 +112,8 @@ def choco(x: Array, u: Array, a: Array, b: Array, k: Array) -> Result:
 
 def partner(count: Array) -> Array:
     """Draws a step's pairs, and returns this worker's partner."""
-    order = jax.random.permutation(jax.random.fold_in(jax.random.key(0), count), WORKERS)
+    key = jax.random.fold_in(jax.random.key(0), count)
+    order = jax.random.permutation(key, lax.axis_size("workers"))
     return order[jnp.argmax(order == lax.axis_index("workers")) ^ 1]
 
 
@@ -122,7 +122,8 @@ def _of(k: Array, x: Array) -> Array:
 
 
 def _mixed(x: Array) -> Array:
-    right = [(i, (i + 1) % WORKERS) for i in range(WORKERS)]
+    workers = lax.axis_size("workers")
+    right = [(i, (i + 1) % workers) for i in range(workers)]
     left = [(k, i) for i, k in right]
     return (x + lax.ppermute(x, "workers", left) + lax.ppermute(x, "workers", right)) / 3
 

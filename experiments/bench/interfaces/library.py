@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,15 +17,19 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from experiments.bench.interfaces import by_hand
-from experiments.bench.interfaces.by_hand import WORKERS, Rule
-from experiments.bench.interfaces.ratios import Interface, Size, Timing
+from experiments.bench.interfaces.by_hand import Rule
+from experiments.bench.interfaces.ratios import Interface, Timing
 from gossip_jax import asynchronous, functional
 
-SHAPES: dict[Size, list[tuple[int, ...]]] = {
+WORKERS = 4
+SHAPES: dict[str, list[tuple[int, ...]]] = {
     "small": [(64, 32), (32,)],
+    "medium": [(96, 128), (128,)] * 2,  # for many workers
     "large": [(256, 512), (512,)] * 4,
 }
-_SGD = optax.sgd(0.01, momentum=0.9)
+LEARNING_RATE = 0.01
+MOMENTUM = 0.9
+SGD = optax.sgd(LEARNING_RATE, MOMENTUM)
 _SECONDS, _FEWEST = 0.02, 5  # for which steps are timed
 _PEER_STEPS, _PEER_P = 160, 1 / 8
 
@@ -32,23 +37,23 @@ _PEER_STEPS, _PEER_P = 160, 1 / 8
 Training = tuple[Callable[[PyTree], PyTree], Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]]]
 
 
-def functions(size: Size, workers: gj.Placement, repeats: int) -> Iterator[Timing]:
+def functions(size: str, workers: gj.Placement, repeats: int) -> Iterator[Timing]:
     """Times SGD with each rule of `gossip_jax.functional`, including its draw."""
 
     def gossip(draw: Callable, exchange: Callable) -> Callable:
-        return lambda x, center, key: (exchange(x, *draw(key, WORKERS, 1.0)), center)
+        return lambda x, center, key: (exchange(x, *draw(key, workers.num_workers, 1.0)), center)
 
     def training(exchange: Callable) -> Training:
         def step(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
             sgd, center, count = state
-            updates, sgd = _SGD.update(grads, sgd)
+            updates, sgd = SGD.update(grads, sgd)
             params, center = exchange(params, center, jax.random.fold_in(jax.random.key(0), count))
             return optax.apply_updates(params, updates), (sgd, center, count + 1)
 
-        return lambda params: (_SGD.init(params), params, np.int32(0)), step
+        return lambda params: (SGD.init(params), params, np.int32(0)), step
 
     def all_reduce(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
-        updates, state = _SGD.update(functional.mean_gradient(grads), state)
+        updates, state = SGD.update(functional.mean_gradient(grads), state)
         return optax.apply_updates(params, updates), state
 
     elastic = functools.partial(functional.elastic_exchange, alpha=0.5)
@@ -59,19 +64,29 @@ def functions(size: Size, workers: gj.Placement, repeats: int) -> Iterator[Timin
         "easgd_exchange": (lambda x, c, _: functional.easgd_exchange(x, c, True, 0.1), by_hand.center),
     }
     cases = {name: (training(exchange), rule) for name, (exchange, rule) in exchanges.items()}
-    cases["mean_gradient"] = (_SGD.init, all_reduce), by_hand.mean_update
+    cases["mean_gradient"] = (SGD.init, all_reduce), by_hand.mean_update
     return _compare("functions", cases, size, workers, repeats)
 
 
-def protocols() -> dict[str, tuple[gj.Protocol, gj.CommunicationSchedule | None, Rule]]:
-    """Each protocol with its schedule and its counterpart. Only a silent case skips any step."""
-    pairs, peers = gj.pairing(WORKERS, 1.0), gj.uniform_peers(WORKERS, 1.0)
-    ring, top_k = gj.schedules.static(gj.graphs.ring(WORKERS)), gj.compression.top_k(by_hand.FRACTION)
-    return {
+class Case(NamedTuple):
+    """A protocol with its schedule, and its plain counterpart."""
+
+    protocol: gj.Protocol
+    schedule: gj.CommunicationSchedule | None
+    rule: Rule
+
+
+def protocols(count: int = WORKERS) -> dict[str, Case]:
+    """Returns each protocol's cases for so many workers. Only a silent case skips any step."""
+    pairs = gj.pairing(count, 1.0)
+    peers = gj.uniform_peers(count, 1.0)
+    ring = gj.schedules.static(gj.graphs.ring(count))
+    top_k = gj.compression.top_k(by_hand.FRACTION)
+    cases = {
         "no_communication": (gj.no_communication(), None, by_hand.alone),
         "all_reduce": (gj.all_reduce(), None, by_hand.mean_update),
         "elastic_gossip": (gj.elastic_gossip(0.5), pairs, by_hand.pair),
-        "elastic_gossip, silent": (gj.elastic_gossip(0.5), gj.pairing(WORKERS, 1e-9), by_hand.alone),
+        "elastic_gossip, silent": (gj.elastic_gossip(0.5), gj.pairing(count, 1e-9), by_hand.alone),
         "elastic_gossip, 4 bits": (gj.elastic_gossip(0.5, wire_bits=4), pairs, by_hand.rounded_pair),
         "corrected_gossip": (
             gj.corrected_gossip(0.5, 0.125, learning_rate=1.0),
@@ -100,16 +115,17 @@ def protocols() -> dict[str, tuple[gj.Protocol, gj.CommunicationSchedule | None,
         "exact_diffusion": (gj.exact_diffusion(), ring, by_hand.diffusion),
         "choco": (gj.choco(top_k, 0.1), ring, by_hand.choco),
     }
+    return {name: Case(*parts) for name, parts in cases.items()}
 
 
 def transformations(
-    size: Size, workers: gj.Placement, repeats: int, names: Sequence[str]
+    size: str, workers: gj.Placement, repeats: int, names: Sequence[str]
 ) -> Iterator[Timing]:
     """Times `gj.apply_gradients` with SGD and each of the named protocols."""
     cases = {}
-    for case, (protocol, schedule, rule) in protocols().items():
+    for case, (protocol, schedule, rule) in protocols(workers.num_workers).items():
         if case.partition(",")[0] in names:
-            optimizer = gj.decentralise(_SGD, protocol, schedule)
+            optimizer = gj.decentralise(SGD, protocol, schedule)
             cases[case] = (optimizer.init, functools.partial(gj.apply_gradients, optimizer)), rule
     return _compare("optax", cases, size, workers, repeats)
 
@@ -117,13 +133,15 @@ def transformations(
 def _compare(
     interface: Interface,
     cases: Mapping[str, tuple[Training, Rule]],
-    size: Size,
+    size: str,
     workers: gj.Placement,
     repeats: int,
 ) -> Iterator[Timing]:
     """Compiles each case and its counterpart once, and lets them take turns at some steps."""
-    _Loop(_plain(by_hand.pair), "small", workers)  # what JAX does once in a process is not counted
-    counterpart = functools.cache(lambda rule: _Loop(_plain(rule), size, workers))
+    _Loop(
+        plain_training(by_hand.pair), "small", workers
+    )  # what JAX does once in a process is not counted
+    counterpart = functools.cache(lambda rule: _Loop(plain_training(rule), size, workers))
     for name, (training, rule) in cases.items():
         plain, ours = counterpart(rule), _Loop(training, size, workers)
         if not name.endswith("silent"):  # its counterpart compiles no exchange
@@ -132,25 +150,27 @@ def _compare(
             yield Timing(interface, f"{name}, step", size, ours.step(), plain.step())
 
 
-def _plain(rule: Rule) -> Training:
+def plain_training(rule: Rule) -> Training:
+    """Returns SGD with a rule of `by_hand`, for parameters that are a list of arrays."""
+
     def step(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
         sgd, a, b, count = state
-        updates, sgd = _SGD.update(grads, sgd)
+        updates, sgd = SGD.update(grads, sgd)
         leaves = jax.tree.leaves(updates)
         each = map(functools.partial(rule, k=by_hand.partner(count)), params, leaves, a, b)
         params, a, b = map(list, zip(*each, strict=True))
         return params, (sgd, a, b, count + 1)
 
-    return lambda params: (_SGD.init(params), params, params, np.int32(0)), step
+    return lambda params: (SGD.init(params), params, params, np.int32(0)), step
 
 
 class _Loop:
     """A compiled step of all workers, with its state. `start` is the seconds to trace and compile."""
 
-    def __init__(self, training: Training, size: Size, workers: gj.Placement):
+    def __init__(self, training: Training, size: str, workers: gj.Placement):
         (init, step), params = training, _noise(size)
         self._params, self._state = workers.replicate((params, init(params)))
-        self._grads = workers.scatter(_noise(size, WORKERS))
+        self._grads = workers.scatter(_noise(size, workers.num_workers))
         # XLA gives donated arguments to the results in order, so they must be in the same order.
         mapped = workers.map(lambda x, state, grads: step(grads, state, x), donate_argnums=(0, 1))
         before = time.perf_counter()
@@ -168,7 +188,7 @@ class _Loop:
         return statistics.median(times)
 
 
-def peers(size: Size) -> Timing:
+def peers(size: str) -> Timing:
     """Times two threads that gossip. The plain ones average with the other's latest replica."""
     group, latest, ready = asynchronous.LocalGroup(), [_noise(size)] * 2, threading.Barrier(2)
     descend = jax.jit(lambda params: [x - 0.01 * jnp.sin(x) for x in params])
@@ -204,6 +224,6 @@ def peers(size: Size) -> Timing:
         return Timing("peers", "step", size, *(max(threads.map(f, range(2))) for f in (ours, plain)))
 
 
-def _noise(size: Size, *leading: int) -> list[np.ndarray]:
+def _noise(size: str, *leading: int) -> list[np.ndarray]:
     random = np.random.default_rng(0)
     return [random.standard_normal((*leading, *shape), np.float32) for shape in SHAPES[size]]

@@ -18,7 +18,7 @@ class Timing(NamedTuple):
 
     interface: Interface
     case: str
-    size: Size
+    size: str  # of the input, or the number of workers
     ours: float
     plain: float
 
