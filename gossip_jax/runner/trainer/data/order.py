@@ -10,6 +10,7 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.origin import Cursor
 from gossip_jax.runner.tasks.shards import EQUAL
+from gossip_jax.runner.util import seeding
 from gossip_jax.runner.util.shuffling import permutations
 
 _ASYNCHRONOUS_STEPS = 32  # of an interval, for workers whose epochs are not known in advance
@@ -136,7 +137,7 @@ class Order:
             if self._cursor.resized and not number:
                 order = np.arange(length)
             elif self._cursor.epoch is None:
-                order = np.random.default_rng([self._settings.seed, worker, number]).permutation(length)
+                order = seeding.generator(self._settings.seed, worker, number).permutation(length)
             else:
                 indices = np.array([(number * self._cursor.epoch[0] + 1, worker)])
                 (order,) = permutations(self._key, Purpose.SHUFFLE, indices, length)
