@@ -155,7 +155,11 @@ def test_the_guide_runs_as_written():
     ("parts", "settings", "warning"),
     [
         ({}, {}, "3 of the 403 training examples are left out"),
-        ({}, {"workers": 16, "routes": "matchings"}, "--peers pairing --p 1 --period 16"),
+        (
+            {},
+            {"workers": 16, "routes": "matchings", "backend": "shard_map"},
+            "--peers pairing --p 1 --period 16",
+        ),
         ({}, {"optimizer": "muon"}, "Adam"),
         ({}, {"protocol": "dpsgd", "graph": [(0, 1), (2, 3)]}, "(0 1) and (2 3) never learn"),
         (
@@ -166,9 +170,8 @@ def test_the_guide_runs_as_written():
     ],
 )
 def test_what_would_be_silently_wrong_gets_a_warning(parts, settings, warning):
-    config = Config(
-        task="task", task_object=dataclasses.replace(TASK, **parts), backend="vmap", **settings
-    )
+    settings = {"backend": "vmap"} | settings
+    config = Config(task="task", task_object=dataclasses.replace(TASK, **parts), **settings)
     assert warning in "".join(advice.warnings(set_up(config)))
 
 

@@ -279,7 +279,7 @@ def _wasted_bytes(setup: Setup) -> str | None:
         )
     if not (config.spec.needs_schedule and setup.are_all_there) or config["peers"] == "graph":
         return None
-    if config.varies("p") or config.has_own_peers:
+    if config.varies("p") or config.has_own_peers or len(setup.program.placement.devices) == 1:
         return None
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None

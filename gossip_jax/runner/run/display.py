@@ -345,8 +345,17 @@ def describe(config: Resolved) -> Iterator[str]:
         )
 
 
-def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = ()) -> Grid:
-    """Returns a table with a row for each run. The range of scores leaves out the `gone` workers."""
+def result_grid(
+    results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = (), shows_needed: bool = False
+) -> Grid:
+    """Returns a table with a row for each run.
+
+    Args:
+      results: by the runs' labels.
+      metric: the score that is shown.
+      gone: the workers that the range of scores leaves out.
+      shows_needed: whether to give the bytes that the contacts need, in place of those that are sent.
+    """
     lines = []
     for label, result in results.items():
         rank0, aggregate, workers = (
@@ -354,6 +363,11 @@ def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[in
         )
         workers = np.delete(workers, gone)
         worst, best = metric.worst_and_best(workers)
+        size = result.bytes_sent_per_worker
+        share = result.share_of_all_reduce_bytes
+        if shows_needed:
+            size = result.bytes_needed_per_worker or 0.0
+            share = result.needed_share_of_all_reduce_bytes or 0.0
         lines.append(
             (
                 label,
@@ -361,13 +375,14 @@ def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[in
                 metric.on_terminal(aggregate),
                 f"{metric.on_terminal(worst)}-{metric.on_terminal(best)}",
                 "unknown" if math.isnan(result.exchanges) else f"{result.exchanges:,}",
-                megabytes(result.bytes_sent_per_worker),
-                percent(result.share_of_all_reduce_bytes),
+                megabytes(size),
+                percent(share),
             )
         )
+    volume = "MB needed" if shows_needed else "MB sent"
     return Grid(
         "",
-        ("run", "worker 0", "mean replica", "worst-best", "exchanges", "MB sent", "of All-reduce"),
+        ("run", "worker 0", "mean replica", "worst-best", "exchanges", volume, "of All-reduce"),
         tuple(lines),
         f"The scores are the test {metric.label}. The bytes are those of an average worker.",
     )

@@ -354,7 +354,12 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
 def show_result(config: Resolved, record: Record, out: Path, console: Console) -> None:
     """Prints the table of a finished run."""
     result, metric = record.result, config.task.metric
-    console.print(result_grid({config.spec.name: result}, metric, record.gone).rich(console.width))
+    needed = result.bytes_needed_per_worker
+    sends_more = needed is not None and needed < result.bytes_sent_per_worker
+    # Workers on one device send nothing, so the bytes that their contacts need come first.
+    shows_needed = sends_more and len(record.provenance[-1]["devices"]) == 1
+    grid = result_grid({config.spec.name: result}, metric, record.gone, shows_needed)
+    console.print(grid.rich(console.width))
     if (before := result.scores.get(f"aggregate_initial_{metric.name}")) is not None:
         scores = before, result.scores[f"aggregate_{metric.name}"]
         first, last = map(metric.on_terminal, scores)
@@ -362,9 +367,15 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
         if metric.has_perplexity:
             with np.errstate(over="ignore"):
                 log.info("held-out perplexity: {:.2f} before, {:.2f} after".format(*np.exp(scores)))
-    if (needed := result.bytes_needed_per_worker) is not None and needed < result.bytes_sent_per_worker:
+    if shows_needed:
         log.info(
-            f"of those bytes, the protocol's contacts need {decimal(round(needed))}, "
+            "on separate devices, idle workers would send too: "
+            f"{decimal(round(result.bytes_sent_per_worker))} from each worker, "
+            f"{percent(result.share_of_all_reduce_bytes)} of All-reduce's bytes"
+        )
+    elif sends_more:
+        log.info(
+            f"of those bytes, the protocol's contacts need {decimal(round(needed or 0))}, "
             f"{percent(result.needed_share_of_all_reduce_bytes or 0)} of All-reduce's"
         )
     if (other := result.other_bytes_sent_per_worker) is not None:
