@@ -25,6 +25,7 @@ import numpy as np
 import xxhash
 from rich.filesize import decimal
 
+from gossip_jax.runner.storage.leaves import is_broadcast
 from gossip_jax.runner.storage.migrations import checkpoints as earlier
 from gossip_jax.runner.util import packing, strict_json
 from gossip_jax.runner.util.files import checksum, copy_contents, files_below, sync, write_atomically
@@ -112,13 +113,20 @@ def write(path: Path, leaves: Mapping[str, np.ndarray], notes: bytes) -> None:
     _require_space(path.parent, sum(leaf.nbytes for leaf in leaves.values()) + len(notes))
     path.mkdir()
     files = {
-        _ARRAYS_FILE: (packing.as_bytes(leaf).data for leaf in leaves.values()),
+        _ARRAYS_FILE: (part for leaf in leaves.values() for part in _bytes_of(leaf)),
         _LAYOUT_FILE: [json.dumps(packing.layout(leaves)).encode()],
         _NOTES_FILE: [notes],
         _FORMAT_FILE: [json.dumps({"format": FORMAT}).encode()],
     }
     checksums = {name: _write_file(path / name, chunks) for name, chunks in files.items()}
     (path / _CHECKSUMS_FILE).write_text(json.dumps(checksums), encoding="utf-8")
+
+
+def _bytes_of(leaf: np.ndarray) -> list[memoryview]:
+    """Returns the bytes of an array in parts, so that a broadcast row is not copied for each worker."""
+    if is_broadcast(leaf):
+        return [packing.as_bytes(leaf[0]).data] * len(leaf)
+    return [packing.as_bytes(leaf).data]
 
 
 def _write_file(path: Path, contents: Iterable[bytes | memoryview]) -> str:

@@ -53,8 +53,15 @@ def to_host(tree: Any) -> Arrays:
 
 
 def owned(array: np.ndarray) -> np.ndarray:
-    """Returns a copy of a view, and any other array itself."""
+    """Returns a copy of a view, and any other array itself. A broadcast row is copied only once."""
+    if is_broadcast(array):
+        return np.broadcast_to(np.array(array[0]), array.shape)
     return array if array.flags.owndata else np.array(array)
+
+
+def is_broadcast(array: np.ndarray) -> bool:
+    """Returns whether an array has several rows, which are views of the same memory."""
+    return array.ndim > 0 and len(array) > 1 and array.strides[0] == 0
 
 
 def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:

@@ -5,9 +5,11 @@ from typing import Any
 
 import jax
 import numpy as np
+from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves
+from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.tracing import worker_keys
 
@@ -22,24 +24,39 @@ def to_host(setup: Setup, stacked: WorkerState) -> States:
 
 
 def local_leaves(setup: Setup, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
-    """Yields this process's rows of each stored leaf, one at a time. On CPU, they are views."""
+    """Yields each stored leaf with a row for each of this process's workers. On CPU, they are views."""
     program = setup.program
     for name, leaf in leaves.raw(program.to_local(stacked)).items():
-        yield name, program.local.gather(leaf)
+        yield name, layout.for_each_worker(program.local.gather(leaf), program.local.num_workers)
 
 
 def to_devices(setup: Setup, states: Mapping[int, WorkerState]) -> WorkerState:
     """Inverts `to_host`, with a copy."""
-    program, rows = setup.program, [states[worker] for worker in setup.local_workers]
-    return program.from_local(jax.tree.map(lambda *leaf: program.local.scatter(stack(*leaf)), *rows))
+    program = setup.program
+    rows = [states[worker] for worker in setup.local_workers]
+    holders = rows[:: program.local.workers_per_device] if program.step.holds_one_model else rows
+
+    def placed(*trees: PyTree) -> PyTree:
+        return jax.tree.map(lambda *leaf: program.local.scatter(stack(*leaf)), *trees)
+
+    stacked = WorkerState(
+        params=placed(*(state.params for state in holders)),
+        opt_state=placed(*(state.opt_state for state in holders)),
+        model_state=placed(*(state.model_state for state in rows)),
+    )
+    return program.from_local(stacked)
 
 
 def split[Tree](stacked: Tree, workers: Sequence[int]) -> dict[int, Tree]:
-    """Returns the rows of a stacked state on the host as the states of these workers."""
-    return {
-        worker: jax.tree.map(lambda leaf, row=row: leaf[row, ...], stacked)
-        for row, worker in enumerate(workers)
-    }
+    """Returns the rows of a stacked state on the host as the states of these workers.
+
+    In an array with fewer rows, consecutive workers share a row.
+    """
+
+    def of_worker(position: int) -> Tree:
+        return jax.tree.map(lambda leaf: leaf[position * len(leaf) // len(workers), ...], stacked)
+
+    return {worker: of_worker(position) for position, worker in enumerate(workers)}
 
 
 def stack(*rows: Any) -> Any:

@@ -127,6 +127,7 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
         every = setup.group.barrier("the protocol's values", {x: stacked[x].tolist() for x in stacked})
         for name in every[0]:
             values = np.array([value for of_process in every for value in of_process[name]], float)
+            values = layout.for_each_worker(values, len(setup.workers))
             found[name] = float(values[setup.rows(progress.workers)].mean())
     for name in own.RATES:
         if (rate := setup.control.at(name, np.array([setup.steps_done(progress)]))) is not None:

@@ -132,7 +132,8 @@ class Setup(NamedTuple):
 
     def rows(self, workers: Sequence[int]) -> list[int]:
         """Returns the rows of these workers in stacked values."""
-        return [self.workers.index(worker) for worker in workers]
+        row_of = {worker: row for row, worker in enumerate(self.workers)}
+        return [row_of[worker] for worker in workers]
 
     def steps_after(self, epoch: int) -> int:
         """Returns the number of steps done after an epoch."""
@@ -226,21 +227,27 @@ def set_up(
     if config.data.task is not None:
         setup = _with_own_task(setup, program_for)
         program = setup.program
+    if program.can_hold_one_model(batches.batch):
+        step = program.step
+        program = program_for(
+            step.usage, step.values, step.shared, step.once_a_step, holds_one_model=True
+        )
+        setup = setup._replace(program=program)
     if inspection.own_flags(config):
         inspection.check_own_protocol(config, key, program.initial_model.result[0])
     if group.size > 1:
         _require_same_code(identity, group)
     if config.communication.share_statistics and not config.spec.averages_gradients:
         statistics.check(config, program.step.turns)
-    state = jax.tree.map(lambda one: one.update(shape=(len(workers), *one.shape)), setup.worker_state)
-    size, share = capacity.num_bytes(state) // len(workers), capacity.host_share(group, len(workers))
+    size = capacity.num_bytes(setup.worker_state)
+    share = capacity.host_share(group, len(workers))
     in_use = capacity.in_use(program.placement, program.frozen)
     setup = setup._replace(
         host=capacity.Host(capacity.states_on_host(present, group) * size, share, in_use),
         local_bytes=len(setup.local_workers) * size,
     )
     with capacity.with_task_remedy(setup.config.data.task, program.frozen):
-        capacity.require_fit(state, program.placement, program.frozen, setup.host)
+        capacity.require_fit(program.stacked_state, program.placement, program.frozen, setup.host)
     jax.eval_shape(measurements.reported, setup.worker_state.opt_state)
     return setup._replace(turns=program.step.turns and program.step.parts(config.traced)[1].turns)
 

@@ -38,8 +38,14 @@ PARAMS = np.ones(5, np.float32)
 
 
 def loss_and_gradient(batch, micro_batches):
-    function = jax.jit(functools.partial(accumulation.of_batch, LEARNER, micro_batches))
-    return function(PARAMS, {}, batch, jax.random.key(0))[:2]
+    def of_part(batch, state, index):
+        inputs = PARAMS, state, batch, jax.random.key(0), index
+        return accumulation.of_micro_batch(LEARNER, micro_batches, *inputs, accumulation.OnceAStep())
+
+    def of_batch(batch):
+        return accumulation.of_batch(functools.partial(of_part, batch), micro_batches, PARAMS, {})
+
+    return jax.jit(of_batch)(batch)[:2]
 
 
 @pytest.mark.parametrize("micro_batches", [1, 4])

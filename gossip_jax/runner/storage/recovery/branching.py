@@ -186,8 +186,8 @@ def _initialised(setup: Setup, stored: Mapping[int, Arrays]) -> dict[int, Arrays
         return leaves.to_tree({name: arrays[name].astype(shapes[name].dtype) for name in shapes}, like)
 
     models = states.to_devices(setup, {worker: model_of(one) for worker, one in stored.items()})
-    init = setup.program.placement.map(setup.program.step.init, in_axes=(0, 0, None))
-    state = init(models.params, models.model_state, init_arguments(setup)[1])
+    init = setup.program.holders.map(setup.program.step.init, in_axes=(0, None, None))
+    state = init(models.params, (), init_arguments(setup)[1])._replace(model_state=models.model_state)
     return {worker: leaves.views(one) for worker, one in states.to_host(setup, state).items()}
 
 

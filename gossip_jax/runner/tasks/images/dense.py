@@ -29,26 +29,19 @@ def multiply(x: Array, kernel: Array, *_: Any, **__: Any) -> Array:
     return x @ kernel
 
 
-@jax.custom_vjp
+# With a `custom_vjp`, workers that share the kernel would each form a gradient of their own.
+@jax.custom_jvp
 def _multiply(x: Array, kernel: Array) -> Array:
     return x @ kernel
 
 
-def _forward(x: Array, kernel: Array) -> tuple[Array, Any]:
+@_multiply.defjvp
+def _(primals: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Array, Array]:
+    x, kernel = primals
+    d_x, d_kernel = tangents
     slices = math.gcd(len(kernel), 4)
     parts = x.reshape(len(x), slices, -1).swapaxes(0, 1) @ kernel.reshape(slices, -1, kernel.shape[1])
-    return functools.reduce(jnp.add, jnp.unstack(parts)), (x, kernel)
-
-
-def _backward(residuals: Any, cotangent: Array) -> tuple[Array, Array]:
-    x, kernel = residuals
-    # Without the barrier XLA swaps the factors back, to avoid the transpose.
-    input_gradient = lax.optimization_barrier(_contract(kernel, cotangent, axis=1)).T
-    return input_gradient, _contract(x, cotangent, axis=0)
-
-
-def _contract(left: Array, right: Array, axis: int) -> Array:
-    return lax.dot_general(left, right, (((axis,), (axis,)), ((), ())))
-
-
-_multiply.defvjp(_forward, _backward)
+    product = functools.reduce(jnp.add, jnp.unstack(parts))
+    # In the backward pass, the barrier makes XLA compute the transposed gradient of the inputs.
+    d_x = lax.optimization_barrier(d_x.T).T
+    return product, d_x @ kernel + x @ d_kernel

@@ -29,6 +29,7 @@ from gossip_jax.runner.util.spelling import flag
 
 _SHORT = BlockLayout(max_steps=64, max_bytes=2**20)
 _LONG_STEPS, _LONG_BYTES = 1024, 2**25  # of a block, on each device
+_MANY_WORKERS = 16  # on one device
 
 
 class LaunchPlan(NamedTuple):
@@ -57,6 +58,7 @@ def choose(
     can_fuse = program.is_uniform
     # Only the host can skip a step on behalf of all workers of a device.
     can_loop = can_fuse and not config.communication.balance
+    has_several_replicas = placement.workers_per_device > 1 and not program.step.holds_one_model
     if workload.is_light and can_loop:
         plain = LaunchPlan(compiled.Looped, _SHORT, _SHORT.max_steps if wanted == "auto" else wanted)
     elif program.step.usage.calls:  # the optimizer needs the batch
@@ -64,14 +66,18 @@ def choose(
     elif not axis.is_on_cpu():
         is_whole = updates == ["exchange"] and config.training.accumulate == 1 and not is_group
         plain = LaunchPlan(compiled.Single if can_fuse and is_whole else compiled.Split, _SHORT)
-    elif placement.workers_per_device > 1 and (workload.has_convolution or program.frozen is not None):
+    elif has_several_replicas and (workload.has_convolution or program.frozen is not None):
         plain = LaunchPlan(cpu.ByRow, _SHORT)  # a language model's activations are much of the memory
     else:
         plain = LaunchPlan(cpu.InPlace, _SHORT)
 
     # Several processes would time their launches differently.
     is_declined = wanted == "auto" and (workload.is_large or program.placement.has_several_processes)
-    if is_declined or not (can_loop and stays_on_devices(config.training)):
+    # Even on a CPU, cutting the batches of many workers on the host takes longer than light steps do.
+    is_crowded = (
+        wanted == "auto" and workload.is_light and placement.workers_per_device >= _MANY_WORKERS
+    )
+    if is_declined or not (can_loop and (stays_on_devices(config.training) or is_crowded)):
         return [plain]
     length = None if wanted == "auto" else wanted
     size = max(_LONG_BYTES // placement.workers_per_device, _SHORT.max_bytes)

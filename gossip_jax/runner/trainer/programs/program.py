@@ -32,10 +32,11 @@ from gossip_jax.runner.trainer.tracing.traces import (
     Traces,
     Unique,
     compiled_once,
+    equations,
     make_cache,
     signature,
 )
-from gossip_jax.runner.trainer.update import measurements
+from gossip_jax.runner.trainer.update import measurements, one_model
 from gossip_jax.runner.trainer.update.accumulation import OnceAStep
 from gossip_jax.runner.trainer.update.optimizer import GRADIENTS_ONLY, Usage, as_arguments, placeholders
 from gossip_jax.runner.trainer.update.step import FROZEN, Step
@@ -62,12 +63,13 @@ class Programs:
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
         once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
+        holds_one_model: bool = False,
     ) -> Program:
         """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
         # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
         # A program built without that code would be cached for later calls under the wrong key.
         compiled, without_code = config.compiled(), usage._replace(code=bool(usage.code))
-        key = compiled, updates_per_epoch, without_code, values, shared, once_a_step
+        key = compiled, updates_per_epoch, without_code, values, shared, once_a_step, holds_one_model
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -88,6 +90,7 @@ class Programs:
                 values=values,
                 shared=shared,
                 once_a_step=once_a_step,
+                holds_one_model=holds_one_model,
                 is_reusable=config.output.cache,
             )
         return self._programs[key]
@@ -123,6 +126,7 @@ class Program:
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
         once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
+        holds_one_model: bool = False,
         is_reusable: bool = False,
     ):
         """Builds the functions.
@@ -139,11 +143,14 @@ class Program:
           values: the names of the further values that the loss returns.
           shared: the leaves of the model state that are averaged with the gradients.
           once_a_step: the leaves of the model state that micro-batches do not advance.
+          holds_one_model: whether the workers of a device share their parameters. See `one_model`.
           is_reusable: whether later runs of this process may use what is compiled here.
         """
         self._config, self.is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
         self.local = layout.placement_of_process(placement)
+        # This placement has a worker for each row of the parameters and of the optimizer's state.
+        self.holders = layout.of_devices(placement) if holds_one_model else placement
         # With --balance or --participation, each process runs its steps on its local devices.
         share = compiled.communication.participation
         self.stepping = self.local if compiled.communication.balance or share < 1 else placement
@@ -164,14 +171,15 @@ class Program:
             values=values,
             shared=shared,
             once_a_step=once_a_step,
+            holds_one_model=holds_one_model,
         )
         # A user's protocol has no complete trace, so its programs are never reused. The cache key
         # leaves out the task object, which would keep its data alive.
         is_own = own.is_own(compiled.communication.protocol) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
-        of_task = usage, values, shared, once_a_step
+        of_task = usage, values, shared, once_a_step, holds_one_model
         self._code = Unique() if is_own else (repr(settings), updates_per_epoch, *of_task)
-        self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
+        self._init = self.holders.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
@@ -192,8 +200,22 @@ class Program:
 
     def gradient(self, batch: PyTree) -> Trace:
         """Returns the trace of the task's loss and its gradient, on one micro-batch of a step."""
+        return self.trace("gradient", *self._arguments_of_loss(batch))
+
+    def can_hold_one_model(self, batch: PyTree) -> bool:
+        """Returns whether the workers of a device can share their parameters, on such batches."""
+        if self.placement.workers_per_device == 1 or not self.traces.is_portable:
+            return False
+        if not self.step.needs_only_mean_gradient:
+            return False
+        loss = self.trace("loss", *self._arguments_of_loss(batch))
+        # A custom backward pass need not be linear: it may clip each worker's gradient.
+        names = {equation.primitive.name for equation, _ in equations(loss.jaxpr)}
+        return not loss.is_lowered and "custom_vjp_call" not in names
+
+    def _arguments_of_loss(self, batch: PyTree) -> tuple[PyTree, ...]:
         part = batch_shapes(batch, number_of(batch) // self._config.training.accumulate)
-        return self.trace("gradient", *self.initial_model.result, part, keys.run_key(0))
+        return *self.initial_model.result, part, keys.run_key(0)
 
     def code_of_steps(self, batch: PyTree) -> Hashable:
         """Returns a cache key for all that is compiled into the steps on batches like this one."""
@@ -205,10 +227,15 @@ class Program:
         """Returns the stacked initial state of all workers, given the run's key."""
         model = self.init_model(key, traced)
         init = compiled_once(self.cache, ("state", self._code), self._init, *model, traced)
-        return init(*model, traced)
+        state = init(*model, traced)
+        if self.step.holds_one_model:
+            return state._replace(
+                model_state=one_model.for_each_worker(self.placement, state.model_state)
+            )
+        return state
 
     def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
-        """Returns the stacked initial parameters and model state, without the optimizer's state."""
+        """Returns the initial parameters and model state, with a row for each of the `holders`."""
         trace, learner = self.initial_model, self.learner
 
         def init(constants: list[Array] | None, frozen: PyTree, run_key: Array) -> Model:
@@ -220,9 +247,10 @@ class Program:
         # This program has no optimizer, so that it serves all protocols. Pretrained weights are
         # arguments, since a program that holds them takes long to compile.
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
-        arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
+        arguments, mapped = (constants, traced.get(FROZEN), key), self.holders.map(init, None)
         options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
-        program = compiled_once(self.cache, ("model", trace.code), mapped, *arguments, options=options)
+        code = ("model", trace.code, self.holders.num_workers)
+        program = compiled_once(self.cache, code, mapped, *arguments, options=options)
         return program(*arguments)
 
     @functools.cached_property
@@ -230,7 +258,9 @@ class Program:
         """Scores replicas on this process's devices."""
         frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
         model, metrics = self.initial_model.result, self._config.task.metrics
-        return Scorer(self.local, self.traces, frozen, model, metrics=metrics, cache=self.cache)
+        return Scorer(
+            self.local, self.traces, frozen, model, metrics, self.cache, self.step.holds_one_model
+        )
 
     def to_local(self, tree: Any) -> Any:
         """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
@@ -272,7 +302,7 @@ class Program:
         """The shapes and dtypes of one worker's state."""
         traced = as_arguments(placeholders(self._config))
         traced |= {} if self.frozen is None else {FROZEN: self.frozen}
-        count, model = self.placement.num_workers, self.initial_model.result
+        count, model = self.holders.num_workers, self.initial_model.result
 
         def of_worker() -> WorkerState:
             stacked = jax.tree.map(lambda leaf: leaf.update(shape=(count, *leaf.shape)), model)
@@ -280,6 +310,16 @@ class Program:
             return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
 
         return self.cache(("shapes", self._code, signature(model)), of_worker)
+
+    @property
+    def stacked_state(self) -> WorkerState:
+        """The shapes and dtypes of the state of all workers."""
+
+        def stacked(tree: PyTree, count: int) -> PyTree:
+            return jax.tree.map(lambda leaf: leaf.update(shape=(count, *leaf.shape)), tree)
+
+        model_state = stacked(self.worker_state.model_state, self.placement.num_workers)
+        return stacked(self.worker_state, self.holders.num_workers)._replace(model_state=model_state)
 
     def workload(self, batch: PyTree) -> "workload.Workload":
         """Classifies a worker's step on batches like this one."""

@@ -21,6 +21,7 @@ from gossip_jax.runner.trainer.devices.capacity import Memory, on_device
 from gossip_jax.runner.trainer.devices.resident import Indexed
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.trainer.tracing.traces import Cache
+from gossip_jax.runner.trainer.update import one_model
 from gossip_jax.runner.trainer.update.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
 from gossip_jax.runner.util import awake, xla
@@ -123,6 +124,8 @@ class Compiled(abc.ABC):
             axes = (_OVER_INDICES if isinstance(one, Indexed) else 0 for one in stacked)
             function = jax.vmap(function, (*axes, OVER_RUNS, *last))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
+        if self._step.holds_one_model:
+            over_workers = functools.partial(one_model.map_workers, placement)
         held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
         mapped = over_workers(lambda *arguments: held[0](*arguments), (*first, None, *last), 0)
         compiled = self._add(name, mapped, *stacked, shared, *[self._index] * num_indices)

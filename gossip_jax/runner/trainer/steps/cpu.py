@@ -61,7 +61,7 @@ class InPlace(Split):
             return lax.fori_loop(index, index + 1, once, (state, tally))
 
         is_vmapped = self._placement.mesh is None or self._placement.workers_per_device > 1
-        return update if is_vmapped else in_a_loop
+        return update if is_vmapped and not self._step.holds_one_model else in_a_loop
 
     @override
     def _compile_first(

@@ -46,6 +46,7 @@ class Trace:
       jaxpr: takes the `constants`, and then the leaves of the arguments. It has no unused code.
       constants: the arrays that the function reads beside its arguments.
       result: the shapes of the result.
+      is_lowered: whether JAX has expanded a user's own primitives, which loses their derivatives.
     """
 
     _structure: Any  # of the result
@@ -61,6 +62,7 @@ class Trace:
         with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), retracing.anew():
             traced = jax.jit(flat).trace(*shapes)
             closed = traced.lojax.jaxpr
+        self.is_lowered: bool = traced.jaxpr.is_high
         self.result = self._structure.unflatten(map(shape_of, traced.out_info))
         self.jaxpr, used = without_dead_code(closed.jaxpr, closed.consts)
         self.constants = [np.array(one) if _is_copied(one) else one for one in used]
@@ -120,9 +122,9 @@ class Traces:
         self._make, self.is_portable, self._made = make, is_portable, dict[Hashable, Trace]()
 
     def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
-        """Returns the cached trace of `init`, `gradient`, `score` or `count` for these shapes.
+        """Returns the cached trace of a `Learner`'s function, such as `gradient`, for these shapes.
 
-        If the loss takes the number of steps done, the trace of `gradient` takes that before `frozen`.
+        If the loss takes the number of steps done, its trace and the gradient's take that first.
         """
 
         def function(steps_done: jax.Array | None, frozen: PyTree, *arguments: PyTree) -> PyTree:
@@ -130,7 +132,7 @@ class Traces:
             return found and found(*arguments)
 
         if (key := (name, signature(jax.tree.map(shape_of, (frozen, arguments))))) not in self._made:
-            takes_step = name == "gradient" and self._make(frozen).loss_at is not None
+            takes_step = name in ("loss", "gradient") and self._make(frozen).loss_at is not None
             steps_done = jax.ShapeDtypeStruct((), jnp.int32) if takes_step else None
             self._made[key] = Trace(function, steps_done, frozen, *arguments)
         return self._made[key]
@@ -149,10 +151,12 @@ class Traces:
         plain = plain.at(steps_done)
         if not self.is_portable:
             return plain
-        backward = traced("gradient", steps_done)
-        count = plain.count and traced("count")
         return plain._replace(
-            init=traced("init"), backward=backward, score=traced("score"), count=count
+            init=traced("init"),
+            loss=traced("loss", steps_done),
+            backward=traced("gradient", steps_done),
+            score=traced("score"),
+            count=plain.count and traced("count"),
         )
 
 

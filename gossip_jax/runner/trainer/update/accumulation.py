@@ -50,19 +50,19 @@ class OnceAStep(NamedTuple):
 
 
 def of_batch(
-    learner: Learner,
+    of_part: Callable[[PyTree, Array | int], Gradient],
     micro_batches: int,
     params: PyTree,
     model_state: PyTree,
-    batch: PyTree,
-    key: Array,
-    once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
 ) -> Gradient:
-    """Returns the gradient of a batch. Only one micro-batch's activations exist at a time."""
+    """Returns the gradient of a batch. Only one micro-batch's activations exist at a time.
 
-    def of_part(state: PyTree, index: Array | int) -> Gradient:
-        return of_micro_batch(learner, micro_batches, params, state, batch, key, index, once_a_step)
-
+    Args:
+      of_part: maps the model's state and the index of a micro-batch to `of_micro_batch`.
+      micro_batches: their number.
+      params: the parameters, for their shapes.
+      model_state: the state before the first micro-batch.
+    """
     if micro_batches == 1:
         return of_part(model_state, 0)
 

@@ -34,6 +34,7 @@ from gossip_jax.runner.trainer.devices.resident import batch_at
 from gossip_jax.runner.trainer.update import (
     accumulation,
     measurements,
+    one_model,
     optimizer,
     optimizer_needs,
     shared_state,
@@ -124,6 +125,7 @@ class Step:
       values: the names of the further values that the loss returns, sorted.
       shared: the indices of the leaves of the model state that are averaged with the gradients.
       once_a_step: the leaves of the model state that micro-batches do not advance.
+      holds_one_model: whether the workers of a device share their parameters. See `one_model`.
     """
 
     config: Resolved
@@ -133,6 +135,7 @@ class Step:
     values: tuple[str, ...] = ()
     shared: tuple[int, ...] = ()
     once_a_step: OnceAStep = OnceAStep()  # noqa: RUF009
+    holds_one_model: bool = False
 
     @functools.cached_property
     def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
@@ -162,6 +165,16 @@ class Step:
         name, arguments = self._parts[1].origin or ("", {})
         until = {"all_reduce": math.inf, "post_local_sgd": arguments.get("start")}
         return until.get(name) or self.averages_until
+
+    @property
+    def needs_only_mean_gradient(self) -> bool:
+        """Whether this is All-reduce, and nothing reads, rounds or sums a single worker's gradient."""
+        config = self.config
+        if config.communication.protocol != "all_reduce":
+            return False
+        if config["wire_dtype"] or config.training.layer_metrics or self.usage.calls:
+            return False
+        return self._ends_of_sums(1) is None
 
     def exchanged(self, params: PyTree) -> PyTree:
         """Returns the shapes of what the protocol exchanges, given those of the parameters."""
@@ -249,12 +262,11 @@ class Step:
     ) -> tuple[WorkerState, Array]:
         """Computes a batch's gradient and applies it. Returns the state and the step's `Column`s."""
         learner = self.learner(traced.get(FROZEN), round.step)
-        parts = self.config.training.accumulate
 
         def gradient_at(params: PyTree) -> Gradient:
-            return accumulation.of_batch(
-                learner, parts, params, state.model_state, batch, key, self.once_a_step
-            )
+            of_part = functools.partial(self._of_micro_batch, learner, params, batch, key)
+            parts = self.config.training.accumulate
+            return accumulation.of_batch(of_part, parts, params, state.model_state)
 
         found = gradient_at(trained_params(state))
         return self._apply(
@@ -322,14 +334,30 @@ class Step:
         index: Array,
         micro_batch: Array,
     ) -> Gradient:
-        """Returns a micro-batch's gradient for the worker at a `position`. It needs no worker axis."""
+        """Returns a micro-batch's gradient for the worker at a `position`.
+
+        It needs no worker axis, unless the device holds one model.
+        """
         step = shared.rounds.step[index]
         learner = self.learner(shared.common.get(FROZEN), step)
         key = keys.derive(shared.key, Purpose.MODEL, step, _worker(shared, position))
-        parts, batch = self.config.training.accumulate, batch_at(batches, index)
-        return accumulation.of_micro_batch(
-            learner, parts, params, model_state, batch, key, micro_batch, self.once_a_step
-        )
+        batch = batch_at(batches, index)
+        return self._of_micro_batch(learner, params, batch, key, model_state, micro_batch)
+
+    def _of_micro_batch(
+        self,
+        learner: Learner,
+        params: PyTree,
+        batch: PyTree,
+        key: Array,
+        model_state: PyTree,
+        index: Array | int,
+    ) -> Gradient:
+        parts = self.config.training.accumulate
+        arguments = (learner, parts, params, model_state, batch, key, index, self.once_a_step)
+        if self.holds_one_model:
+            return one_model.of_micro_batch(*arguments, weighs_workers=self.config.data.plain_task)
+        return accumulation.of_micro_batch(*arguments)
 
     def update(
         self,
@@ -404,6 +432,8 @@ class Step:
         found, weight = (found, None) if is_silent else self._pooled(found, round)
         if self.shared and not is_silent:
             found = found._replace(model_state=self._with_shared_mean(found.model_state, weight, round))
+        if self.holds_one_model and weight is not None:  # the gradient is that of the whole device
+            weight = one_model.mean_on_device(weight)
 
         def weighted(grads: PyTree) -> PyTree:
             grads = grads if weight is None else accumulation.scaled(grads, weight)
@@ -434,14 +464,11 @@ class Step:
 
         made = self._optimizer(traced, run_key, inputs, join, round.step)
         has_two = isinstance(opt_state, Trained)
+        inner = opt_state.state if has_two else opt_state
         with jax.named_scope("optimizer"):
-            params, opt_state = gj.apply_gradients(
-                made,
-                weighted(found.grads),
-                opt_state.state if has_two else opt_state,
-                params,
-                round=round,
-            )
+            grads = weighted(found.grads)
+            update = functools.partial(gj.apply_gradients, made, grads, inner, params, round=round)
+            params, opt_state = one_model.as_one_worker(update) if self.holds_one_model else update()
         if has_two:
             model = optimizer.eval_params(self.config, self.usage, params, opt_state)
             params, opt_state = model, Trained(params, opt_state)
