@@ -117,8 +117,8 @@ def _code(name: str, config: Resolved) -> str:
 
 
 def upgrade_parts(parts: Mapping[str, Any], protocol: str) -> dict[str, Any]:
-    """Lets a run of 0.10.0 continue with its corrected protocol. `is_outdated` says if it matters."""
-    if protocol not in ("corrected_gossip", "local_sgd"):
+    """Lets a stored run continue with its corrected protocol. `is_outdated` says if it matters."""
+    if protocol not in ("corrected_gossip", "local_sgd", "push_sum", "gosgd"):
         return {**parts}
     return {**parts, "revision": re.sub(r"\.1$", ".2", parts["revision"])}
 
@@ -143,6 +143,8 @@ def is_outdated(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, A
         "quasi_global_momentum": is_constant,
         "corrected_gossip": has_constant_gain,
         "local_sgd": settings.get("wire_dtype") is None,
+        "push_sum": settings.get("wire_dtype") is None,
+        "gosgd": settings.get("wire_dtype") is None,
     }
     if equivalent == {2} and is_unaffected.get(protocol):
         equivalent.add(1)
