@@ -23,11 +23,12 @@ from jaxtyping import PyTree
 from gossip_jax.runner.tasks import hashing
 
 Outline = tuple[str, ...]
-"""An entry for each array. That of floats is FORM:HASH:PROBES:MEASURES, and any other is its hash."""
+"""An entry for each array. That of floats is FORM:HASH:SAMPLE:PROBES:MEASURES, any other a hash."""
 
 _SAMPLED = 2**18  # values of an array, in whole rows
 _PROBES = 32
 _LEAST_CHANGED = 1 / 16  # the share of the probes, below which a difference is an edit
+_LAST_BITS = 1e-6  # a difference so small is rounding, however few values have it
 _SUMS = 16
 _FEWEST_ROWS = 32  # for a column to have a magnitude of its own
 _LARGEST = 1e30  # a larger value is a mask
@@ -63,7 +64,7 @@ def _entry(array: np.ndarray) -> str:
     masks = hashing.of_arrays([is_number, np.sign(rows[~is_number])])
     form = f"{jnp.finfo(dtype).bits}/{hashing.of_text([dtype.name, array.shape, masks])[:8]}"
     measures = _measures(np.where(is_number, rows, 0).astype(np.float64))
-    return ":".join([form, exact, _encoded(_probes(rows)), _encoded(measures)])
+    return ":".join([form, exact, hashing.of_arrays(rows), _encoded(_probes(rows)), _encoded(measures)])
 
 
 def _sample(array: np.ndarray) -> np.ndarray:
@@ -104,13 +105,13 @@ def _is_rounded(before: str, after: str, tolerance: float) -> bool:
     """Compares two unequal entries."""
     if before.partition(":")[0] != after.partition(":")[0]:
         return False
-    form, _, old_probes, old_measures = before.split(":")
-    _, _, new_probes, new_measures = after.split(":")
+    form, _, old_sample, old_probes, old_measures = before.split(":")
+    _, _, new_sample, new_probes, new_measures = after.split(":")
+    factor, *sums = np.abs(_decoded(old_measures, "<f4") - _decoded(new_measures, "<f4"))
     if np.mean(_decoded(old_probes, "u1") != _decoded(new_probes, "u1")) < _LEAST_CHANGED:
-        return False
+        return old_sample != new_sample and bool(max(factor, *sums) <= _LAST_BITS)
     if int(form.partition("/")[0]) < 32:
         tolerance = max(tolerance, _OF_NARROW_FLOATS)
-    factor, *sums = np.abs(_decoded(old_measures, "<f4") - _decoded(new_measures, "<f4"))
     return bool(factor <= tolerance / 4 and max(sums) <= tolerance)
 
 

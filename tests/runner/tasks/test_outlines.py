@@ -39,6 +39,16 @@ def test_a_last_bit_that_a_sine_magnifies_is_no_change():
     assert are_close(np.sin(places * rates), np.sin(places * other), GPU)
 
 
+def test_a_few_last_bits_are_no_change_beside_rounded_products():
+    x, y = teacher(1000, 7)
+    assert are_close(teacher(1000), (with_value(x, np.nextafter(x[77, 1], np.float32(9))), y), TPU)
+
+
+def test_an_edit_outside_the_sample_is_seen():
+    x, _ = teacher(100_000)
+    assert not are_close(x, with_value(x, 0), TPU)
+
+
 def with_value(array, value):
     edited = array.copy()
     edited[77, 1] = value
