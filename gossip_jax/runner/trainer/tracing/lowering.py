@@ -53,9 +53,9 @@ def _digest(traced: Trace) -> str:
         effect for one, _ in equations(traced.jaxpr) if _is_callback(one) for effect in one.effects
     }
     # Without their effects, the callbacks whose results are not used are dead code.
-    traced = traced.with_jaxpr(_rewritten(traced.jaxpr, lambda one: one, logging))
+    traced = traced.with_jaxpr(rewritten(traced.jaxpr, lambda one: one, logging))
     live = [one for one, _ in equations(traced.jaxpr)]
-    staged: Any = traced.with_jaxpr(_rewritten(traced.jaxpr, _for_cpu)).staged()
+    staged: Any = traced.with_jaxpr(rewritten(traced.jaxpr, _for_cpu)).staged()
     lowered = staged.lower(lowering_platforms=("cpu",))
     text = lowered.compiler_ir().operation.get_asm()
     # Those of inner functions are arguments too. No public name gives their values.
@@ -108,7 +108,7 @@ def _opaque(equation: JaxprEqn, name: str) -> JaxprEqn:
     return equation.replace(primitive=made.primitive, params=made.params)
 
 
-def _rewritten(
+def rewritten(
     jaxpr: Jaxpr, rewrite: Callable[[JaxprEqn], JaxprEqn], dropped: Set[Any] = frozenset()
 ) -> Jaxpr:
     """Rewrites all equations, nested ones too, and removes the `dropped` effects.
@@ -120,7 +120,7 @@ def _rewritten(
         if type(value) is tuple:
             new = (*map(of_parameter, value),)
             return value if _are_same(new, value) else new
-        if isinstance(value, Jaxpr) and (new := _rewritten(value, rewrite, dropped)) is not value:
+        if isinstance(value, Jaxpr) and (new := rewritten(value, rewrite, dropped)) is not value:
             live, constants = without_dead_code(new, value.consts)
             return live.with_consts(constants)
         return value
@@ -132,9 +132,10 @@ def _rewritten(
             equation = equation.replace(params=params, effects=equation.effects - dropped)
         return rewrite(equation)
 
-    if _are_same(rewritten := [*map(of_equation, jaxpr.eqns)], jaxpr.eqns):
+    changed = [of_equation(equation) for equation in jaxpr.eqns]
+    if _are_same(changed, jaxpr.eqns):
         return jaxpr
-    return jaxpr.replace(eqns=rewritten, effects=jaxpr.effects - dropped)
+    return jaxpr.replace(eqns=changed, effects=jaxpr.effects - dropped)
 
 
 def _are_same(first: Sequence[object], second: Sequence[object]) -> bool:
