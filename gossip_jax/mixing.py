@@ -6,15 +6,9 @@ from jax import Array
 from jaxtyping import Float, Num
 
 from gossip_jax.graphs import measures
-from gossip_jax.schedules.rounds import (
-    EVERY_ROUTE,
-    Round,
-    RouteIndex,
-    contacts_on,
-    over_stacked_rounds,
-    peer_or_self,
-    received,
-)
+from gossip_jax.schedules import contacts
+from gossip_jax.schedules.contacts import Edges, EdgeWeights
+from gossip_jax.schedules.rounds import EVERY_ROUTE, Round, RouteIndex, over_stacked_rounds
 
 
 @over_stacked_rounds
@@ -57,22 +51,28 @@ def graph_weights(round: Round, route: RouteIndex = EVERY_ROUTE) -> Float[Array,
 
     In a round of routes these are the graph's `turn_weights` if all routes in use belong to one turn,
     and its `weights` otherwise. In a round of peers they are the Metropolis-Hastings weights of the
-    contacts. Given a `route`, it returns only that row, which for a round of peers costs O(W).
+    contacts. Given a `route`, it returns only that row, which costs O(W).
     """
+    return edge_weights(round).at(contacts.on_route(round.graph, route))
+
+
+def edge_weights(round: Round) -> EdgeWeights:
+    """Returns `graph_weights` as a function of edges, which needs no table of all routes."""
     graph = round.graph
-    if round.peer is not None:
-        peers = peer_or_self(round)
-        workers = jnp.arange(len(peers), dtype=peers.dtype)
-        # Two workers that picked each other have one contact.
-        is_one_sided = (peers[peers] != workers).astype(int)
-        degree = (peers != workers).astype(int).at[peers].add(is_one_sided)
-        theirs = degree[jnp.asarray(graph.sources)[route]]
-        more = jnp.maximum(jnp.broadcast_to(degree, theirs.shape), theirs)
-        return jnp.where(contacts_on(round, route), 1 / (1 + more).astype(float), 0)
-    is_turn = np.arange(graph.num_turns)[:, None] == graph.turns[None, :]
-    turns = (is_turn & jnp.broadcast_to(round.routes, is_turn.shape)).any(axis=1).sum()
-    alone, together = jnp.asarray(graph.turn_weights, float), jnp.asarray(graph.weights, float)
-    return jnp.where(received(round), jnp.where(turns == 1, alone, together), 0)[route]
+
+    def of_peers(edges: Edges) -> Array:
+        every = contacts.candidates(round)
+        degree = contacts.degrees(every.receiver, every.receiver != every.source, graph.num_workers)
+        return 1 / (1 + jnp.maximum(degree[edges.receiver], degree[edges.source])).astype(float)
+
+    def of_routes(edges: Edges) -> Array:
+        num_turns = (contacts.degrees(graph.turns, round.routes, graph.num_turns) > 0).sum()
+        alone = contacts.look_up(graph.turn_weights, edges.route, edges.receiver)
+        together = contacts.look_up(graph.weights, edges.route, edges.receiver)
+        return jnp.where(num_turns == 1, alone, together)
+
+    weight = of_routes if round.peer is None else of_peers
+    return EdgeWeights(lambda edges: jnp.where(contacts.is_contact(round, edges), weight(edges), 0))
 
 
 def gather_by_route(round: Round, matrix: Num[Array, "W W"]) -> Num[Array, "E W"]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable
 from typing import Any, Concatenate
 
@@ -59,6 +60,39 @@ def inner_axes() -> tuple[str, ...]:
 def spec_of(array: Any) -> PartitionSpec:
     """An array's sharding over Explicit axes, as its type gives it."""
     return jax.typeof(array).sharding.spec
+
+
+def on_shards(function: Callable[..., jax.Array], leaf: jax.Array, *others: Any) -> jax.Array:
+    """Calls `function(shard, *others)` on each device's shard of a leaf; the result has its shape.
+
+    Beside inner axes, XLA gathers an array before an all-to-all or an all-gather between workers, and
+    then every device sends all of it. Here each sends only its shard. Without inner axes this is a
+    plain call.
+    """
+    axes = inner_axes()
+    if not axes:
+        return function(leaf, *others)
+    spec = spec_of(leaf) if any(spec_of(leaf)) else _spec_over(axes, leaf.shape)
+    in_specs = spec, *[PartitionSpec()] * len(others)
+
+    def mapped(*arguments: Any) -> jax.Array:
+        return jax.shard_map(
+            function, in_specs=in_specs, out_specs=spec, axis_names=set(axes), check_vma=False
+        )(*arguments)
+
+    return with_auto_axes(mapped, (leaf, *others), leaf)
+
+
+def _spec_over(axes: tuple[str, ...], shape: tuple[int, ...]) -> PartitionSpec:
+    """Shards the longest dimension that the axes divide, if there is one.
+
+    Over Auto axes an array's sharding is not known. If it is another, XLA reshards within the worker.
+    """
+    size = math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes)
+    divisible = [length for length in shape if length % size == 0]
+    if not divisible:
+        return PartitionSpec()
+    return PartitionSpec(*[None] * shape.index(max(divisible)), axes)
 
 
 def with_auto_axes[R](function: Callable[..., R], arguments: tuple[Any, ...], like: Any) -> R:

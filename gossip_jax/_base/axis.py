@@ -14,6 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 from jax.core import Tracer
+from jax.custom_batching import custom_vmap
+from jax.typing import ArrayLike
 from jaxtyping import Int32
 
 from gossip_jax._base import _mesh
@@ -130,6 +132,42 @@ def replica_rows(array: Array, workers: Axis) -> Array:
             f"jax.shard_map, or call gossip_jax.stacked(optimizer) outside jax.vmap"
         )
     return stack
+
+
+def own_row(stack: Array, workers: Axis) -> Array:
+    """Inverts `stack_replicas`, without a copy. The stack must be equal on a device's workers."""
+    return _own_row(stack, lax.axis_index(workers.replicas))
+
+
+@jax.custom_jvp
+def _own_row(stack: Array, replica: Array) -> Array:
+    return _unstacked(stack, replica)
+
+
+@_own_row.defjvp
+def _(primals: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Array, Array]:
+    return _own_row(*primals), tangents[0][primals[1]]
+
+
+@custom_vmap
+def _unstacked(stack: Array, replica: Array) -> Array:
+    return stack[replica]
+
+
+@_unstacked.def_vmap
+def _(size: int, is_batched: list[bool], stack: Array, replica: Array) -> tuple[Array, bool]:
+    if not is_batched[1]:  # another axis than the workers', such as one of runs
+        return _unstacked(stack.swapaxes(0, 1), replica), True
+    # Row i goes to worker i. XLA would copy the rows if they were gathered by their indices.
+    return (stack[jnp.arange(size), replica] if is_batched[0] else stack), True
+
+
+def of_workers(value: ArrayLike, workers: ArrayLike, axis_name: AxisName) -> Array:
+    """Returns a value as each of the given workers holds it. Only those of this device are valid."""
+    if not isinstance(value, Tracer):
+        return jnp.broadcast_to(value, np.shape(workers) + np.shape(value))
+    axis = bound(axis_name)
+    return stack_replicas(value, axis)[jnp.asarray(workers) % axis.num_replicas]
 
 
 def of_first_replica(tree: PyTree, workers: Axis) -> PyTree:

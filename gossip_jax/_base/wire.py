@@ -37,6 +37,13 @@ def round_to(array: Array, dtype: np.dtype | None) -> Array:
     return _straight_through(array, rounded)
 
 
+def rounding_error(array: Array, dtype: np.dtype) -> Array:
+    """Returns what `round_to` removes, in float32 or wider. It is 0 for masks and clipped values."""
+    wide = _finite.without_masks(at_least_float32(array))
+    error = wide - _finite.without_masks(at_least_float32(round_to(array, dtype)))
+    return jnp.where(jnp.abs(wide) <= float(jnp.finfo(dtype).max), error, 0)
+
+
 def subtract_self(arrived: Array, weight: Array, own: Array, dtype: np.dtype | None) -> Array:
     """Returns `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`.
 

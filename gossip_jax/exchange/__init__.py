@@ -3,7 +3,8 @@
 Every function sees one worker's values, and runs under a worker axis that `jax.vmap`, `jax.pmap`,
 `jax.shard_map` or `gossip_jax.place` has bound. W is the number of workers, E the number of routes.
 
-`_fold.py` decides how a replica is cut, grouped and coded, and `_transport.py` calls `lax.ppermute`.
+`_weighted.py` decides which edges of a weighted sum take routes. For those, `_fold.py` decides how a
+replica is cut, grouped and coded, and `_transport.py` calls `lax.ppermute`.
 """
 
 import functools
@@ -18,13 +19,16 @@ from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
 from gossip_jax._base import _finite, _groups, axis, wire
-from gossip_jax._base._mesh import inner_axes
+from gossip_jax._base._mesh import inner_axes, on_shards
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, AxisName, replica_rows, stack_replicas
 from gossip_jax.exchange._conditional import varying, when
-from gossip_jax.exchange._fold import fold_received
+from gossip_jax.exchange._fold import fold_received, note_exchange
 from gossip_jax.exchange._transport import uses_gloo
-from gossip_jax.schedules.rounds import Round
+from gossip_jax.exchange._weighted import WeightedSum
+from gossip_jax.schedules import contacts
+from gossip_jax.schedules.contacts import Edges, EdgeWeights
+from gossip_jax.schedules.rounds import Round, routes_in_use
 
 __all__ = [
     "Combine",
@@ -41,6 +45,9 @@ __all__ = [
 
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""
+
+Weights = ArrayLike | Callable[[ArrayLike], Float[Array, " W"]] | EdgeWeights
+"""A table [E, W], one worker's column [E], a function from a route to its row, or one of edges."""
 
 _FEW_ROWS = 16
 _FUSED_TERMS = 8  # of a sum on CPU; for more, XLA first writes out the array that they are cut from
@@ -66,7 +73,8 @@ def receive(
     `lax.ppermute` needs a static permutation, so each route is compiled once per message, as a branch
     of a conditional; if devices hold several workers, each permutation of devices is. If all routes are
     known to be in use there is no conditional, and XLA can overlap the transfers with computation.
-    Within a device, the source is looked up by index.
+    Within a device, the source is looked up by index, and each route in use costs a pass over all
+    replicas. `mix` and `weighted_neighbour_sum` read only the replicas that are in contact.
 
     To save memory, the tree is sent in a few parts, each combined before the next is sent. On CPU,
     where XLA may reorder conditionals, a conditional transfer is a single part.
@@ -84,6 +92,9 @@ def receive(
     Returns:
       The accumulator after all routes.
     """
+    if round.num_workers == 1 or round.is_silent:
+        return into
+    note_exchange(round)
     return fold_received(tree, round, axis_name, combine, into, wire_dtype, wire_bits)
 
 
@@ -91,15 +102,16 @@ def mix(
     updates: Any,
     params: Any,
     round: Round,
-    weights: ArrayLike | Callable[[ArrayLike], Float[Array, " W"]],
+    weights: Weights,
     axis_name: AxisName,
     wire_dtype: np.dtype | None = None,
     wire_bits: int | None = None,
 ) -> Any:
     """Adds `Σ_e weights[e, i] (θ_k - θ_i)` to worker i's updates, where k is its source on route e.
 
-    The sum is over the routes in use. Differences are taken in float32 or wider, and entries that are
-    equal on both workers contribute zero, also if they are infinite.
+    The sum is over the round's contacts. Differences are taken in float32 or wider, and entries that
+    are equal on both workers contribute zero, also if they are infinite. Between the workers of one
+    device, only the replicas that are in contact are read, unless there are `wire_bits`.
 
     Args:
       updates: this worker's updates, a pytree of arrays.
@@ -107,8 +119,7 @@ def mix(
       round: says which routes are in use.
       weights: float [E, W], or this worker's column, [E]. A value received with weight zero is ignored,
         even NaN. A route may also connect workers that are not in contact in this round, or inactive;
-        their weight must be zero, as it is in `mixing.graph_weights`. With many workers, a function
-        from a route to its row [W] is faster: it is called only for the routes in use.
+        their weight is ignored. A function from a route to its row [W] may replace the table.
       axis_name: the worker axis.
       wire_dtype: the floating-point dtype in which replicas are sent. Default: their own. Both sides
         use the rounded values, so the two workers of a swap still move by opposite amounts.
@@ -120,11 +131,7 @@ def mix(
     """
     if round.num_workers == 1 or round.is_silent:
         return updates
-    own = weights if callable(weights) else select_worker(weights, axis_name)
-    worker = axis.worker_index(axis_name)
-
-    def weight_on(route: ArrayLike) -> Array:
-        return own(route)[worker] if callable(own) else own[route]
+    note_exchange(round)
 
     @axis.per_leaf
     def move(total: Array, mine: Array, theirs: Array, weight: Array) -> Array:
@@ -133,7 +140,30 @@ def mix(
         # Select instead of multiplying by a zero weight: 0 * NaN is NaN.
         return lax.select(weight != 0, _finite.cast(wide + step, total.dtype), total)
 
-    return fold_received(params, round, axis_name, move, updates, wire_dtype, wire_bits, weight_on)
+    moves = WeightedSum(
+        _by_edge(weights, round, axis_name), move, True, axis_name, wire_dtype, wire_bits
+    )
+    return moves.add_to(updates, params, round)
+
+
+def _by_edge(weights: Weights, round: Round, axis_name: AxisName) -> EdgeWeights:
+    """Converts any form of the weights. A worker's weights come from its own table or function."""
+    if isinstance(weights, EdgeWeights):
+        return weights
+    workers = axis.bound(axis_name)
+
+    def own_weight(route: ArrayLike) -> Array:
+        if callable(weights):
+            return weights(route)[workers.worker()]
+        return select_worker(weights, axis_name)[route]
+
+    def at(edges: Edges) -> Array:
+        if np.ndim(edges.route) == 0:  # this worker's own edge on a route
+            return own_weight(edges.route)
+        column = jax.vmap(own_weight)(jnp.arange(round.graph.num_routes))
+        return stack_replicas(column, workers)[edges.receiver % workers.num_replicas, edges.route]
+
+    return EdgeWeights(at)
 
 
 def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:
@@ -145,11 +175,11 @@ def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:
 def weighted_neighbour_sum(
     tree: Any,
     round: Round,
-    weights: Float[Array, " E"],
+    weights: Weights,
     axis_name: AxisName,
     wire_dtype: Any = None,
 ) -> Any:
-    """Returns `Σ_e weights[e] θ_k` over the routes in use, where k is this worker's source on route e.
+    """Returns `Σ_e weights[e] θ_k` over the contacts, where k is this worker's source on route e.
 
     The sum is in float32 or wider, so that `wire.subtract_self` loses no precision. Both functions
     count masks such as `-inf` and `finfo.min` as zero, which leaves them unchanged.
@@ -157,7 +187,8 @@ def weighted_neighbour_sum(
     Args:
       tree: the floating-point arrays that this worker sends.
       round: says which routes are in use.
-      weights: this worker's weights. A value received with weight zero is ignored.
+      weights: this worker's weights, [E], or another form that `mix` takes. A value received with
+        weight zero, or from a worker that is not in contact, is ignored.
       axis_name: the worker axis.
       wire_dtype: the floating-point dtype in which leaves are sent. Default: their own.
     """
@@ -167,18 +198,45 @@ def weighted_neighbour_sum(
         return jnp.where(weight != 0, total + term, total)
 
     zeros = jax.tree.map(lambda leaf: jnp.zeros_like(wire.at_least_float32(leaf)), tree)
-    return fold_received(
-        tree, round, axis_name, add, zeros, wire_dtype, None, lambda route: weights[route]
-    )
+    if round.num_workers == 1 or round.is_silent:
+        return zeros
+    note_exchange(round)
+    sums = WeightedSum(_by_edge(weights, round, axis_name), add, False, axis_name, wire_dtype)
+    return sums.add_to(zeros, tree, round)
+
+
+def total_weight(round: Round, weights: Weights, axis_name: AxisName) -> Float[Array, ""]:
+    """Returns the sum of the weights that this worker gives to its contacts. Nothing is sent."""
+    workers = axis.bound(axis_name)
+    by_edge = _by_edge(weights, round, axis_name)
+    if workers.num_devices == 1 and (round.peer is not None or not round.graph.has_full_routes):
+        return weighted_neighbour_sum(jnp.ones((), float), round, by_edge, axis_name)
+    edges = Edges(*(select_worker(table, axis_name) for table in contacts.on_route(round.graph)))
+    return jnp.where(contacts.is_contact(round, edges), by_edge.at(edges), 0).sum()
 
 
 def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Num[Array, " E"]:
     """Returns the scalar of this worker's source on each route, or 0 if the route is not in use."""
+    workers = axis.bound(axis_name)
+    if workers.num_devices == 1 and round.num_workers > 1 and not round.is_silent:
+        note_exchange(round)
+        sources = select_worker(round.graph.sources, axis_name)
+        return jnp.where(
+            routes_in_use(round), replica_rows(value, workers)[sources], jnp.zeros_like(value)
+        )
 
     def store(total: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
         return total.at[route].set(theirs)
 
     return receive(value, round, axis_name, store, jnp.zeros(round.graph.num_routes, value.dtype))
+
+
+def of_sources(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Callable[[Edges], Array]:
+    """Sends a scalar to this worker's contacts. The result maps edges to their sources' values."""
+    workers = axis.bound(axis_name)
+    if workers.num_devices == 1:
+        return lambda edges: axis.of_workers(value, edges.source, axis_name)
+    return _by_edge(receive_scalar(value, round, axis_name), round, axis_name).at
 
 
 def all_gather(tree: Any, axis_name: AxisName) -> Any:
@@ -290,8 +348,9 @@ def _mean_over_devices(
         return lax.pmean(_own_term(leaf, workers, weights), workers.devices)
     dtype, count = np.dtype(wire_dtype or leaf.dtype), workers.num_devices
     is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
-    # Splitting a leaf that is sharded within a worker gathers it, which only weights justify.
-    if is_narrow and count > 1 and leaf.size and (weights is not None or not inner_axes()):
+    # On CPU, XLA would send bfloat16 as float32. With check_vma=True, only a sum is typed as shared.
+    is_widened = dtype == jnp.bfloat16 and axis.compiled_for() == "cpu" and not axis.varying_over(leaf)
+    if (is_narrow or is_widened) and count > 1 and leaf.size:
         return _scattered_mean(leaf, workers, dtype, weights)
     summand = (_own_term(leaf, workers, weights) * _finite.summand_scale(count)).astype(dtype)
     if dtype == jnp.bfloat16 and inner_axes() and axis.compiled_for() == "cpu":
@@ -313,13 +372,16 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
     """
     count = workers.num_devices
 
-    @jax.custom_jvp
-    def scattered(leaf: Array, weights: Array | None) -> Array:
-        slices = jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1)
+    def of_shard(leaf: Array, weights: Array | None) -> Array:
+        slices = _slices(leaf, count)
         received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
         own = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
         means = lax.all_gather(wire.encode(own, dtype, True), workers.devices, tiled=True)
         return wire.decode(means, dtype, leaf.dtype)[: leaf.size].reshape(leaf.shape)
+
+    @jax.custom_jvp
+    def scattered(leaf: Array, weights: Array | None) -> Array:
+        return on_shards(of_shard, leaf, weights)
 
     @scattered.defjvp
     def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
@@ -334,18 +396,14 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
     The device that reduces a slice answers each with its gap, which rounds far less than the mean. It
     adds what that rounding loses to its own gap.
     """
-    if inner_axes():  # splitting a leaf that is sharded within a worker would gather it
-        return _finite.difference(_mean_over_devices(leaf, workers, None, weights), leaf)
     count = workers.num_devices
 
     def transposed(rows: Array) -> Array:
         received = lax.all_to_all(wire.encode(rows, dtype, True), workers.devices, 0, 0)
         return wire.decode(received, dtype, rows.dtype)
 
-    @jax.custom_jvp
-    def scattered(leaf: Array, weights: Array | None) -> Array:
-        device = workers.device()
-        rows = transposed(jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1))
+    def of_shard(leaf: Array, weights: Array | None, device: Array) -> Array:
+        rows = transposed(_slices(leaf, count))
         mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)
         # A device that counts little would have to move far, and so takes only a part.
@@ -353,11 +411,20 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
         lost = _mean_of_rows(_finite.without_masks(gaps), weights) * (count / share)
         return transposed(gaps).at[device].add(-lost).ravel()[: leaf.size].reshape(leaf.shape)
 
+    @jax.custom_jvp
+    def scattered(leaf: Array, weights: Array | None) -> Array:
+        return on_shards(of_shard, leaf, weights, workers.device())
+
     @scattered.defjvp
     def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
         return scattered(*primals), _mean_tangent(tangents[0], workers, primals[1]) - tangents[0]
 
     return scattered(leaf, weights)
+
+
+def _slices(leaf: Array, count: int) -> Array:
+    """Cuts a leaf into `count` equal vectors, padded with zeros."""
+    return jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1)
 
 
 def _mean_tangent(tangent: Array, workers: Axis, weights: Array | None) -> Array:

@@ -191,6 +191,14 @@ def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:
     return lax.cond(is_needed, changed, lambda tree: tree, tree)
 
 
+def in_any_run(predicate: Array) -> Array:
+    """Returns the predicate, or under a `jax.vmap` over runs whether it holds in any of them.
+
+    As the condition of a loop, it spares JAX a pass over the whole carry in every iteration.
+    """
+    return _over_runs(predicate)[0]
+
+
 @custom_vmap
 def _over_runs(predicate: Array) -> tuple[Array, Array]:
     """Whether it holds in any run; and if so, whether in this one. Without runs, that is constant.

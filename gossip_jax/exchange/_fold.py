@@ -27,7 +27,7 @@ from gossip_jax.exchange._conditional import cond, for_first, varying
 from gossip_jax.exchange._transport import Swap, Transport, uses_gloo
 from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
 
-_MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
+MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
 
 RouteLoop = Literal["unrolled", "all", "single", "in_use"]
 """How routes are visited: all of them, unrolled or in a loop; the only one in use; or those in use."""
@@ -46,6 +46,13 @@ def exchanges_once(step: Callable[[], object], round: Round) -> bool:
     return [([*map(id, jax.tree.leaves(one))], one.graph, trace) for one, trace in calls] == [offered]
 
 
+def note_exchange(round: Round) -> None:
+    """Tells `exchanges_once` that a step sends over a round."""
+    calls = _calls.get()
+    if calls is not None:
+        calls.append((round, get_opaque_trace_state()))
+
+
 def fold_received(
     tree: PyTree,
     round: Round,
@@ -62,8 +69,6 @@ def fold_received(
     """
     if round.num_workers == 1 or round.is_silent:
         return into
-    if (calls := _calls.get()) is not None:
-        calls.append((round, get_opaque_trace_state()))
     runs = axes_of_runs(round, axis_name)
     may_be_silent = 0 in round.num_routes and not runs
     active = round.replace(num_routes=round.num_routes[1:]) if may_be_silent else round
@@ -170,7 +175,7 @@ def plan_exchange(
         return Part(indices, messages, joined, coded)
 
     if uses_all_routes:
-        loop = "unrolled" if crosses_devices or max(round.num_routes) <= _MAX_UNROLLED_ROUTES else "all"
+        loop = "unrolled" if crosses_devices or max(round.num_routes) <= MAX_UNROLLED_ROUTES else "all"
     else:  # a look-up within a device stays in a loop: fused with the update, it would copy parameters
         loop = "single" if max(round.num_routes) == 1 and crosses_devices else "in_use"
     has_idle_devices = not (round.graph.receives.all() or workers.replicas)

@@ -159,6 +159,21 @@ class Graph:
         """Whether every route is its own inverse, so that workers swap in pairs."""
         return self.inverse is not None and bool((self.inverse == np.arange(self.num_routes)).all())
 
+    @functools.cached_property
+    def has_full_routes(self) -> bool:
+        """Whether more than half of the workers receive on an average route."""
+        return bool(2 * self.receives.sum() > self.receives.size)
+
+    @functools.cached_property
+    def is_connected(self) -> bool:
+        """Whether the values of worker 0 can reach all workers."""
+        is_reached = np.arange(self.num_workers) == 0
+        while True:
+            is_next = (self.receives & is_reached[self.sources]).any(axis=0) & ~is_reached
+            if not is_next.any():
+                return bool(is_reached.all())
+            is_reached |= is_next
+
     def turn(self, number: int) -> Graph:
         """The graph of one turn's routes, with that turn's weights."""
         if not 0 <= number < self.num_turns:

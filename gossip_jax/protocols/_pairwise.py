@@ -11,14 +11,14 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import _finite, checks, wire
-from gossip_jax.schedules.rounds import EVERY_ROUTE, Round, RouteIndex
+from gossip_jax.schedules import contacts
+from gossip_jax.schedules.contacts import EdgeWeights
+from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import _arguments
 from gossip_jax.spec._protocol import Protocol, SendReceive
 
-Rows = Callable[[RouteIndex], Array]
-"""Computes rows of the weights, so that the routes that are not in use cost nothing."""
-Weights = Callable[[Round], tuple[Round, Array | Rows]]
-"""round -> (the round with all routes needed, float [E, W]: each worker's weight on each route)"""
+Weights = Callable[[Round], tuple[Round, EdgeWeights]]
+"""round -> (the round with all routes needed, the weight of each contact)"""
 
 
 def mixing(
@@ -46,9 +46,9 @@ def mixing(
     wire_bits = checks.wire_bits(owner, wire_bits, wire_dtype)
 
     def send(params: Any, state: Any, round: Round) -> tuple[Any, Array]:
-        needed, all_weights = weights(round)
-        own = exchange.select_worker(_table(all_weights), axis_name)
-        return exchange.weighted_neighbour_sum(params, needed, own, axis_name, wire_dtype), own.sum()
+        needed, by_edge = weights(round)
+        total = exchange.weighted_neighbour_sum(params, needed, by_edge, axis_name, wire_dtype)
+        return total, exchange.total_weight(needed, by_edge, axis_name)
 
     def take(updates: Any, state: Any, params: Any, round: Round, total: Any, weight: Array):
         def move(u: Array, p: Array, arrived: Array) -> Array:
@@ -62,10 +62,8 @@ def mixing(
         if round.is_silent:
             return updates, state
         needed, all_weights = weights(round)
-        if needed.peer is None:  # there a row costs as much as the table
-            all_weights = _table(all_weights)
         if (masses := extra_args.get("worker_weights")) is not None:
-            all_weights = _table(all_weights)
+            all_weights = _table(all_weights, needed)
             all_weights *= _by_mass(all_weights, masses, needed.graph.sources).astype(all_weights.dtype)
         if order == "atc":
             params = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
@@ -76,8 +74,10 @@ def mixing(
     return Protocol(optax.init_empty_state, update, "after", axis_name, halves)
 
 
-def _table(weights: Array | Rows) -> Array:
-    return weights(EVERY_ROUTE) if callable(weights) else weights
+def _table(weights: EdgeWeights, round: Round) -> Array:
+    """Returns the weights of all workers on all routes, [E, W]."""
+    edges = contacts.on_route(round.graph)
+    return jnp.where(contacts.is_contact(round, edges), weights.at(edges), 0)
 
 
 def _by_mass(weights: Array, masses: Array, sources: np.ndarray) -> Array:

@@ -14,9 +14,10 @@ from jaxtyping import Float
 
 from gossip_jax import exchange
 from gossip_jax._base import _finite, axis, checks, wire
-from gossip_jax.mixing import gather_by_route
-from gossip_jax.schedules import traffic
-from gossip_jax.schedules.rounds import Round, initiated, received
+from gossip_jax._base._typing import PyTree
+from gossip_jax.schedules import contacts, traffic
+from gossip_jax.schedules.contacts import Edges, EdgeWeights
+from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import _arguments
 from gossip_jax.spec._protocol import Protocol, SendReceive
@@ -51,33 +52,52 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         updates = scale(updates, state.weight)
         if round.num_workers == 1 or round.is_silent:
             return updates, state
-        kept, shares = _shares(round, axis_name)
-        masses = shares * exchange.receive_scalar(state.weight, round, axis_name)
-        weight = kept * state.weight + masses.sum()
+        masses = _masses(state, round, axis_name)
+        weight = _kept_share(round, axis_name) * state.weight
+        weight += exchange.total_weight(round, masses, axis_name)
         point = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
+
+        def shares(edges: Edges) -> Array:
+            return masses.at(edges) / axis.of_workers(_nonzero(weight), edges.receiver, axis_name)
+
         # Written as moves towards the senders, so that equal replicas stay bit-identical.
-        weights = masses / _nonzero(weight)
-        updates = exchange.mix(updates, point, round, weights, axis_name, wire_dtype)
-        return updates, PushState(weight)
+        updates = exchange.mix(updates, point, round, EdgeWeights(shares), axis_name, wire_dtype)
+        return with_remainder(updates, point, state.weight, weight), PushState(weight)
 
     def send(params: Any, state: PushState, round: Round) -> tuple[Any, Array]:
-        _, shares = _shares(round, axis_name)
-        masses = shares * exchange.receive_scalar(state.weight, round, axis_name)
+        masses = _masses(state, round, axis_name)
         total = exchange.weighted_neighbour_sum(params, round, masses, axis_name, wire_dtype)
-        return total, masses.sum()
+        return total, exchange.total_weight(round, masses, axis_name)
 
     def take(
         updates: Any, state: PushState, params: Any, round: Round, mass: Any, weight: Array
     ) -> tuple[Any, PushState]:
-        kept, _ = _shares(round, axis_name)
-        total = kept * state.weight + weight
+        total = _kept_share(round, axis_name) * state.weight + weight
 
         def move(u: Array, p: Array, arrived: Array) -> Array:
             pull = wire.subtract_self(arrived, weight, p, wire_dtype)
             pull = pull / _nonzero(total).astype(pull.dtype)
             return _finite.cast(u.astype(pull.dtype) + pull, u.dtype)
 
-        return jax.tree.map(move, scale(updates, total), params, mass), PushState(total)
+        updates = jax.tree.map(move, scale(updates, total), params, mass)
+        return with_remainder(updates, params, state.weight, total), PushState(total)
+
+    def with_remainder(updates: PyTree, sent: PyTree, before: Array, after: Array) -> PyTree:
+        """Lets a worker keep all the mass that the wire rounds away, so that none is lost.
+
+        That mass is `w (z - q)`, where q is z as it is sent. It must stay the same when the weight
+        changes from `before` to `after`.
+        """
+        if wire_dtype is None:
+            return updates
+        growth = jnp.where(after > 0, (before - after) / _nonzero(after), 0)
+
+        def add(u: Array, z: Array) -> Array:
+            remainder = wire.rounding_error(z, wire_dtype)
+            move = growth.astype(remainder.dtype) * remainder
+            return _finite.cast(u.astype(move.dtype) + move, u.dtype)
+
+        return jax.tree.map(add, updates, sent)
 
     return Protocol(init, update, "after", axis_name, SendReceive(send, take))
 
@@ -87,18 +107,31 @@ def _nonzero(weight: Array) -> Array:
     return jnp.where(weight > 0, weight, 1)
 
 
-def _shares(round: Round, axis_name: str) -> tuple[Array, Array]:
-    """Returns the share of its mass that this worker keeps, and the share it gets on each route, [E].
+def _num_receivers(round: Round) -> Float[Array, " W"]:
+    """Returns the number d of workers that each one pushes to. Each gets the share 1 / (1 + d)."""
+    edges = contacts.candidates(round)
+    return contacts.degrees(edges.source, contacts.is_pushed(round, edges), round.num_workers).astype(
+        float
+    )
 
-    A worker with d receivers keeps 1 / (1 + d), and sends as much to each of them.
-    """
-    is_sent = received(round) if round.peer is None else gather_by_route(round, initiated(round).T)
-    sources = round.graph.sources
-    out_degree = jnp.zeros(round.num_workers, jnp.int32).at[sources].add(is_sent.astype(jnp.int32))
-    share = 1 / (1 + out_degree).astype(float)
-    kept = 1 - out_degree.astype(float) * share  # so that rounding neither adds nor loses mass
-    incoming = exchange.select_worker(jnp.where(is_sent, share[sources], 0), axis_name)
-    return kept[axis.worker_index(axis_name)], incoming
+
+def _kept_share(round: Round, axis_name: str) -> Array:
+    """Returns the share of its mass that this worker keeps."""
+    num_receivers = _num_receivers(round)[axis.worker_index(axis_name)]
+    return 1 - num_receivers * (1 / (1 + num_receivers))  # so that rounding neither adds nor loses mass
+
+
+def _masses(state: PushState, round: Round, axis_name: str) -> EdgeWeights:
+    """Sends this worker's weight, and returns the weight that arrives on each edge."""
+    weight_of_source = exchange.of_sources(state.weight, round, axis_name)
+    share = 1 / (1 + _num_receivers(round))
+
+    def at(edges: Edges) -> Array:
+        return jnp.where(contacts.is_pushed(round, edges), share[edges.source], 0) * weight_of_source(
+            edges
+        )
+
+    return EdgeWeights(at)
 
 
 def count_traffic(rounds: Round, params: Any, wire_dtype: Any) -> Traffic:

@@ -6,9 +6,10 @@ atc:  θ_i ← Σ_k w_ik (θ_k + u_k)
 
 from typing import Any, Literal, get_args
 
-from gossip_jax.mixing import graph_weights
-from gossip_jax.protocols._pairwise import Rows, mixing
+from gossip_jax.mixing import edge_weights
+from gossip_jax.protocols._pairwise import mixing
 from gossip_jax.schedules import traffic
+from gossip_jax.schedules.contacts import EdgeWeights
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 from gossip_jax.spec._protocol import Protocol, built_in
@@ -69,8 +70,8 @@ def dpsgd(order: Order = "awc", axis_name: str = "workers", wire_dtype: Any = No
     if order not in get_args(Order):
         raise ValueError(f"dpsgd: order must be 'awc' or 'atc'; got {order!r}")
 
-    def weights(round: Round) -> tuple[Round, Rows]:
-        return round, lambda route: graph_weights(round, route)
+    def weights(round: Round) -> tuple[Round, EdgeWeights]:
+        return round, edge_weights(round)
 
     return mixing("dpsgd", weights, axis_name, wire_dtype, order)
 

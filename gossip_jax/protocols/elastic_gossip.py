@@ -12,14 +12,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from gossip_jax._base import checks
+from gossip_jax._base import axis, checks
 from gossip_jax.exchange import _lattice
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import symmetrise
-from gossip_jax.protocols._pairwise import Rows, mixing
+from gossip_jax.protocols._pairwise import mixing
 from gossip_jax.schedules import traffic
-from gossip_jax.schedules.rounds import Round, contacts_on
+from gossip_jax.schedules.contacts import EdgeWeights
+from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, moving_rate
 from gossip_jax.spec._protocol import Protocol, built_in
@@ -94,7 +95,7 @@ def pulling(
     """Creates Elastic Gossip. Its error messages name the protocol `owner`."""
     alpha = checks.number_or_schedule(owner, "alpha", alpha, "(0, 1]")
 
-    def weights(round: Round) -> tuple[Round, Rows]:
+    def weights(round: Round) -> tuple[Round, EdgeWeights]:
         drawn, round = round, symmetrise(owner, round)
         graph = drawn.graph
         _check_matchings(owner, graph, wire_bits)
@@ -103,11 +104,11 @@ def pulling(
         is_ambiguous = graph.has_only_matchings and graph.num_routes == graph.num_turns == 2
         if isinstance(alpha, int | float) and not is_ambiguous:
             check_rate(alpha, drawn, owner=owner)
-        rate = checks.at_step(alpha, round.step)
-        return round, lambda route: jnp.where(contacts_on(round, route), jnp.asarray(rate, float), 0)
+        rate = jnp.asarray(checks.at_step(alpha, round.step), float)
+        return round, EdgeWeights(lambda edges: axis.of_workers(rate, edges.receiver, axis_name))
 
-    # `mixing` sends the parameters, and adds `weight * (θ_k - θ_i)` for each route to the update. That
-    # arithmetic is `move` in `exchange.mix`; the weights above, α or 0, make it Elastic Gossip.
+    # `mixing` sends the parameters, and adds `weight * (θ_k - θ_i)` for each contact to the update.
+    # That arithmetic is `move` in `exchange.mix`; the weight α makes it Elastic Gossip.
     protocol = mixing(owner, weights, axis_name, wire_dtype, wire_bits=wire_bits)
     protocol.allows_weights = True
     return protocol

@@ -16,8 +16,9 @@ import optax
 from gossip_jax import exchange
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
-from gossip_jax.mixing import graph_weights
+from gossip_jax.mixing import edge_weights
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes
+from gossip_jax.schedules.contacts import EdgeWeights
 from gossip_jax.schedules.traffic import point_to_point
 from gossip_jax.spec import Option, Spec, _arguments
 from gossip_jax.spec._protocol import Protocol, built_in
@@ -91,7 +92,8 @@ def exact_diffusion(weights: Weights = "half", axis_name: str = "workers") -> Pr
         round = _arguments.checked_round(name, params, round, axis_name)
         _arguments.require_fixed(name, round, may_be_silent=False)
         _check(round.graph, weights)
-        mixing_weights = graph_weights(round) / (2 if weights == "half" else 1)
+        divisor = 2 if weights == "half" else 1
+        mixing_weights = EdgeWeights(lambda edges: edge_weights(round).at(edges) / divisor)
         params = at_least_float32(params)
         local = optax.tree.cast_like(updates, params)
         directions = jax.tree.map(jnp.add, local, state.correction)

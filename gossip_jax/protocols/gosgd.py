@@ -28,7 +28,8 @@ def gosgd(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     Args:
       axis_name: the worker axis.
       wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
-        Weights are not rounded.
+        Weights are not rounded. A sender keeps what rounding removes, so the sums are still preserved.
+        Replicas whose weights change then agree only up to the wire dtype's precision.
 
     Returns:
       A protocol that goes after the optimizer and needs a communication schedule. Its state is a
@@ -68,4 +69,5 @@ SPEC = Spec(
     options=(WIRE_DTYPE,),
     can_be_late=True,
     conserved=(_pushing.PushState,),
+    revision=2,  # a wire_dtype conserves the weighted sum
 )

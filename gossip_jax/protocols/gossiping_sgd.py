@@ -9,10 +9,10 @@ from typing import Any, Literal
 from jax import Array
 
 from gossip_jax._base._typing import PyTree
-from gossip_jax.mixing import gather_by_route, received
 from gossip_jax.protocols._pairwise import mixing
-from gossip_jax.schedules import traffic
-from gossip_jax.schedules.rounds import Round, initiated
+from gossip_jax.schedules import contacts, traffic
+from gossip_jax.schedules.contacts import Edges, EdgeWeights
+from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 from gossip_jax.spec._protocol import Protocol, built_in
@@ -68,22 +68,25 @@ def gossiping_sgd(
     return mixing("gossiping_sgd", _WEIGHTS[variant], axis_name, wire_dtype)
 
 
-def _pull(round: Round) -> tuple[Round, Array]:
-    if round.peer is None:
-        if max(round.num_routes) > 1:
-            raise ValueError(
-                f"gossiping_sgd: with 'pull' a worker fetches from one peer in a round, and rounds of "
-                f"{round.graph.name} may use {max(round.num_routes)} routes at once; use the "
-                f"schedule random_turn or round_robin, or the protocol dpsgd"
-            )
-        return round, received(round).astype(float) / 2
-    return round, gather_by_route(round, initiated(round)).astype(float) / 2
+def _pull(round: Round) -> tuple[Round, EdgeWeights]:
+    if round.peer is None and max(round.num_routes) > 1:
+        raise ValueError(
+            f"gossiping_sgd: with 'pull' a worker fetches from one peer in a round, and rounds of "
+            f"{round.graph.name} may use {max(round.num_routes)} routes at once; use the "
+            f"schedule random_turn or round_robin, or the protocol dpsgd"
+        )
+    return round, EdgeWeights(lambda edges: contacts.is_pulled(round, edges).astype(float) / 2)
 
 
-def _push(round: Round) -> tuple[Round, Array]:
-    sent = received(round) if round.peer is None else gather_by_route(round, initiated(round).T)
-    sent = sent.astype(float)
-    return round, sent / (1 + sent.sum(axis=0, keepdims=True))
+def _push(round: Round) -> tuple[Round, EdgeWeights]:
+    def at(edges: Edges) -> Array:
+        every = contacts.candidates(round)
+        senders = contacts.degrees(every.receiver, contacts.is_pushed(round, every), round.num_workers)
+        return contacts.is_pushed(round, edges).astype(float) / (1 + senders[edges.receiver]).astype(
+            float
+        )
+
+    return round, EdgeWeights(at)
 
 
 _WEIGHTS = {"pull": _pull, "push": _push}

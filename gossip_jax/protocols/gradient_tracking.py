@@ -12,7 +12,7 @@ import optax
 from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax._base._finite import is_finite
-from gossip_jax.mixing import graph_weights, preserves_sum
+from gossip_jax.mixing import edge_weights, preserves_sum
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes, updated_params
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import point_to_point
@@ -101,7 +101,7 @@ def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") ->
     def mixed(updates: Any, point: Any, directions: Any, round: Round) -> tuple[Any, Any]:
         """Returns the updates that also mix `point`, and the mixed directions."""
         both, sent = (updates, directions), (point, directions)
-        return exchange.mix(both, sent, round, graph_weights(round), axis_name)
+        return exchange.mix(both, sent, round, edge_weights(round), axis_name)
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
         round, params = checked(params, round), at_least_float32(params)

@@ -12,7 +12,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import checks
-from gossip_jax.mixing import graph_weights
+from gossip_jax.mixing import edge_weights
 from gossip_jax.protocols._outer import SGD_DEFAULTS, float32_copy, float32_shapes, periodic
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
@@ -97,7 +97,7 @@ def noloco(
     def outer_step(delta: Any, state: NolocoState, round: Round) -> tuple[Any, NolocoState]:
         zeros = jax.tree.map(jnp.zeros_like, state.params)
         mean_delta, to_mean = exchange.mix(
-            (delta, zeros), (delta, state.params), round, graph_weights(round), axis_name
+            (delta, zeros), (delta, state.params), round, edge_weights(round), axis_name
         )
 
         def accelerate(move: Array, mean: Array, pull: Array) -> Array:

@@ -12,7 +12,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import checks
-from gossip_jax.mixing import graph_weights
+from gossip_jax.mixing import edge_weights
 from gossip_jax.protocols import _outer
 from gossip_jax.schedules.traffic import point_to_point
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, _arguments
@@ -109,7 +109,7 @@ def quasi_global_momentum(
             state = QuasiGlobalState(jax.tree.map(lambda m: ratio.astype(m.dtype) * m, state.momentum))
         moves = jax.tree.map(accelerate, state.momentum, updates)
         point = jax.tree.map(lambda p, move: p + move.astype(p.dtype), params, moves)
-        moves = exchange.mix(moves, point, round, graph_weights(round), axis_name, wire_dtype)
+        moves = exchange.mix(moves, point, round, edge_weights(round), axis_name, wire_dtype)
         momentum = jax.tree.map(lambda m, move: mu * m + (1 - mu) * move, state.momentum, moves)
         return _outer.cast_like(moves, updates), QuasiGlobalState(momentum)
 

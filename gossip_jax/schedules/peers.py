@@ -11,7 +11,7 @@ import numpy as np
 import optax
 from jax import Array
 from jax.typing import ArrayLike
-from jaxtyping import Float64, Int32, Key
+from jaxtyping import Bool, Float64, Int32, Key
 
 from gossip_jax._base import checks, keys, limits
 from gossip_jax._base._typing import Values
@@ -136,6 +136,13 @@ class _PeerSchedule:
         """The peer that each worker contacts if it initiates; the worker itself if it has none."""
         raise NotImplementedError
 
+    def route_probability(self) -> Float64[np.ndarray, " E"]:
+        return self.probability_of_any(self.graph.receives)
+
+    def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
+        """The probability of a contact on any of these edges of each route. They come in pairs."""
+        raise NotImplementedError
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _UniformPeers(_PeerSchedule):
@@ -161,9 +168,9 @@ class _UniformPeers(_PeerSchedule):
         picks = self._pick_probability()
         return picks + picks.T - picks * picks.T
 
-    def route_probability(self) -> Float64[np.ndarray, " E"]:
+    def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
         picks = self._pick_probability()[np.arange(self.num_workers), self.graph.sources]
-        return 1 - np.prod(1 - picks, axis=1)
+        return 1 - np.prod(1 - picks, axis=1, where=edges)
 
 
 class _Pairing(_PeerSchedule):
@@ -193,7 +200,7 @@ class _UniformPairing(_Pairing):
             neighbour[-1] = self.num_workers - 1  # the last position is left out
         return jnp.zeros_like(order).at[order].set(order[neighbour])
 
-    def route_probability(self) -> Float64[np.ndarray, " E"]:
+    def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
         """By inclusion-exclusion over the events that a pair of the route is drawn and communicates."""
         active, most = 1 - (1 - constant_p(self.p)) ** 2, self.num_workers // 2
         # The matchings that contain j given pairs are the matchings of the remaining workers.
@@ -206,7 +213,7 @@ class _UniformPairing(_Pairing):
                 math.comb(num_pairs, j) * containing[j] / containing[0] * (-active) ** j for j in terms
             )
 
-        return np.array([*map(probability, (self.graph.receives.sum(axis=1) // 2).tolist())], float)
+        return np.array([*map(probability, (edges.sum(axis=1) // 2).tolist())], float)
 
 
 class _FactorisedPairing(_Pairing):
@@ -222,9 +229,18 @@ class _FactorisedPairing(_Pairing):
         has_pair_routes = self.graph.num_routes > len(matchings(self.num_workers))
         return super()._max_routes if has_pair_routes else 1  # all pairs are in one matching
 
-    def route_probability(self) -> Float64[np.ndarray, " E"]:
-        silent = (1 - constant_p(self.p)) ** self.graph.receives.sum(axis=1)
+    def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
+        silent = (1 - constant_p(self.p)) ** edges.sum(axis=1)
         return (1 - silent) / max(len(matchings(self.num_workers)), 1)
+
+
+def remote_route_probability(
+    schedule: CommunicationSchedule, device: Int32[np.ndarray, " W"]
+) -> Float64[np.ndarray, " E"]:
+    """Returns the probability that each route runs between devices, given the device of each worker."""
+    if not isinstance(schedule, _PeerSchedule):
+        return schedule.route_probability()
+    return schedule.probability_of_any(device[schedule.graph.sources] != device)
 
 
 def _num_matchings(num_workers: int) -> int:

@@ -5,8 +5,9 @@ protocol. This module has its building blocks: point-to-point messages, as `dpsg
 collectives.
 
 Point-to-point: one replica is sent to each worker that receives on a route in use. In a swap that is
-one in each direction, and if a route is a whole matching, all its pairs count. Messages between two
-workers on one device are not counted.
+one in each direction, and if a route is a whole matching, all its pairs count. Two workers on one
+device read each other's replica: that is not counted, and puts no route in use. (It does with
+`wire_bits` and in `exchange.receive`, which take routes within a device too.)
 
 All-reduce (All-reduce SGD, EASGD) is counted as a ring all-reduce, in which every worker sends
 `2 (W - 1) / W` times the parameters. No all-reduce sends less.
@@ -27,6 +28,7 @@ from jaxtyping import Bool, Float64
 from gossip_jax._base._typing import PyTree
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.schedules import CommunicationSchedule
+from gossip_jax.schedules.peers import remote_route_probability
 from gossip_jax.schedules.rounds import Round, first_routes
 
 Direction = Literal["both", "pull", "push"]
@@ -107,8 +109,10 @@ def _count_peers(
     peer = peers[step, worker]
     is_first = (peers[step, peer] != worker) | (worker < peer)  # two may have picked each other
     in_use, route = np.zeros((len(peers), graph.num_routes + 1), bool), first_routes(graph)
-    in_use[step, route[worker, peer]] = in_use[step, route[peer, worker]] = True
-    is_needed = (device[worker] != device[peer]) & (is_first | (direction != "both"))
+    is_remote = device[worker] != device[peer]  # a contact within a device puts no route in use
+    for receiver, source in ((worker, peer), (peer, worker)):
+        in_use[step[is_remote], route[receiver, source][is_remote]] = True
+    is_needed = is_remote & (is_first | (direction != "both"))
     senders = {"both": [worker, peer], "pull": [peer], "push": [worker]}[direction]
     needed = np.bincount(np.stack(senders)[:, is_needed].ravel(), minlength=rounds.num_workers)
     return in_use[:, :-1].sum(axis=0), int(is_first.sum()), needed
@@ -157,9 +161,10 @@ def expected_point_to_point(
     In a round-robin schedule all routes count equally often, which is exact after whole cycles.
     The needed bytes are left unknown. A p that changes has no formula: count its rounds instead.
     """
-    times = draw.route_probability() * (num_updates // draw.period)
+    device = _devices(draw.graph.num_workers, num_devices)
+    times = remote_route_probability(draw, device) * (num_updates // draw.period)
     exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)
-    sent = _count_sent(draw.graph, times, _devices(draw.graph.num_workers, num_devices))
+    sent = _count_sent(draw.graph, times, device)
     return Traffic(exchanges, sent * float(num_bytes(params, wire_dtype)), np.nan)
 
 

@@ -27,7 +27,7 @@ CALLS = [
     (gj.mixing_matrix, ROUND),
     (gj.mixing_matrix, ROUNDS),
     (mixing.graph_weights, ROUND),
-    (mixing.received, gj.schedules.static(RING)(KEY, 1)),
+    (gj.rounds.received, gj.schedules.static(RING)(KEY, 1)),
     (gj.absence.draw_absences, KEY, 1, 3, 5, 0.5),
     (health.finite_workers, STATES),
     (health.is_finite, {"x": jnp.ones(3)}),

@@ -10,8 +10,12 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax._base import wire
+from gossip_jax.protocols import SPECS
+from gossip_jax.protocols._pushing import PushState
+from gossip_jax.runner.storage.migrations import runs
 from gossip_jax.schedules import traffic
-from tests.support import oracles
+from gossip_jax.spec._delayed import InFlight
+from tests.support import cases, oracles
 from tests.support.cases import BACKENDS, in_turn, telling_peers
 from tests.support.hlo import collectives, computations
 
@@ -166,3 +170,29 @@ def test_infinity_and_nan_are_preserved_on_the_wire():
     for wire_dtype in ("bfloat16", "float16"):
         move = communicate(gj.elastic_gossip(0.5, wire_dtype=wire_dtype), "vmap", 2)
         assert not np.isfinite(move(theta, gj.Round([1, -1]))).any()
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(
+    ("name", "is_delayed", "backend"),
+    [("push_sum", False, "vmap"), ("gosgd", False, "pmap"), ("push_sum", True, "vmap")],
+)
+def test_pushing_conserves_the_weighted_sum_on_a_narrow_wire(name, is_delayed, backend, rng):
+    protocol = getattr(gj, name)(wire_dtype="bfloat16")
+    protocol = gj.delayed(protocol) if is_delayed else protocol
+    start = rng.uniform(1, 2, (4, cases.SIZE))
+    run = cases.runner(protocol, cases.drawn(gj.uniform_peers(4, 0.7)), 4, backend)
+    params, state = run(start, np.zeros((cases.UPDATES, *start.shape)))
+    mass = cases.of_type(state, PushState).weight @ params[-1].astype(float)
+    if is_delayed:
+        mass += cases.joined(cases.of_type(state, InFlight).total).sum(axis=0)
+    np.testing.assert_allclose(mass, start.sum(axis=0), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", ["push_sum", "gosgd"])
+def test_a_stored_run_of_pushing_continues_and_is_outdated_only_on_a_narrow_wire(name):
+    assert runs.upgrade_parts({"revision": "1.1"}, name) == {"revision": f"1.{SPECS[name].revision}"}
+    settings = dict.fromkeys(["warmup", "halve_after", "tenth_after"]) | {"schedule": "constant"}
+    starts = [{"protocol_revision": 1}]
+    assert not runs.is_outdated(settings | {"protocol": name, "wire_dtype": None}, starts)
+    assert runs.is_outdated(settings | {"protocol": name, "wire_dtype": "bfloat16"}, starts)

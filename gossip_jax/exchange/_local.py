@@ -1,0 +1,189 @@
+"""Weighted sums between the workers of one device, at a cost that grows with their contacts.
+
+The replicas of a device are the rows of one array. A loop takes a chunk of edges at a time, reads only
+their rows, and adds to the receivers' totals in place. It ends after the last contact, so it needs no
+buffer that a round could overflow.
+"""
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import Float, Int32
+
+from gossip_jax._base import axis
+from gossip_jax.exchange._conditional import in_any_run
+from gossip_jax.schedules.contacts import degrees
+
+_CPU_CHUNK_BYTES = 2**16  # larger rows are fastest one at a time
+_CHUNKS = 8  # a chunk holds at most an eighth of the replicas, which bounds temporary memory
+_FUSED_RANKS = 2
+_MIN_HUB_DEGREE = 8
+_LAST = np.iinfo(np.int32).max  # a key that sorts an edge after all contacts
+
+Receivers = Literal["in_order", "distinct", "equal"]
+"""What is known about the receivers of a chunk: nothing, that all differ, or that there is one."""
+
+Term = Callable[[Array, Array, Array], Array]
+"""(mine, theirs, weight) -> what one edge adds to a leaf of its receiver; 0 if the weight is 0."""
+
+
+class Contacts(NamedTuple):
+    """N edges between the rows of a device. An edge of weight 0 is no contact."""
+
+    route: Int32[Array, " N"]  # a receiver's terms are added in the order of their routes
+    receiver: Int32[Array, " N"]
+    source: Int32[Array, " N"]
+    weight: Float[Array, " N"]
+
+
+def add_terms(
+    totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term, max_degree: int
+) -> list[Array]:
+    """Adds the term of each contact to its receiver's row of the totals.
+
+    Args:
+      totals: the accumulator of each leaf, [R, ...], in float32 or wider.
+      stacks: the values of each leaf, [R, ...].
+      contacts: the edges.
+      term: what an edge adds.
+      max_degree: the most contacts that a receiver can have.
+    """
+
+    def all_at_once(totals: list[Array], stacks: list[Array], contacts: Contacts) -> list[Array]:
+        return _add_chunk(totals, stacks, contacts, term, "in_order")
+
+    @jax.custom_jvp
+    def in_chunks(totals: list[Array], stacks: list[Array], contacts: Contacts) -> list[Array]:
+        if axis.is_on_cpu():
+            return _add_in_order(totals, stacks, contacts, term)
+        return _add_without_collisions(totals, stacks, contacts, term, max_degree)
+
+    # A while loop has no reverse-mode derivative.
+    in_chunks.defjvp(functools.partial(jax.jvp, all_at_once))
+    return in_chunks(totals, stacks, contacts)
+
+
+def _add_in_order(
+    totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term
+) -> list[Array]:
+    """For CPUs, where a scatter adds its rows one after the other."""
+    num_rows = len(stacks[0])
+    row_bytes = sum(stack.size * stack.dtype.itemsize for stack in stacks) // num_rows
+    size = max(1, min(_CPU_CHUNK_BYTES // max(row_bytes, 1), num_rows))
+    contacts = _by_receiver(contacts)
+    count = (contacts.weight != 0).sum()
+    add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="in_order")
+    return _for_chunks(add, totals, contacts, jnp.zeros_like(contacts.route), 0, count, size)
+
+
+def _add_without_collisions(
+    totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term, max_degree: int
+) -> list[Array]:
+    """For accelerators, where a scatter adds to one row in any order, so its sum is not repeatable.
+
+    No chunk scatters twice to a row: it holds contacts of one *rank*, such as the third contacts of
+    their receivers. That would take a chunk for each contact of a *hub*, a receiver with many. So each
+    hub gets chunks of its own, whose terms are summed by a reduction. On a GPU each iteration of a loop
+    waits for the host, so the lowest ranks are added without one, in a single pass over all rows.
+    """
+    num_rows = len(stacks[0])
+    contacts = _by_receiver(contacts)
+    degree = degrees(contacts.receiver, contacts.weight != 0, num_rows)
+    first_of_receiver = jnp.cumsum(degree, dtype=jnp.int32) - degree
+    for rank in range(min(max_degree, _FUSED_RANKS)):
+        places = first_of_receiver + rank
+        source = jnp.where(
+            rank < degree, contacts.source[places], jnp.arange(num_rows, dtype=jnp.int32)
+        )
+        weight = jnp.where(rank < degree, contacts.weight[places], 0)
+        totals = _add_to_every_row(totals, stacks, source, weight, term)
+    if max_degree <= _FUSED_RANKS:
+        return totals
+
+    size = max(2, math.ceil(num_rows / _CHUNKS))
+    hub_degree = max(_MIN_HUB_DEGREE, size // 2)
+    rank = jnp.arange(len(contacts.route), dtype=jnp.int32) - first_of_receiver[contacts.receiver]
+    is_left = (contacts.weight != 0) & (rank >= _FUSED_RANKS)
+    group = jnp.where(degree[contacts.receiver] > hub_degree, hub_degree + contacts.receiver, rank)
+    group, *fields = lax.sort((jnp.where(is_left, group, _LAST), *contacts), num_keys=1)
+    contacts = Contacts(*fields)
+    first_of_hubs = (group < hub_degree).sum()
+    add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="distinct")
+    totals = _for_chunks(add, totals, contacts, group, 0, first_of_hubs, size)
+    if max_degree <= hub_degree:
+        return totals
+    add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="equal")
+    return _for_chunks(add, totals, contacts, group, first_of_hubs, is_left.sum(), size)
+
+
+def _by_receiver(contacts: Contacts) -> Contacts:
+    """Sorts the contacts by receiver and then by route. The edges of weight 0 come last."""
+    receiver = jnp.where(contacts.weight != 0, contacts.receiver, _LAST)
+    _, *fields = lax.sort((receiver, *contacts), num_keys=2)
+    return Contacts(*fields)
+
+
+def _add_to_every_row(
+    totals: list[Array], stacks: list[Array], source: Array, weight: Array, term: Term
+) -> list[Array]:
+    """Adds one term to each row, given its source and weight, [R]."""
+
+    @axis.per_leaf
+    def add(total: Array, stack: Array, source: Array, weight: Array) -> Array:
+        return total + jax.vmap(term)(stack, _rows(stack, source), weight).astype(total.dtype)
+
+    return [add(total, stack, source, weight) for total, stack in zip(totals, stacks, strict=True)]
+
+
+def _for_chunks(
+    add: Callable[..., list[Array]],
+    totals: list[Array],
+    contacts: Contacts,
+    group: Int32[Array, " N"],
+    start: Array | int,
+    stop: Array,
+    size: int,
+) -> list[Array]:
+    """Calls `add` for the edges from `start` to before `stop`, in chunks within one sorted group."""
+    stop = stop.astype(jnp.int32)
+
+    def add_next(carry: tuple[Array, list[Array]]) -> tuple[Array, list[Array]]:
+        first, totals = carry
+        places = first + jnp.arange(size, dtype=jnp.int32)
+        is_taken = (places < stop) & (group[places] == group[first])
+        chunk = Contacts(*(field[places] for field in contacts))
+        chunk = chunk._replace(weight=jnp.where(is_taken, chunk.weight, 0))
+        return first + is_taken.sum(dtype=jnp.int32), add(totals, contacts=chunk)
+
+    carry = jnp.asarray(start, jnp.int32), totals
+    return lax.while_loop(lambda carry: in_any_run(carry[0] < stop), add_next, carry)[1]
+
+
+def _add_chunk(
+    totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term, receivers: Receivers
+) -> list[Array]:
+    """Adds the terms of some edges, given what is known about the receivers of their contacts."""
+    # Rows past the end are skipped. Each has its own number, in case the receivers must be distinct.
+    skipped = len(stacks[0]) + jnp.arange(len(contacts.receiver), dtype=jnp.int32)
+    rows = jnp.where(contacts.weight != 0, contacts.receiver, skipped)
+
+    @axis.per_leaf
+    def add(total: Array, stack: Array, contacts: Contacts, rows: Array) -> Array:
+        mine = _rows(stack, contacts.receiver)
+        theirs = _rows(stack, contacts.source)
+        terms = jax.vmap(term)(mine, theirs, contacts.weight).astype(total.dtype)
+        if receivers == "equal":
+            return total.at[rows[:1]].add(terms.sum(axis=0, keepdims=True), mode="drop")
+        return total.at[rows].add(terms, mode="drop", unique_indices=receivers == "distinct")
+
+    return [add(total, stack, contacts, rows) for total, stack in zip(totals, stacks, strict=True)]
+
+
+def _rows(stack: Array, indices: Array) -> Array:
+    return stack.at[indices].get(mode="promise_in_bounds", wrap_negative_indices=False)

@@ -1,0 +1,122 @@
+"""Weighted sums between the workers of one device on a dense graph, as one matrix product."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import Float
+
+from gossip_jax._base import _finite, axis, wire
+from gossip_jax.exchange._conditional import in_any_run
+from gossip_jax.exchange._fold import MAX_UNROLLED_ROUTES
+from gossip_jax.exchange._local import Contacts, Term
+from gossip_jax.schedules.rounds import Round
+
+_PRODUCT_SPEEDUP = 24  # a product does about so many multiplications in the time of one gathered term
+_SCALE = 0.25  # keeps differences, and their weighted sums, from overflowing
+
+
+def is_dense(round: Round) -> bool:
+    """Returns whether a round uses so many edges of one connected graph that a product is faster.
+
+    A product keeps replicas bit-exact if all workers in it agree. So it does not suit a graph of
+    several components, each of which may agree on its own value.
+    """
+    graph = round.graph
+    if round.peer is not None or set(round.num_routes) - {0} != {graph.num_routes}:
+        return False
+    if graph.num_routes <= MAX_UNROLLED_ROUTES:  # XLA fuses so few into one pass
+        return False
+    degree = graph.receives.sum() / graph.num_workers
+    return bool(degree > max(2, graph.num_workers / _PRODUCT_SPEEDUP)) and graph.is_connected
+
+
+def weighted_sums(
+    stacks: list[Array],
+    contacts: Contacts,
+    term: Term,
+    wire_dtype: np.dtype | None,
+    of_differences: bool,
+) -> list[Array]:
+    """Returns the sum of each receiver's terms for every leaf, [R, ...], in float32 or wider.
+
+    Args:
+      stacks: the values of each leaf, [R, ...].
+      contacts: the edges.
+      term: what an edge adds. It is called only if a value is not finite.
+      wire_dtype: the dtype to whose precision `term` rounds the values.
+      of_differences: whether a term is `weight * (theirs - mine)`, or else `weight * theirs`.
+    """
+    num_rows = len(stacks[0])
+    weight = jnp.where(contacts.weight != 0, contacts.weight, 0)  # no derivative, as in `term`
+    matrix = jnp.zeros((num_rows, num_rows), weight.dtype)
+    matrix = matrix.at[contacts.receiver, contacts.source].add(weight)
+
+    def products(stacks: list[Array], matrix: Array) -> list[Array]:
+        values = [wire.at_least_float32(wire.round_to(stack, wire_dtype)) for stack in stacks]
+        if not of_differences:
+            return [_product(matrix, _SCALE * _finite.without_masks(stack)) for stack in values]
+        samples = _sample_rows(matrix)
+        laplacian = matrix - jnp.diag(matrix.sum(axis=1))
+        return [_product(laplacian, _centred(stack, samples)) for stack in values]
+
+    @jax.custom_jvp
+    def repaired(stacks: list[Array], matrix: Array) -> list[Array]:
+        return _without_leaks(products(stacks, matrix), stacks, matrix, term)
+
+    repaired.defjvp(functools.partial(jax.jvp, products))
+    return [scaled / _SCALE for scaled in repaired(stacks, matrix)]
+
+
+def _product(matrix: Float[Array, "R R"], stack: Array) -> Array:
+    return jnp.tensordot(matrix.astype(stack.dtype), stack, 1, precision=lax.Precision.HIGHEST)
+
+
+def _sample_rows(matrix: Float[Array, "R R"]) -> Array:
+    """Returns the first, the middle and the last of the workers that receive anything."""
+    receivers_so_far = jnp.cumsum((matrix != 0).any(axis=1))
+    count = receivers_so_far[-1]
+    wanted = jnp.stack([jnp.ones_like(count), (count + 1) // 2, count])
+    return jax.vmap(lambda number: jnp.argmax(receivers_so_far >= number))(wanted)
+
+
+@axis.per_leaf
+def _centred(stack: Array, samples: Array) -> Array:
+    """Subtracts a common value from each entry of all rows, and scales the result.
+
+    That changes no difference between rows, but makes the product exactly 0 where they agree, and its
+    rounding error small where they nearly do. The value is the smallest in magnitude of a few rows, so
+    that a diverging worker costs the others no precision.
+    """
+    centre, *others = lax.stop_gradient(stack[samples])
+    for other in others:
+        centre = lax.select(jnp.abs(other) < jnp.abs(centre), other, centre)
+    centre = jnp.broadcast_to(centre, stack.shape)
+    is_mask = (jnp.abs(centre) == jnp.inf) & (stack == centre)
+    return lax.select(is_mask, jnp.zeros_like(stack), _SCALE * stack - _SCALE * centre)
+
+
+def _without_leaks(
+    sums: list[Array], stacks: list[Array], matrix: Float[Array, "R R"], term: Term
+) -> list[Array]:
+    """Computes the sums again, term by term, if a non-finite value has spread through a product.
+
+    `0 * NaN` is NaN, so such a value reaches every row of a product, and the first row shows it.
+    """
+    are_finite = jnp.stack([jnp.isfinite(scaled[0]).all() for scaled in sums]).all()
+
+    @axis.per_leaf
+    def add(scaled: Array, stack: Array, source: Array, weights: Array, are_finite: Array) -> Array:
+        terms = jax.vmap(term, (0, None, 0))(stack, stack[source], _SCALE * weights)
+        repaired = jnp.where(source == 0, 0, scaled) + terms.astype(scaled.dtype)
+        return jnp.where(are_finite, scaled, repaired)  # a run beside this one may need the loop
+
+    def add_source(source: Array, sums: list[Array]) -> list[Array]:
+        # Otherwise XLA hoists work on the stacks out of the loop, where every step would pay for it.
+        own, source = lax.optimization_barrier((stacks, source))
+        pairs = zip(sums, own, strict=True)
+        return [add(scaled, stack, source, matrix[:, source], are_finite) for scaled, stack in pairs]
+
+    return lax.fori_loop(0, jnp.where(in_any_run(~are_finite), len(matrix), 0), add_source, sums)

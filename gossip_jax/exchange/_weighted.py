@@ -1,0 +1,178 @@
+"""Weighted sums over a round's contacts: chooses how the edges of a round are computed.
+
+| edges | computed by |
+| --- | --- |
+| between devices, or on routes that most workers use | `_fold`: a pass over the replicas a route |
+| within the only device, on a dense graph | `_product`: one matrix product |
+| all others within a device | `_local`: a loop over the contacts |
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jax.typing import ArrayLike
+
+from gossip_jax._base import _finite, axis, wire
+from gossip_jax._base._mesh import inner_axes, spec_of
+from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import Axis, AxisName
+from gossip_jax.exchange import _local, _product
+from gossip_jax.exchange._conditional import cond, varying
+from gossip_jax.exchange._fold import fold_received
+from gossip_jax.schedules import contacts
+from gossip_jax.schedules.contacts import Edges, EdgeWeights
+from gossip_jax.schedules.rounds import Round, axes_of_runs, for_all_workers, routes_in_use
+
+
+@dataclasses.dataclass(frozen=True)
+class WeightedSum:
+    """A sum over each worker's contacts.
+
+    Attributes:
+      weights: the weight of each contact.
+      add: `(total, mine, theirs, weight) -> total` for one leaf, entry by entry. It changes nothing if
+        the weight is 0.
+      of_differences: whether it adds `weight * (theirs - mine)`, or else `weight * theirs`.
+      axis_name: the worker axis.
+      wire_dtype: the dtype to which values are rounded, or None.
+      wire_bits: the bits an entry from which differences are estimated, or None.
+    """
+
+    weights: EdgeWeights
+    add: Callable[[Array, Array, Array, Array], Array]
+    of_differences: bool
+    axis_name: AxisName
+    wire_dtype: np.dtype | None
+    wire_bits: int | None = None
+
+    def add_to(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
+        """Sends `tree` to this worker's contacts, and returns `totals` plus the terms of theirs."""
+        workers = axis.bound(self.axis_name)
+        within_device = self._method_within_device(tree, totals, round, workers)
+        if within_device is None:
+            return self._by_routes(totals, tree, round, functools.partial(contacts.is_contact, round))
+        round = for_all_workers(round, self.axis_name)
+        add_local = functools.partial(within_device, tree=varying(tree, self.axis_name), round=round)
+        totals = varying(totals, self.axis_name)
+        if 0 in round.num_routes:
+            totals = cond(routes_in_use(round).any(), add_local, totals)
+        else:
+            totals = add_local(totals)
+        if workers.num_devices == 1:
+            return totals
+
+        def is_remote(edge: Edges) -> Array:
+            return contacts.is_contact(round, edge) & _crosses_devices(edge, workers)
+
+        return self._by_routes(totals, tree, _between_devices(round, workers), is_remote)
+
+    def _method_within_device(
+        self, tree: PyTree, totals: PyTree, round: Round, workers: Axis
+    ) -> Callable[..., PyTree] | None:
+        """Returns the method for the edges within a device, or None if they take routes too."""
+        leaves = jax.tree.leaves((tree, totals))
+        if workers.num_replicas == 1 or not leaves or self.wire_bits is not None:
+            return None
+        is_sharded = inner_axes() or any(any(spec_of(leaf)) for leaf in leaves)
+        if is_sharded or axes_of_runs(round, self.axis_name):
+            return None
+        if workers.num_devices == 1 and _product.is_dense(round):
+            return self._by_product
+        if round.peer is None and round.graph.has_full_routes:
+            return None
+        return self._by_contacts
+
+    def _by_routes(
+        self, totals: PyTree, tree: PyTree, round: Round, is_counted: Callable[[Edges], Array]
+    ) -> PyTree:
+        def weight_on(route: ArrayLike) -> Array:
+            worker = axis.worker_index(self.axis_name)
+            source = contacts.look_up(round.graph.sources, route)[worker]
+            edge = Edges(jnp.asarray(route, jnp.int32), worker, source)
+            return jnp.where(is_counted(edge), self.weights.at(edge), 0)
+
+        return fold_received(
+            tree, round, self.axis_name, self.add, totals, self.wire_dtype, self.wire_bits, weight_on
+        )
+
+    def _by_contacts(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
+        workers = axis.bound(self.axis_name)
+        stacks = self._stacked(tree)
+        stacked_totals = self._stacked(totals)
+        widened = [wire.at_least_float32(total) for total in stacked_totals]
+        max_degree = max(round.num_routes)  # a worker has one source on a route
+        sums = _local.add_terms(widened, stacks, self._contacts(round), self._term, max_degree)
+        return _like(totals, [axis.own_row(stack, workers) for stack in sums])
+
+    def _by_product(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
+        workers = axis.bound(self.axis_name)
+        edges = self._contacts(round)
+        sums = _product.weighted_sums(
+            self._stacked(tree), edges, self._term, self.wire_dtype, self.of_differences
+        )
+        widened = [wire.at_least_float32(total) for total in jax.tree.leaves(totals)]
+        own = [axis.own_row(stack, workers) for stack in sums]
+        pairs = zip(widened, own, strict=True)
+        return _like(totals, [total + row.astype(total.dtype) for total, row in pairs])
+
+    def _stacked(self, tree: PyTree) -> list[Array]:
+        workers = axis.bound(self.axis_name)
+        return [axis.replica_rows(leaf, workers) for leaf in jax.tree.leaves(tree)]
+
+    def _contacts(self, round: Round) -> _local.Contacts:
+        """Returns the round's edges between rows of this device; all others have weight 0."""
+        workers = axis.bound(self.axis_name)
+        edges = contacts.candidates(round)
+        is_counted = contacts.is_contact(round, edges)
+        if workers.num_devices > 1:
+            is_here = edges.receiver // workers.num_replicas == workers.device()
+            is_counted &= is_here & ~_crosses_devices(edges, workers)
+        return _local.Contacts(
+            route=jnp.asarray(edges.route),
+            receiver=jnp.asarray(edges.receiver % workers.num_replicas),
+            source=jnp.asarray(edges.source % workers.num_replicas),
+            weight=jnp.where(is_counted, self.weights.at(edges), 0),
+        )
+
+    def _term(self, mine: Array, theirs: Array, weight: Array) -> Array:
+        zeros = jnp.zeros_like(wire.at_least_float32(mine))
+        mine = wire.round_to(mine, self.wire_dtype)
+        theirs = wire.round_to(theirs, self.wire_dtype)
+        return self.add(zeros, mine, theirs, weight)
+
+
+def _like(totals: PyTree, sums: list[Array]) -> PyTree:
+    """Gives widened sums the structure and the dtypes of the totals."""
+    leaves, structure = jax.tree.flatten(totals)
+    pairs = zip(sums, leaves, strict=True)
+    return structure.unflatten([_finite.cast(wide, jnp.result_type(total)) for wide, total in pairs])
+
+
+def _crosses_devices(edges: Edges, workers: Axis) -> Array:
+    return jnp.asarray(edges.receiver // workers.num_replicas != edges.source // workers.num_replicas)
+
+
+def _between_devices(round: Round, workers: Axis) -> Round:
+    """Returns the route round of the routes that a round needs between devices.
+
+    In a route round, a route runs even if its workers are inactive, as `traffic` counts it.
+    """
+    graph = round.graph
+    if round.peer is None:
+        device = np.arange(graph.num_workers) // workers.num_replicas
+        crosses = (device[graph.sources] != device).any(axis=1)
+        routes = round.routes & crosses
+        most = min(max(round.num_routes), int(crosses.sum()))
+    else:
+        edges = contacts.candidates(round)
+        is_remote = contacts.is_contact(round, edges) & _crosses_devices(edges, workers)
+        routes = contacts.degrees(edges.route, is_remote, graph.num_routes) > 0
+        most = max(round.num_routes)
+    return Round.of_routes(graph, routes, round.step, range(most + 1)).replace(
+        is_common=round.is_common
+    )
