@@ -95,7 +95,7 @@ def _draw_each(
     """Like `draw` for each run. Those that differ only in their seed and p are drawn together."""
     config = setups[0].config
     if not config.spec.needs_schedule:
-        silent = jax.eval_shape(lambda: silent_round(config.training.workers, 1))
+        silent = _shapes_of_silence(config.training.workers)
         steps = (first_step + np.arange(num_steps)).astype(np.int32)
         routes = np.zeros((num_steps, *silent.routes.shape), bool)
         return [silent.replace(step=steps, routes=routes)] * len(setups)
@@ -123,6 +123,11 @@ def _draw_each(
             found[run] = jax.tree.map(itemgetter(np.s_[row, :num_steps]), rounds)
             _check_own_peers(setups[run].config, found[run])
     return [found[run] for run in range(len(setups))]
+
+
+@functools.lru_cache(maxsize=8)
+def _shapes_of_silence(num_workers: int) -> gj.Round:
+    return jax.eval_shape(lambda: silent_round(num_workers, 1))
 
 
 def _schedule_of(
