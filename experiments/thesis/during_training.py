@@ -76,10 +76,10 @@ def _figure(pairs: Sequence[_Pair]) -> Figure:
     """Divides the plot of all pairs into a panel for each, in which a protocol has one style."""
     figure = plot([runs for pair in pairs for runs in pair], of="mean", band="workers", in_panels=False)
     assert isinstance(figure.chart, Chart)
-    x, y, ((_, series),), note = figure.chart
+    x, y, (panel,), note = figure.chart
     styles, panels = labels.styles(pairs[0].elastic.table, labels.FREQUENCY), []
     for number, pair in enumerate(pairs):
-        own = zip(pair, series[2 * number :], strict=False)
+        own = zip(pair, panel.series[2 * number :], strict=False)
         restyled = (
             dataclasses.replace(one, name=runs.config.spec.label, **styles[runs.row.label]._asdict())
             for runs, one in own

@@ -35,6 +35,8 @@ class Hypothesis:
     dataset: str
     text: str
     requirements: tuple[Requirement, ...]
+    effect: str = ""
+    """A sentence with a field for the measured value of each requirement, in their order."""
 
 
 _ABOUT = 0.0025  # "about the same accuracy" on MNIST: a quarter of a percentage point
@@ -42,6 +44,13 @@ _ABOUT_CIFAR10 = 0.01
 _SMALL_SHARE = 0.10
 _AT_LEAST_AS_GOOD = 0.0005
 _NEGLIGIBLE = 0.001
+
+_AGAINST_ALL_REDUCE = (
+    "Elastic Gossip differs from All-reduce by {} for worker 0, and by {} for the mean replica."
+)
+_AGAINST_GOSSIPING = (
+    "Elastic Gossip's lead over Gossiping SGD is {}, and changes by {} from p = 1/32 to p = 1/512."
+)
 
 
 def _gossip_reaches_all_reduce(table: str, margin: float) -> tuple[Requirement, ...]:
@@ -82,12 +91,14 @@ HYPOTHESES = (
         "MNIST",
         "Gossip reaches about the accuracy of All-reduce SGD with a small share of its communication.",
         _gossip_reaches_all_reduce("mnist_protocols", _ABOUT),
+        _AGAINST_ALL_REDUCE,
     ),
     Hypothesis(
         1,
         "CIFAR-10",
         "Gossip reaches about the accuracy of All-reduce SGD with a small share of its communication.",
         _gossip_reaches_all_reduce("cifar10_protocols", _ABOUT_CIFAR10),
+        _AGAINST_ALL_REDUCE,
     ),
     Hypothesis(
         2,
@@ -100,18 +111,22 @@ HYPOTHESES = (
             _best_alpha("EG-4-0.0005", "0.95"),
             _best_alpha("EG-8-0.0005", "0.05"),
         ),
+        "With four workers, the leads of α = 0.5 over 0.05 and 0.95 are {} and {} at p = 1/32, and {} "
+        "and {} at p = 1/2048.",
     ),
     Hypothesis(
         3,
         "MNIST",
         "Elastic Gossip is at least as good as Gossiping SGD, most clearly at low probabilities.",
         _elastic_against_gossiping("mnist_protocols"),
+        _AGAINST_GOSSIPING,
     ),
     Hypothesis(
         3,
         "CIFAR-10",
         "Elastic Gossip is at least as good as Gossiping SGD, most clearly at low probabilities.",
         _elastic_against_gossiping("cifar10_protocols"),
+        _AGAINST_GOSSIPING,
     ),
     Hypothesis(
         4,
@@ -131,6 +146,7 @@ HYPOTHESES = (
                 0.0,
             ),
         ),
+        "The lead of p = 1/8 over p = 1/512 is {}, and that of four workers over eight is {}.",
     ),
     Hypothesis(
         4,
@@ -144,6 +160,7 @@ HYPOTHESES = (
                 0.0,
             ),
         ),
+        "The lead of p = 1/8 over p = 1/512 is {}.",
     ),
     Hypothesis(
         5,
@@ -171,6 +188,7 @@ HYPOTHESES = (
             )
             for p in ("0.031", "0.002")
         ),
+        "A pairing changes the accuracy by {} at p = 1/32, and by {} at p = 1/512.",
     ),
 )
 

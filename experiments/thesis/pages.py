@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
+
 from experiments.thesis import agreement, cifar, during_training
 from experiments.thesis.hypotheses import CONFIDENCE, HYPOTHESES, Hypothesis, findings, verdict
 from experiments.thesis.requirements import SPEED_UP, Evidence, Finding, SlowLink, Verdict
@@ -59,7 +61,7 @@ def add(document: Document, results: Results) -> None:
         *_headline(document, evidence),
         "## The thesis's claims",
         _verdicts(judged).markdown(),
-        _speed_up(judged),
+        *_effects(judged),
         "[The comparisons behind each claim](claims.md)",
         *during_training.section(document, results),
         "## Agreement with the thesis",
@@ -129,20 +131,44 @@ def _headline(document: Document, evidence: Evidence) -> list[str]:
         )
     )
     header = ("protocol, on MNIST", "thesis (%)", "ours (%)", "seeds", "bytes sent")
-    figure = _headline_figure(evidence.results.of_length(table, gossip.length))
+    every = evidence.results.of_length(table, gossip.length)
     grid = Grid("", header, lines, _ONE_WAY)
     opening = "\n\n".join(filter(None, (sentence, on_cifar)))
-    return [opening, grid.markdown(), document.add_figure("headline", figure)]
+    figure = document.add_figure("headline", _headline_figure(every))
+    return [opening, grid.markdown(), figure, _gossiping_against_thesis(every)]
+
+
+def _gossiping_against_thesis(rows: Sequence[RowRuns]) -> str:
+    """Says how often Gossiping SGD beats its published score, and what is left of the lead."""
+    full = {runs.row.label: runs for runs in rows if runs.is_full and runs.row.published.rank0}
+    pairs = [
+        (full[label.replace("GS-", "EG-")], runs)
+        for label, runs in full.items()
+        if label.startswith("GS-") and label.replace("GS-", "EG-") in full
+    ]
+    if not pairs:
+        return ""
+    ours = np.array([[runs.scores("rank0").mean() for runs in pair] for pair in pairs])
+    theirs = np.array([[runs.row.published.rank0 for runs in pair] for pair in pairs])
+    above = (ours[:, 1] > theirs[:, 1]).sum()
+    metric = rows[0].table.metric
+    our_lead = metric.difference(np.mean(ours[:, 0] - ours[:, 1]))
+    their_lead = metric.difference(np.mean(theirs[:, 0] - theirs[:, 1]))
+    return (
+        f"Gossiping SGD's accuracy is above the thesis's in {above} of {len(pairs)} rows. Over these "
+        f"{len(pairs)} settings, Elastic Gossip's mean lead is {our_lead} points here, and "
+        f"{their_lead} in the thesis."
+    )
 
 
 def _headline_figure(rows: Sequence[RowRuns]) -> Figure:
-    """Plots our runs of Elastic Gossip with four workers, between All-reduce and no communication."""
-    shown = [runs for runs in rows if runs.row.label.startswith(("AR-4", "EG-4-", "NC-4"))]
+    """Plots both kinds of gossip with four workers, between All-reduce and no communication."""
+    shown = [runs for runs in rows if runs.row.label.startswith(("AR-4", "EG-4-", "GS-4-", "NC-4"))]
     figure = plot(shown, "share")
     assert isinstance(figure.chart, Chart)
     # The thesis's markers would hide ours. The table above the plot has its scores.
     ours = [one for one in figure.chart.panels[0].series if not one.name.endswith(": thesis")]
-    panel = Panel("Elastic Gossip on MNIST, with four workers", ours)
+    panel = Panel("MNIST, with four workers", ours)
     return figure._replace(chart=figure.chart._replace(panels=[panel]), source=str(shown[0].length))
 
 
@@ -163,16 +189,37 @@ def _verdicts(judged: _Judged) -> Grid:
     return Grid("Claims", ("claim", "dataset", "verdict", "comparisons that hold"), lines)
 
 
-def _speed_up(judged: _Judged) -> str:
+def _effects(judged: _Judged) -> list[str]:
+    """Returns what was measured for each undecided claim, and for the claim on slow links."""
+    items = []
+    for hypothesis, found in judged:
+        if isinstance(hypothesis.requirements[0], SlowLink):
+            sentence = _speed_up(found[0])
+        elif verdict(found) is Verdict.UNDECIDED:
+            values = {finding.text: _measured(finding) for finding in found}
+            sentence = hypothesis.effect.format(*(values[one.text] for one in hypothesis.requirements))
+        else:
+            continue
+        if sentence:
+            items.append(f"- Claim {hypothesis.number}, {hypothesis.dataset}: {sentence}")
+    opening = "The measured effects with their confidence intervals; accuracies are in points:"
+    return [opening, "\n".join(items)] if items else []
+
+
+def _measured(finding: Finding) -> str:
+    if not finding.found:
+        return "an unknown amount (not run)"
+    return f"{finding.found} ({finding.interval or finding.basis})"
+
+
+def _speed_up(finding: Finding) -> str:
     """Returns the measurement behind the verdict on slow links, if it has an interval."""
-    for hypothesis, (found, *_) in judged:
-        if isinstance(hypothesis.requirements[0], SlowLink) and found.interval:
-            return (
-                f"Claim {hypothesis.number}: at 100 Mbit/s, Elastic Gossip is {found.interval} times "
-                f"as fast as All-reduce (the confidence interval over {found.basis}). The verdict is "
-                f"against our own bound of {SPEED_UP}."
-            )
-    return ""
+    if not finding.interval:
+        return ""
+    return (
+        f"At 100 Mbit/s, Elastic Gossip is {finding.interval} times as fast as All-reduce (over "
+        f"{finding.basis}), and our own bound is {SPEED_UP}."
+    )
 
 
 def _tally(found: Sequence[Finding]) -> str:

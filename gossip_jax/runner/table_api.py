@@ -9,7 +9,6 @@ from typing import Any, Literal
 
 import jax
 import numpy as np
-import tomli_w
 from rich.console import Console
 
 from gossip_jax._training.workers import Backend
@@ -24,7 +23,7 @@ from gossip_jax.runner.sweep.defaults import require_equal_data, require_equal_d
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.planned_run import model_path
-from gossip_jax.runner.sweep.rows import SETTINGS, require_known
+from gossip_jax.runner.sweep.rows import ENTRY_NAME, SETTINGS, require_known
 from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.sweep.table import Table, slug
 from gossip_jax.runner.sweep.table_file import Source
@@ -239,7 +238,7 @@ def _source_of(table: TableSource, task: Task | str | None) -> Source:
         content["settings"] = kept | {"task": task}
     with prefixed(f"table {name}", TypeError, ValueError):
         content = _Converter().table(content)
-        text = tomli_w.dumps(content)
+        text = table_file.dumps(content)
     return Source(name, text, directory, content=content)
 
 
@@ -323,8 +322,14 @@ class _Converter:
         """Converts a list of `expand`: the values of a setting, or mappings of coupled settings."""
         items: Any = given if name not in DEFAULTS and isinstance(given, list | tuple) else ()
         if items and all(isinstance(one, Mapping) for one in items):
-            return [self._settings(one, label, {}) for one in items]
+            return [self._entry(item, label) for item in items]
         return self._each(name, given, label)
+
+    def _entry(self, given: Mapping[str, Any], label: str) -> dict[str, Any]:
+        """Converts coupled settings, which may have a name."""
+        named = {key: value for key, value in given.items() if key == ENTRY_NAME}
+        settings = {key: value for key, value in given.items() if key != ENTRY_NAME}
+        return named | self._settings(settings, label, {})
 
     def _each(self, name: str, given: object, label: str) -> object:
         """Converts several values of a setting. Schedules, which have one name, get their number."""

@@ -193,7 +193,7 @@ def test_the_lead_during_training_is_counted_in_pairs_of_equal_seeds(tmp_path):
     assert "leads in 2 of 3 pairs" in document.pages["REPORT"].text
     assert "| W = 4, p = 1/32 | 2 | +0.20 | −0.10 | +0.20 |" in document.pages["REPORT"].text
     panels = document.figures["mnist_protocols-during-training"].chart.panels
-    assert {title: [one.y[-1] for one in series] for title, series in panels} == {
+    assert {panel.title: [one.y[-1] for one in panel.series] for panel in panels} == {
         "W = 4, p = 1/32": [97.4, 97.2],
         "W = 8, p = 1/512": [95.9, 94.9],
     }

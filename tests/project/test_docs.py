@@ -162,6 +162,13 @@ def test_the_headline_of_the_readme_is_that_of_the_report():
     assert [figure for figure in quoted if figure not in first_screen] == []
 
 
+def test_the_narrow_table_of_the_readme_is_that_of_the_report():
+    report = (ROOT / "results" / "REPORT.md").read_text(encoding="utf-8")
+    for name, code in (("Elastic Gossip", "EG"), ("Gossiping SGD", "GS")):
+        scores = re.findall(rf"^\| {code}-4-[\d.]+ \| 1 \| ([\d.]+) \|", report, re.MULTILINE)
+        assert f"| {name} | {' | '.join(scores)} |" in PAGES["README.md"]
+
+
 def test_the_report_links_every_study():
     report = ROOT / "results" / "REPORT.md"
     linked = re.findall(r"\]\(([^)]+)\)", report.read_text(encoding="utf-8"))

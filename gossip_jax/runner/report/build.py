@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from gossip_jax.runner.config import Config, Resolved, names_of, public, resolve
-from gossip_jax.runner.report import comparison, labels, lines
+from gossip_jax.runner.report import comparison, labels, lines, verdicts
 from gossip_jax.runner.report.document import (
     FIRST_PAGE,
     GENERAL_TITLE,
@@ -22,7 +22,6 @@ from gossip_jax.runner.report.document import (
 )
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import (
-    SCORES,
     Results,
     RowRuns,
     grouped,
@@ -30,9 +29,9 @@ from gossip_jax.runner.report.results import (
     plotted_volume,
 )
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.sweep.table import Length, Table, slug
+from gossip_jax.runner.sweep.table import Length, Row, Table, slug
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.grids import Grid, percent
+from gossip_jax.runner.util.grids import Grid
 from gossip_jax.runner.util.spelling import flag
 
 Extension = Callable[[Document, Results], None]
@@ -101,32 +100,52 @@ def _add_table(
     document: Document, results: Results, table: Table, name: str, command: list[str]
 ) -> list[str]:
     """Adds the page of a table that has runs, and returns the paragraphs that the first page shows."""
-    by_length, summaries = results.parts(table), list[list[str]]()
+    by_length = results.parts(table)
+    summaries = list[list[str]]()
+    parts = list[str]()
     for length, grid in comparison.summaries(results, table).items():
-        commands = _commands(command, by_length[length], length)
-        summaries.append([*commands, document.add_latex(_file_name(name, length), grid)])
-    parts, plots = [part for summary in summaries for part in summary], dict[Length, dict[str, str]]()
+        stem = _file_name(name, length)
+        summary = _commands(command, by_length[length], length)
+        by_size = comparison.by_size(results, table, length)
+        for kind, across in by_size.items():
+            summary.append(document.add_latex(stem if kind == "scores" else f"{stem}-{kind}", across))
+        of_rows = document.add_latex(f"{stem}-rows" if by_size else stem, grid)
+        parts += [*summary, of_rows]
+        summaries.append(summary if by_size else [*summary, of_rows])
     if known := labels.abbreviations(table):
         names = ", ".join(f"{short} for {protocol}" for short, protocol in known.items())
         parts.append(f"Rows are named after their protocol: {escaping.markdown(names)}.")
     parts.append(_partition_figure(document, results, table, name))
-    for length in results.lengths(table):
-        rows, stem = results.of_length(table, length), _file_name(name, length)
-        parts.append(f"## {length}" + " (not the full length)" * (length in by_length))
+    plots = dict[Length | None, dict[str, str]]()
+    for length, rows in _sections(results, table).items():
+        stem = _file_name(name, length)
+        parts.append(
+            f"## {labels.lengths(rows)}"
+            + " (not the full length)" * (length in by_length and length is not None)
+        )
         parts.append(comparison.details(rows).markdown())
         if (differences := comparison.against_baseline(rows)).lines:
             parts.append(document.add_latex(f"{stem}-differences", differences))
         if tuned := [runs for runs in rows if runs.row.grid]:
             parts.append(comparison.choices(tuned).markdown())
-        plots[length] = _add_plots(document, rows, stem)
+        stopped = results.all_stopped(table, length if length in by_length else None)
+        plots[length] = _add_plots(document, rows, stem, [row for row, _ in stopped])
         parts += plots[length].values()
     if (missing := comparison.not_run(results, table)).lines:
         parts += ["## Not run at full length", missing.markdown()]
     document.pages[name] = Page(table.title, parts)
     main = next(iter(by_length.values()))
-    shown = plots[main[0].length]
+    shown = plots.get(main[0].length) or plots[None]
     figure = shown.get("against-bytes") or shown[slug(table.metric.name)]
-    return [_headline(main), *summaries[0], figure]
+    return [*verdicts.paragraphs(main), *summaries[0], figure]
+
+
+def _sections(results: Results, table: Table) -> dict[Length | None, list[RowRuns]]:
+    """Returns the rows that share figures: those of one length, or under None a table's sizes."""
+    parts = results.parts(table)
+    if table.sizes and len({runs.length for runs in parts.get(None, ())}) > 1:
+        return parts
+    return {length: results.of_length(table, length) for length in results.lengths(table)}
 
 
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
@@ -145,29 +164,40 @@ def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | No
     return found
 
 
-def _add_plots(document: Document, rows: Sequence[RowRuns], stem: str) -> dict[str, str]:
+def _add_plots(
+    document: Document, rows: Sequence[RowRuns], stem: str, diverged: Sequence[Row] = ()
+) -> dict[str, str]:
     """Adds each plot that has something to show, and returns their Markdown by their kinds."""
-    cut = f". These are the first {_MAX_PLOTTED} of {len(rows)} rows" * (len(rows) > _MAX_PLOTTED)
-    rows, metric = rows[:_MAX_PLOTTED], rows[0].table.metric
-    figures = {slug(metric.name): plot(rows)}
+    left_out = {
+        "they diverged": diverged,
+        f"a figure has at most {_MAX_PLOTTED} rows": [runs.row for runs in rows[_MAX_PLOTTED:]],
+    }
+    rows = rows[:_MAX_PLOTTED]
+    metric = rows[0].table.metric
+    figures = {slug(metric.name): plot(rows, left_out=left_out)}
     volume = plotted_volume(rows)
     if sending := [runs for runs in rows if volume.size(runs) > 0]:
-        figures["over-bytes"] = plot(rows, "bytes")
-    for name in ("p", "alpha", "workers", "learning_rate"):
+        figures["over-bytes"] = plot(rows, "bytes", left_out=left_out)
+    for name in ("p", "alpha", "workers", "learning_rate", "parameters"):
         if _is_varied(rows, name):
-            using = [runs for runs in rows if runs.settings[name] is not None]
-            shown = rows if len(rows) - len(using) <= _MAX_LEVELS else using
-            figures[f"against-{name.replace('_', '-')}"] = plot(shown, name)
+            shown = [runs for runs in rows if runs.settings[name] is not None]
+            unused = [runs.row for runs in rows if runs.settings[name] is None]
+            if len(unused) <= _MAX_LEVELS:
+                shown, unused = rows, []
+            absent = left_out | {f"they do not use {name}": unused}
+            figures[f"against-{name.replace('_', '-')}"] = plot(shown, name, left_out=absent)
     if len(sending) > 1:
-        figures["against-bytes"] = plot(rows, "bytes", f"test_{metric.name}")
-    apart = [
-        one for one in rows if one.config["workers"] > 1 and not one.config.spec.averages_gradients
-    ]
-    figures |= {"consensus": plot(apart, y="consensus_distance")} if apart else {}
-    return {
-        kind: document.add_figure(f"{stem}-{kind}", one._replace(caption=one.caption + cut))
-        for kind, one in figures.items()
-    }
+        figures["against-bytes"] = plot(rows, "bytes", f"test_{metric.name}", left_out=left_out)
+    by_agreement = grouped(rows, lambda runs: _has_one_replica(runs.config))
+    if False in by_agreement:
+        equal = [runs.row for runs in by_agreement.get(True, ())]
+        absent = left_out | {"their replicas are equal": equal}
+        figures["consensus"] = plot(by_agreement[False], y="consensus_distance", left_out=absent)
+    return {kind: document.add_figure(f"{stem}-{kind}", figure) for kind, figure in figures.items()}
+
+
+def _has_one_replica(config: Resolved) -> bool:
+    return config["workers"] == 1 or bool(config.spec.averages_gradients)
 
 
 def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
@@ -176,56 +206,15 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
     trials = [one for runs in rows for one in runs.trials_along(name) if is_number(one.settings[name])]
     if name == "workers":
         trials = [one for one in trials if one.config["protocol"] != "no_communication"]
-    alike = grouped(trials, lambda runs: labels.kind(runs.row, free)).values()
-    least = 3 if name == "workers" else 2  # two sizes are compared well enough by their panels
+    has_sizes = name in ("workers", "parameters") and bool(rows[0].table.sizes)
+    alike = grouped(trials, lambda runs: runs.row.method if has_sizes else labels.kind(runs.row, free))
+    least = (
+        3 if name in ("workers", "parameters") else 2
+    )  # two sizes are compared well enough by their panels
     return any(
         len({(one.settings[name], one.config["period"] * (name == "p")) for one in line}) >= least
-        for line in alike
+        for line in alike.values()
     )
-
-
-def _headline(rows: Sequence[RowRuns]) -> str:
-    """Returns the verdict on the rows of which no seed diverged, and names the others."""
-    names = dict(zip(map(id, rows), labels.legend_names([[runs] for runs in rows]), strict=True))
-    healthy = [runs for runs in rows if not runs.diverged_seeds]
-    text = _verdict(healthy, names) if healthy else "No row has trained with all its seeds."
-    diverged = [
-        f"{names[id(runs)]} ({len(runs.diverged_seeds)} of {runs.num_runs})"
-        for runs in rows
-        if runs.diverged_seeds
-    ]
-    if diverged:
-        text += f" Not ranked, since seeds diverged: {_listed(diverged)}."
-    return escaping.markdown(text + comparison.optimizer_warning(rows))
-
-
-def _listed(names: Sequence[str]) -> str:
-    return "; ".join(names) if len(names) <= 3 else f"{len(names)} other rows"
-
-
-def _verdict(rows: Sequence[RowRuns], names: Mapping[int, str]) -> str:
-    """Calls the leading row the best only if its paired intervals against all others exclude 0."""
-    metric, of = rows[0].table.metric, rows[0].main_score
-    first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
-    if not np.isfinite(first.scores(of)).all():
-        return f"No row has a finite test {metric.label} with all its seeds."
-    name, close = names[id(first)], list[str]()
-    for runs in (runs for runs in rows if runs is not first):
-        lead = comparison.paired(first, runs, of)
-        if not (lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0):
-            close.append(names[id(runs)])
-    score = comparison.spread(metric, first.scores(of)) + "%" * metric.is_share
-    volume = plotted_volume([first])
-    cost = f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(first))}."
-    basis = f"{SCORES[of]}, n = {len(first.records)}"
-    text = f"{name} has a test {metric.label} of {score} after {first.length} ({basis}). {cost}"
-    if close:
-        text += f" No row has a better mean, but these runs do not separate it from {_listed(close)}."
-    elif rows[1:] and first.missing_seeds:  # earlier releases left no note of a diverged seed
-        text += " No row has a better mean, but some of its seeds are missing."
-    elif rows[1:]:
-        text += " It is the best: its paired 95% interval against each other row excludes 0."
-    return text
 
 
 def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[str, Page]) -> list[str]:

@@ -1,7 +1,8 @@
-"""Tables of scores: beside published ones, in detail, against a baseline, and by choice."""
+"""Tables of scores: by size, beside published ones, in detail, against a baseline, and by choice."""
 
+import dataclasses
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ from rich.console import Console
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.stored import without_folders
+from gossip_jax.runner.report import labels
 from gossip_jax.runner.report.results import (
     SCORES,
     SYMBOLS,
@@ -26,18 +28,23 @@ from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.sweep.defaults import EQUAL_DATA, unequal_defaults
-from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length, Row, Table
+from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length, Row, Table, name_of
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
 
 _PROVISIONAL, _AT_EDGE, _SOME_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
 _SEED_MISSING, _GROUPED = "#", "°"
+_IDENTICAL = "≈"
+_SHARED = "‖"
 _MARKS = {
     _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a non-finite "
     "worker was handled otherwise than the table says.",
     _AT_EDGE: "at an edge of the grid: a better value may lie beyond.",
     _SOME_DIVERGED: "the other seeds diverged: a worker became NaN or infinite. Means are over the "
     "survivors alone, which flatters the row.",
+    _IDENTICAL: "the seeds gave identical runs, so there is no spread and no interval.",
+    _SHARED: "the same runs stand for several sizes, since the row sets an expanded setting itself or "
+    "does not use it.",
     _SEED_MISSING: "a seed is missing: its run has not finished, or diverged in an earlier release.",
     _GROUPED: "these runs trained in a group, and each has an equal share of its time. That is not "
     "comparable with the speed of a run that trains alone.",
@@ -48,7 +55,7 @@ _MARKS = {
 }
 _DIVERGED = "diverged"
 _VOLUMES = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
-_ROUNDING = 1e-12  # scores that differ by less count as equal
+_ROUNDING = 1e-12  # scores that differ by a smaller share count as equal
 
 
 def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
@@ -65,7 +72,8 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     common = {*runs.seeds, *runs.stopped} & {*other.seeds, *other.stopped}
     found = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
     mean, half = found.mean() if len(found) else math.nan, math.inf
-    if len(found) and np.ptp(found) > _ROUNDING:
+    is_repeated = runs.has_identical_seeds and other.has_identical_seeds
+    if len(found) and not is_repeated and np.ptp(found) > _ROUNDING * max(map(abs, own.values())):
         half = float(half_interval(found))
     interval = {"low": mean - half, "high": mean + half}
     return {"n": len(found), "diverged": len(common) - len(found), "difference": mean, **interval}
@@ -82,38 +90,144 @@ def with_baselines(rows: Sequence[RowRuns]) -> list[tuple[RowRuns, RowRuns]]:
     ]
 
 
-def show(console: Console, results: Results) -> None:
-    """Prints a summary for each table and each length that it has runs of."""
+def overview(results: Results) -> list[Grid]:
+    """Returns the tables that the terminal and a notebook show, for each length that has runs."""
+    grids = []
     for table in results.tables:
-        for grid in summaries(results, table).values():
-            console.print(grid.rich(console.width))
+        for length, summary in summaries(results, table).items():
+            grids += [summary, *by_size(results, table, length).values()]
+    return grids
+
+
+def show(console: Console, results: Results) -> None:
+    """Prints the `overview`."""
+    for grid in overview(results):
+        console.print(grid.rich(console.width))
 
 
 @np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
 def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
     """Returns a summary of each of `Results.parts`. That of full length has the published scores."""
     return {
-        length: _summary(rows, length, _all_stopped(results, rows, length))
+        length: _summary(rows, length, results.all_stopped(table, length))
         for length, rows in results.parts(table).items()
     }
 
 
-def _all_stopped(results: Results, rows: Sequence[RowRuns], length: Length | None) -> dict[str, int]:
-    """Returns the number of diverged seeds of each row that has no record to show, by its label."""
-    table, shown = rows[0].table, {runs.row.label for runs in rows}
-    seeds = {
-        row.label: {one["seed"] for one in results.stopped(table, row, length or Length.of(row.config))}
-        for row in table.rows
-        if row.label not in shown
+@np.errstate(invalid="ignore", over="ignore")
+def by_size(results: Results, table: Table, length: Length | None) -> dict[str, Grid]:
+    """Returns tables with methods down and sizes across, for one of `Results.parts`.
+
+    They are the "scores" and, if a row is tuned, the "tuned" values. A table without sizes has neither.
+    """
+    if not table.sizes:
+        return {}
+    rows = results.parts(table)[length]
+    title = f"{table.title}; {length}" if length else table.title
+    grids = {"scores": _scores_by_size(title, rows, results.all_stopped(table, length))}
+    tuned = [runs for runs in rows if runs.row.grid]
+    if tuned:
+        grids["tuned"] = _tuned_by_size(title, tuned)
+    return grids
+
+
+def of_each_size(rows: Sequence[RowRuns]) -> dict[str, list[RowRuns]]:
+    """Returns the rows that are compared at each size, by its name. Without sizes, that is empty."""
+    groups: dict[str, list[RowRuns]] = {name: [] for name in rows[0].table.sizes or [""]}
+    for runs in rows:
+        for size in runs.row.sizes or [()]:
+            groups[name_of(size)].append(runs)
+    return {name: group for name, group in groups.items() if group}
+
+
+def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple[Row, int]]) -> Grid:
+    table = rows[0].table
+    of = rows[0].main_score
+    changed = _with_edited_code(rows)
+    metric = _with_one_notation(table.metric, [runs.scores(of) for runs in rows])
+    cells = [(row, _DIVERGED) for row, _ in stopped]
+    for runs in rows:
+        marks = _marks(runs, changed) + _PROVISIONAL * (not runs.is_as_planned)
+        if runs.survivors and runs.diverged_seeds:
+            marks += f" ({_count(len(runs.survivors), len(runs.diverged_seeds))})"
+        cells.append((runs.row, score_text(runs, of, metric) + marks))
+    best = {
+        (runs.row.method, size)
+        for size, group in of_each_size(rows).items()
+        for runs in _best(group, metric)
     }
-    return {label: len(some) for label, some in seeds.items() if some}
+    note = (
+        f"Test {_with_unit(table.metric)} ({SCORES[of]}) after the last step: mean ± standard "
+        f"deviation over {labels.seeds_in_words(rows)}. Bold: the best mean at each size, among the "
+        f"methods of which no seed diverged.{optimizer_warning(rows)}"
+    )
+    return _across(table, title, cells, note, best)
+
+
+def _with_one_notation(metric: Metric, scores: Sequence[np.ndarray]) -> Metric:
+    """Gives all scores an exponent if some mean needs one."""
+    is_automatic = metric.report_format == Metric.report_format
+    if is_automatic and any("e" in metric.in_report(own.mean()) for own in scores if len(own)):
+        return dataclasses.replace(metric, report_format=".2e")
+    return metric
+
+
+def _best(rows: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
+    """Returns the rows without a diverged seed whose mean, as it is printed, is the best."""
+    means = [(runs, runs.scores(runs.main_score).mean()) for runs in rows if not runs.diverged_seeds]
+    finite = [(runs, mean) for runs, mean in means if math.isfinite(mean)]
+    best = metric.in_report(metric.best((mean for _, mean in finite), default=math.nan))
+    return [runs for runs, mean in finite if metric.in_report(mean) == best]
+
+
+def _tuned_by_size(title: str, rows: Sequence[RowRuns]) -> Grid:
+    table = rows[0].table
+    names = list(dict.fromkeys(name for runs in rows for name in runs.row.tuned_values(runs.choice)))
+    cells = []
+    for runs in rows:
+        at_edge = _at_edge(runs)
+        parts = []
+        for name, value in runs.row.tuned_values(runs.choice).items():
+            text = f"{value:g}" if isinstance(value, float) else str(without_folders(value))
+            text += _AT_EDGE * (name in at_edge)
+            parts.append(f"{name} = {text}" if len(names) > 1 else text)
+        has_diverged = all(map(math.isnan, runs.tried.values()))
+        cells.append((runs.row, _DIVERGED if has_diverged else ", ".join(parts)))
+    what = names[0].replace("_", " ") if len(names) == 1 else "values"
+    note = (
+        f"The {what} with the best final validation {table.metric.label} "
+        f"({SCORES[table.chosen_by]}), with seed {TUNING_SEED}."
+    )
+    return _across(table, f"{title}; tuned {what}", cells, note)
+
+
+def _across(
+    table: Table,
+    title: str,
+    cells: Sequence[tuple[Row, str]],
+    note: str,
+    bold: Collection[tuple[str, str]] = (),
+) -> Grid:
+    """Puts the text of each row at its method and its sizes. `bold` has such pairs."""
+    texts = {
+        (row.method, name_of(size)): text + _SHARED * (len(row.sizes) > 1)
+        for row, text in cells
+        for size in row.sizes
+    }
+    filled_methods = {method for method, _ in texts}
+    filled_sizes = {size for _, size in texts}
+    methods = list(dict.fromkeys(row.method for row in table.rows if row.method in filled_methods))
+    sizes = [size for size in table.sizes if size in filled_sizes]
+    lines = tuple((method, *(texts.get((method, size), "") for size in sizes)) for method in methods)
+    places = frozenset((methods.index(method), 1 + sizes.index(size)) for method, size in bold)
+    return Grid(title, ("method", *sizes), lines, note + _footnotes(lines), bold=places)
 
 
 def not_run(results: Results, table: Table) -> Grid:
     """Returns the rows that have no run of full length, with their published scores."""
     run = {runs.row.label for runs in results.parts(table).get(None, ())}
     lines = tuple(
-        (row.label, *(_published(table, row, of) for of in SCORES))
+        (row.short_label, *(_published(table, row, of) for of in SCORES))
         for row in table.rows
         if row.label not in run
     )
@@ -121,7 +235,9 @@ def not_run(results: Results, table: Table) -> Grid:
     return Grid("", header, lines).without_empty_columns()
 
 
-def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mapping[str, int]) -> Grid:
+def _summary(
+    rows: Sequence[RowRuns], length: Length | None, all_stopped: Sequence[tuple[Row, int]]
+) -> Grid:
     table, metric = rows[0].table, rows[0].table.metric
     counts, changed = volumes(rows), _with_edited_code(rows)
     compared = () if length else SCORES  # published scores are of the full length
@@ -136,7 +252,7 @@ def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mappin
 
     def cells(runs: RowRuns) -> Iterator[tuple[str, str]]:
         """Yields each heading with its text."""
-        yield "row", runs.row.label
+        yield "row", runs.row.short_label
         yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
         if len(sizes) > 1:
             yield "parameters", f"{size:,}" if (size := runs.settings["parameters"]) else UNKNOWN
@@ -148,26 +264,24 @@ def _summary(rows: Sequence[RowRuns], length: Length | None, all_stopped: Mappin
             yield min(units), f"{amount}{f' × {examples:,}' if examples else ''}{provisional}"
         if shows_examples and units != {"examples"}:
             yield "examples", f"{count:,}" if (count := trained[runs.row.label]) else UNKNOWN
-        marks = _SEED_MISSING * bool(runs.missing_seeds)
-        marks += _OTHER_IMAGES * (not runs.has_standard_data) + _EDITED * (runs.row.label in changed)
-        yield "n", _count(len(runs.survivors), len(runs.diverged_seeds)) + marks
+        yield "n", _count(len(runs.survivors), len(runs.diverged_seeds)) + _marks(runs, changed)
         for of, name in SCORES.items():
             ours, theirs = runs.scores(of), getattr(runs.row.published, of)
             if of in published:
                 is_comparable = theirs is not None and runs.is_full and not runs.diverged_seeds
                 yield f"{name}: {source}", _published(table, runs.row, of)
-                yield "ours", spread(metric, ours)
+                yield "ours", score_text(runs, of)
                 yield "difference", metric.difference(ours.mean() - theirs) if is_comparable else ""
             elif of in (runs.main_score, "aggregate"):
-                yield name, spread(metric, ours)
+                yield name, score_text(runs, of)
         for one in counts:
             yield f"bytes {one.word}" if counts[1:] else "bytes", percent(one.share(runs))
 
     header = tuple(heading for heading, _ in cells(rows[0]))
     lines = tuple((*(text for _, text in cells(runs)),) for runs in rows)
-    for label, count in all_stopped.items():
+    for row, count in all_stopped:
         texts = dict.fromkeys(("ours", *SCORES.values()), _DIVERGED)
-        texts |= {"row": label, "n": _count(0, count)}
+        texts |= {"row": row.short_label, "n": _count(0, count)}
         lines += (tuple(texts.get(heading, "") for heading in header),)
     return Grid(
         f"{table.title}; {length}" if length else table.title,
@@ -194,11 +308,12 @@ def details(rows: Sequence[RowRuns]) -> Grid:
             span = " – ".join(map(metric.in_report, metric.worst_and_best(workers)))
             distances = [one.result.consensus_distance for one in survivors]
             distance = significant(float(np.mean(distances)), 3)
-        exchanges, marks = runs.values("exchanges").mean(), _OTHER_IMAGES * (not runs.has_standard_data)
+        exchanges = runs.values("exchanges").mean()
+        marks = _OTHER_IMAGES * (not runs.has_standard_data) + _IDENTICAL * runs.has_identical_seeds
         return {
-            "row": runs.row.label,
+            "row": runs.row.short_label,
             "n": _count(len(survivors), len(runs.diverged_seeds)) + marks,
-            **{SCORES[of]: spread(metric, runs.scores(of)) for of in scores},
+            **{SCORES[of]: score_text(runs, of) for of in scores},
             "range": span,
             "distance": distance,
             "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
@@ -208,7 +323,7 @@ def details(rows: Sequence[RowRuns]) -> Grid:
 
     lines = tuple((*cells(runs).values(),) for runs in rows)
     return Grid(
-        f"{rows[0].table.title}; {rows[0].length}",
+        f"{rows[0].table.title}; {labels.lengths(rows)}",
         (*cells(rows[0]),),
         lines,
         f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
@@ -238,7 +353,9 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
             interval = f"{text['low']} to {text['high']}" if math.isfinite(one["low"]) else ""
             cells += [text["difference"] if one["n"] else _DIVERGED, interval]
         count = _count(int(found[0]["n"]), int(found[0]["diverged"]))
-        lines.append((runs.row.label, baseline.row.label * bool(table.baselines[1:]), count, *cells))
+        count += _IDENTICAL * (runs.has_identical_seeds and baseline.has_identical_seeds)
+        named = baseline.row.short_label if table.baselines[1:] else ""
+        lines.append((runs.row.short_label, named, count, *cells))
     baselines = "each row's baseline" if table.baselines[1:] else "".join(table.baselines)
     return Grid(
         f"{table.title}; against {baselines}",
@@ -263,7 +380,7 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
         values = runs.row.tuned_values(choice)
         rate = values.pop("learning_rate", None)
         shown = (f"{name} {without_folders(one)}" for name, one in values.items())
-        return ", ".join([runs.row.label, *shown]), rate
+        return ", ".join([runs.row.short_label, *shown]), rate
 
     for runs in rows:
         for choice, score in runs.tried.items():
@@ -271,11 +388,7 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
             shown = _DIVERGED if math.isnan(score) else metric.in_report(score)
             cells.setdefault(line, {})[rate] = shown
         line, rate = place(runs, runs.choice)
-        grid, is_at_edge = [*map(runs.row.tuned_values, runs.row.choices)], False
-        for name, value in runs.row.tuned_values(runs.choice).items():
-            values = {one[name] for one in grid if is_number(one[name])}
-            is_at_edge |= len(values) > 1 and value in (min(values), max(values))
-        chosen[line] = ("yes" if rate is None else f"{rate:g}") + _AT_EDGE * is_at_edge
+        chosen[line] = ("yes" if rate is None else f"{rate:g}") + _AT_EDGE * bool(_at_edge(runs))
     rates = sorted({rate for line in cells.values() for rate in line}, key=lambda rate: rate or 0)
     lines = tuple(
         (line, *(scores.get(rate, "") for rate in rates), chosen.get(line, ""))
@@ -288,6 +401,34 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
         f"Final validation {_with_unit(metric)}, {CHOSEN_BY[table.chosen_by]}, with seed {TUNING_SEED} "
         f"at each learning rate. The other seeds were run with the best choice." + _footnotes(lines),
     )
+
+
+def _at_edge(runs: RowRuns) -> list[str]:
+    """Returns the tuned settings whose chosen value is the lowest or the highest of several."""
+    grid = [runs.row.tuned_values(choice) for choice in runs.row.choices]
+    names = []
+    for name, chosen in runs.row.tuned_values(runs.choice).items():
+        numbers = {values[name] for values in grid if is_number(values[name])}
+        if len(numbers) > 1 and chosen in (min(numbers), max(numbers)):
+            names.append(name)
+    return names
+
+
+def _marks(runs: RowRuns, edited_labels: Collection[str]) -> str:
+    """Returns the marks that qualify a row's number of seeds."""
+    applies = {
+        _IDENTICAL: runs.has_identical_seeds,
+        _SEED_MISSING: bool(runs.missing_seeds),
+        _OTHER_IMAGES: not runs.has_standard_data,
+        _EDITED: runs.row.label in edited_labels,
+    }
+    return "".join(mark for mark, does_apply in applies.items() if does_apply)
+
+
+def score_text(runs: RowRuns, of: str, metric: Metric | None = None) -> str:
+    """Formats a row's test score, with its `spread` unless its seeds gave identical runs."""
+    scores = runs.scores(of)
+    return spread(metric or runs.table.metric, scores[:1] if runs.has_identical_seeds else scores)
 
 
 def spread(metric: Metric, scores: np.ndarray) -> str:

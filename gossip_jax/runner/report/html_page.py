@@ -3,6 +3,7 @@
 import html
 import math
 import shlex
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,8 @@ from gossip_jax.runner.report import document as plain
 from gossip_jax.runner.report.document import Axis, Chart, Document, Heatmaps, Series
 from gossip_jax.runner.util import escaping, strict_json
 
-_DASHES = {"-": "solid", "--": "dash", ":": "dot", "-.": "dashdot"}
+_LEGEND_WIDTH = 70  # characters
+_DASHES: dict[plain.Dash, str] = {"-": "solid", "--": "dash", ":": "dot", "-.": "dashdot"}
 _MARKERS = {"o": "circle", "s": "square", "D": "diamond", "P": "cross", "X": "x", "*": "star"}
 _MARKERS |= {"^": "triangle-up", "v": "triangle-down", "<": "triangle-left", ">": "triangle-right"}
 _POLICY = (
@@ -31,12 +33,12 @@ def render(document: Document) -> str:
     figures = {plain.figure_path(name): figure for name, figure in document.figures.items()}
 
     def image(tokens: Sequence[Any], index: int, *_: Any) -> str:
-        chart, caption, _source = figures[tokens[index].attrs["src"].removeprefix("../")]
+        figure = figures[tokens[index].attrs["src"].removeprefix("../")]
         plots = ""
-        for panel in plotly_figures(chart):
+        for panel in plotly_figures(figure.chart):
             text = strict_json.dumps(panel).replace("<", r"\u003c")  # it could start an end tag
             plots += f'<script type="application/json">{text}</script><span class="plot"></span>'
-        label = html.escape(escaping.one_line(caption))
+        label = html.escape(escaping.one_line(figure.caption))
         return f'<span role="figure" aria-label="{label}">{plots}</span>'
 
     def link(tokens: Sequence[Any], index: int, options: Any, env: Any) -> str:
@@ -90,7 +92,8 @@ def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
         for series in panel.series:
             group += bool(series.name)  # a click on the legend hides the whole group
             traces += [trace | {"legendgroup": str(group)} for trace in _traces(series)]
-        found.append({"data": traces, "layout": _layout(panel.title, chart.x, chart.y, chart.note)})
+        layout = _layout(panel.title, panel.x or chart.x, chart.y, chart.note)
+        found.append({"data": traces, "layout": layout})
     return found
 
 
@@ -127,7 +130,7 @@ def _traces(series: Series) -> list[dict[str, Any]]:
     modes = {"lines": series.dash, "markers": series.marker, "text": any(series.notes)}
     trace = {
         "type": "scatter",
-        "name": _text(series.name),
+        "name": "<br>".join(map(_text, textwrap.wrap(series.label, _LEGEND_WIDTH))),
         "showlegend": bool(series.name),
         "x": series.x,
         "y": series.y,

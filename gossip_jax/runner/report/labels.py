@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.report.document import COLORS, DASHES, MARKERS
+from gossip_jax.runner.report.document import COLORS, DASHES, MARKERS, Dash
 from gossip_jax.runner.report.results import (
     SYMBOLS,
     RowRuns,
@@ -33,7 +33,7 @@ class Style(NamedTuple):
     """The look of a row. Its marker alone tells it from 19 others, also in grey."""
 
     color: str
-    dash: str
+    dash: Dash
     marker: str
     is_hollow: bool
 
@@ -44,7 +44,10 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
 
     The rows of a method differ only in how much they communicate, and share a dash. Rows that differ
     only in their panel share a style, and those that differ only in `free` have that of the first.
+    In a table with sizes, each `Row.method` has one style, in every figure.
     """
+    if table.sizes:
+        return _styles_of_methods(table)
     panel = ("workers", *PARTITION) * in_panels
     if free:
         lines = grouped(table.rows, lambda row: kind(row, (*free, *panel))).values()
@@ -61,12 +64,35 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
             seen[same := kind(row, ())] += 1
             if (key := (kind(row, panel), seen[same])) not in numbers:
                 numbers[key] = method if row is alike[0] else next(later)
-            number = numbers[key]
-            dash = DASHES[max(method - 1, 0) % 3]  # the dotted one is for published scores
-            color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
-            lap, marker = divmod(number, len(MARKERS))
-            found[row.label] = Style(color, dash, MARKERS[marker], is_hollow=lap % 2 == 1)
+            found[row.label] = _style(numbers[key], method)
     return found
+
+
+def _styles_of_methods(table: Table) -> dict[str, Style]:
+    rows = sorted(table.rows, key=lambda row: row.config["protocol"] != "all_reduce")
+    start = int(rows[0].config["protocol"] != "all_reduce")  # black is All-reduce's
+    methods = grouped(rows, lambda row: row.method).values()
+    return {
+        row.label: _style(number, number)
+        for number, alike in enumerate(methods, start)
+        for row in alike
+    }
+
+
+def _style(number: int, method: int) -> Style:
+    """Returns the style with this number. The dash is that of the method's number."""
+    dash = DASHES[max(method - 1, 0) % 3]  # the dotted one is for published scores
+    color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
+    lap, marker = divmod(number, len(MARKERS))
+    return Style(color, dash, MARKERS[marker], is_hollow=lap % 2 == 1)
+
+
+def dash_of_size(number: int) -> Dash:
+    """Returns the line style of a size, for axes that show several. Later ones have more dots."""
+    if number < len(DASHES):
+        return DASHES[number]
+    dots = number - len(DASHES) + 2
+    return 0, (5.0, 1.5, *(1.0, 1.5) * dots)
 
 
 def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
@@ -114,8 +140,28 @@ def number_of_seeds(rows: Iterable[RowRuns]) -> str:
     return f"{seeds[0]}" + (f" to {seeds[-1]}" if len(seeds) > 1 else "")
 
 
-def incidents(rows: Sequence[RowRuns]) -> str:
-    """Returns an addition to a legend's entry, if some runs of its rows diverged or ended early."""
+def seeds_in_words(rows: Iterable[RowRuns]) -> str:
+    """Returns "one seed", or a text such as "3 seeds" or "1 to 5 seeds"."""
+    number = number_of_seeds(rows)
+    return "one seed" if number == "1" else f"{number} seeds"
+
+
+def lengths(rows: Iterable[RowRuns]) -> str:
+    """Names the lengths of rows, such as "100 steps or 200 steps"."""
+    return " or ".join(dict.fromkeys(str(runs.length) for runs in rows))
+
+
+def listed(table: Table, rows: Iterable[Row]) -> str:
+    """Names some rows. A method stands for its rows if all its sizes are among them."""
+    sizes = Counter(row.method for row in table.rows)
+    names = []
+    for method, own in grouped(rows, lambda row: row.method).items():
+        names += [method] if len(own) == sizes[method] else [row.short_label for row in own]
+    return "; ".join(names)
+
+
+def incidents(rows: Sequence[RowRuns]) -> tuple[str, ...]:
+    """Returns remarks for a legend's entry, if runs diverged, ended early or were identical."""
     counts = {
         "diverged": sum(len(runs.diverged_seeds) for runs in rows),
         "ended early": sum(runs.num_ended_early for runs in rows),
@@ -124,7 +170,9 @@ def incidents(rows: Sequence[RowRuns]) -> str:
     found = [
         f"{count} of {total} {what}" if total > 1 else what for what, count in counts.items() if count
     ]
-    return f" ({', '.join(found)})" if found else ""
+    if any(runs.has_identical_seeds for runs in rows):
+        found.append("identical seeds")
+    return tuple(found)
 
 
 def abbreviations(table: Table) -> dict[str, str]:
@@ -141,26 +189,31 @@ def abbreviations(table: Table) -> dict[str, str]:
 def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ()) -> list[str]:
     """Names lines of rows by their protocols and distinguishing settings.
 
-    A row by itself keeps its label, unless that is a code. So do the rows expanded from one.
+    A row by itself has its method's name, unless that is a code. So do the rows expanded from one.
 
     Args:
       lines: the rows that each line connects, all of one table.
       omit: settings that the title of the plot already gives.
     """
-    has_codes = bool(abbreviations(lines[0][0].table))
+    table = lines[0][0].table
+    has_codes = bool(abbreviations(table)) and not table.sizes
 
     def name(first: RowRuns, *others: RowRuns) -> str:
-        if not (has_codes or others):
-            return first.row.label
-        lists = len(first.row.expanded) - sum(len(names) - 1 for names in first.row.coupled)
-        is_expanded = lists == 1 and not has_codes
-        if is_expanded and all(one.row.origin == first.row.origin for one in others):
+        if not has_codes and all(runs.row.method == first.row.method for runs in others):
+            return first.row.method
+        is_variant = first.row.variant and not has_codes
+        if is_variant and all(runs.row.origin == first.row.origin for runs in others):
             return first.row.origin
         return _describe([first, *others], omit)
 
     names = [name(*line) for line in lines]
+
+    def distinct(name: str, line: Sequence[RowRuns]) -> str:
+        own = "; ".join(runs.row.short_label for runs in line)
+        return own if own.startswith(name) else f"{name} ({own})"
+
     return [
-        name if names.count(name) == 1 else f"{name} ({', '.join(runs.row.label for runs in line)})"
+        name if names.count(name) == 1 else distinct(name, line)
         for name, line in zip(names, lines, strict=True)
     ]
 

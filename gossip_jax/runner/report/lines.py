@@ -14,6 +14,7 @@ from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.results import SCORES, Results, RowRuns, flat_settings, grouped, score_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.planned_run import model_path
+from gossip_jax.runner.sweep.table import name_of
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 
@@ -165,4 +166,7 @@ def _varied_task_arguments(rows: Sequence[RowRuns]) -> set[str]:
 
 
 def _key(row: RowRuns) -> _Line:
-    return {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
+    key = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
+    if row.row.sizes:
+        key |= {"method": row.row.method, "size": name_of(row.row.size)}
+    return key

@@ -11,20 +11,26 @@ import numpy as np
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.doctor.timing import Timing
 from gossip_jax.runner.report import labels, results
-from gossip_jax.runner.report.document import DASHES, Axis, Figure, Panel, Series, chart
+from gossip_jax.runner.report.document import DASHES, PARTLY_SHOWN, Axis, Figure, Panel, Series, chart
 from gossip_jax.runner.report.results import SCORES, RowRuns, grouped, is_number, plotted_volume
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.sweep.table import Row, name_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util.grids import fraction
 
 Band = Literal["seeds", "interval", "workers"]
+Scale = Literal["linear", "log"]
+LeftOut = Mapping[str, Sequence[Row]]
+"""Rows that a figure does not show, by a reason that can follow "since"."""
 
 _PROGRESS = ("steps", "epochs", "examples", "units", "seconds", "bytes", "share")
 _NAMES = {"p": "communication probability p", "alpha": "moving rate α", "period": "period τ"}
 _LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide range get a log scale
 _OF_MODELS = ("model", "width", "context", "layers", "features", "task_args")
 _MAX_TICKS = 9  # whose labels fit side by side
-_ROUNDING = 1e-4  # a consensus distance below this is rounding error
+_ROUNDING = 1e-4  # a consensus distance below this may be rounding error
+_TWO_DECADES = 100
+_MARGIN = 0.07  # above and below the data, as a share of their range
 _FAR = 20  # times the range of the better rows, beyond which a score is an outlier
 _MANY = 4  # fewer rows may be close together by chance, so the gap must also be half of their score
 
@@ -54,7 +60,9 @@ class _Curve(NamedTuple):
     runs: RowRuns
     x: np.ndarray  # empty: the row has no place on the axis, and becomes a reference line
     y: np.ndarray  # [3, T]
+    least: np.ndarray  # [T], the value of the lowest seed
     published: float  # NaN if there is no comparable score
+    is_point: bool  # it has only the end of training
 
 
 @np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
@@ -66,10 +74,14 @@ def plot(
     band: Band | None = "seeds",
     in_panels: bool = True,
     link: Link | None = None,
+    yscale: Scale | None = None,
+    left_out: LeftOut | None = None,
 ) -> Figure:
     """Returns a figure of rows of one table. `TableResults.plot` describes the arguments.
 
-    With `in_panels`, each number of workers and each partition of the data has its own.
+    With `in_panels`, each size has a panel; in a table without sizes, each number of workers and each
+    partition of the data. Otherwise, sizes differ in their dashes. The figure names the rows that the
+    caller has `left_out`, and those that it leaves out itself.
 
     Raises:
       ValueError: an argument is invalid, or no row has recorded the quantities.
@@ -80,29 +92,47 @@ def plot(
     quantity = _quantity(rows, y or rows[0].table.metric.name, of, "test" if is_test else "validation")
     if band not in (None, *get_args(Band)) or (band == "workers" and not quantity.metric):
         raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
+    if yscale not in (None, *get_args(Scale)):
+        raise ValueError(f"yscale must be linear, log or None; got {yscale!r}")
+    table = rows[0].table
+    omitted = dict(left_out or {})
     if y and not quantity.metric:  # such as a measurement of some protocols only
-        rows = [runs for runs in rows if y in _at_end(runs.records[0])]
+        recording = [runs for runs in rows if y in _at_end(runs.records[0])]
+        omitted[f"they do not record {quantity.label}"] = _others(rows, recording)
+        rows = recording or rows
     is_timed = x == "seconds" if link is None else link.step_seconds is None
-    rows, of_groups = _timed_alike(rows) if is_timed or "second" in (y or "") else (rows, [])
+    warnings = list[str]()
+    if is_timed or "second" in (y or ""):
+        timed, warnings = _timed_alike(rows, link)
+        omitted["they trained in groups"] = _others(rows, timed)
+        rows = timed
     shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
     axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x, link)
     is_points = bool(setting) or quantity.is_final or x == "share"
     curves = [_curve(runs, place, axis.is_log, quantity, band, is_points) for runs in shown]
-    unknown = [one.runs.row.label for one in curves if np.isnan(one.x[-1:]).any()]
-    curves = [one for one in curves if one.runs.row.label not in unknown]
+    unknown = {curve.runs.row.label for curve in curves if np.isnan(curve.x[-1:]).any()}
+    counted = x if x in ("examples", "units") else "bytes"
+    omitted[f"their {counted} are unknown"] = [runs.row for runs in rows if runs.row.label in unknown]
+    curves = [curve for curve in curves if curve.runs.row.label not in unknown]
     if not any(len(one.x) for one in curves):
         raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
-    of_panels = [("workers",), labels.PARTITION] if in_panels else []
-    omit = [name for names in of_panels if setting not in names for name in names]
-    panels = [
-        Panel(title, _series(some, setting, is_points, omit, in_panels))
-        for title, some in _panels(curves, omit)
-    ]
     note = _note(curves, band, is_points)
-    y_axis = _y_axis(curves, quantity, is_late=not is_points and not axis.is_log)
-    counted = x if x in ("examples", "units") else "bytes"
-    remarks = [f"Left out, since their {counted} are unknown: {', '.join(unknown)}"] * bool(unknown)
-    remarks += of_groups
+    if band == "seeds" and any((curve.y[1] <= 0).any() for curve in curves) and _are_positive(curves):
+        curves = [_above_lowest_seed(curve) for curve in curves]
+        note += ", cut at the lowest seed"
+    y_axis = _y_axis(curves, quantity, yscale, is_late=not is_points and not axis.is_log)
+    free = _free(curves, setting, is_points)
+    if table.sizes:
+        panels = _panels_of_sizes(curves, setting, free, in_panels)
+    else:
+        panels = _panels(curves, setting, free, in_panels)
+    absences = [
+        f"Left out, since {reason}: {labels.listed(table, absent)}"
+        for reason, absent in omitted.items()
+        if absent
+    ]
+    warnings = [*absences, *warnings]
+    remarks = list(warnings)
     if link is not None:
         computing = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
         remarks.append(f"The estimate is {computing}, and the transfers that the steps do not hide")
@@ -117,14 +147,20 @@ def plot(
     if not all(runs.has_standard_data for runs in rows):
         remarks.append("These are not the standard images")
     what = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {axis.label}"
-    lengths = " or ".join(dict.fromkeys(str(runs.length) for runs in rows))
-    source = ". ".join([f"{rows[0].table.title}; {lengths}", *remarks])
+    source = ". ".join([f"{table.title}; {labels.lengths(rows)}", *remarks])
     caption = ". ".join([f"{what}; {note.rstrip('.')}", *remarks])
-    return Figure(chart(axis, y_axis, panels, note), caption, source)
+    shares_x = bool(setting) or not table.sizes  # sizes may train for very different lengths
+    return Figure(chart(axis, y_axis, panels, note, shares_x), caption, source, tuple(warnings))
 
 
-def _timed_alike(rows: Sequence[RowRuns]) -> tuple[Sequence[RowRuns], list[str]]:
-    """Returns the runs whose seconds can be compared, and a remark if some have trained in groups."""
+def _others(rows: Sequence[RowRuns], kept: Sequence[RowRuns]) -> list[Row]:
+    """Returns the rows that are not among those `kept`."""
+    kept_labels = {runs.row.label for runs in kept}
+    return [runs.row for runs in rows if runs.row.label not in kept_labels]
+
+
+def _timed_alike(rows: Sequence[RowRuns], link: Link | None) -> tuple[Sequence[RowRuns], list[str]]:
+    """Returns the runs whose seconds can be compared, and a warning if some have trained in groups."""
     if not any(one.runs_at_once > 1 for runs in rows for one in runs.records):
         return rows, []
     alone = [
@@ -132,9 +168,14 @@ def _timed_alike(rows: Sequence[RowRuns]) -> tuple[Sequence[RowRuns], list[str]]
         for runs in rows
         if (records := tuple(one for one in runs.records if one.runs_at_once == 1))
     ]
-    if alone:
-        return alone, ["Runs that trained in groups are left out, since their seconds are shared"]
-    return rows, ["These runs trained in groups, and each has an equal share of its group's seconds"]
+    if not alone:
+        return rows, [
+            "These runs trained in groups, and each has an equal share of its group's seconds"
+        ]
+    remedy = "train with runs_at_once=1" if link is None else "give step_seconds"
+    return alone, [
+        f"Runs in groups are left out, since their seconds are shared; to draw them, {remedy}"
+    ]
 
 
 def _at_end(record: Record) -> dict[str, Any]:
@@ -275,13 +316,17 @@ def _curve(
     ends = [(run, _at_end(run) if quantity.is_final else run.metrics[-1].flat()) for run in records]
     points = ([] if is_point else _validations(records, quantity)) or [ends]
     x = [[place(runs, values) for _, values in point] for point in points]
+    if runs.has_identical_seeds and band != "workers":
+        band = None
     y = np.array([_reduced(point, quantity, band) for point in points]).T
     is_level = x[0][0] is None or (is_log and not any(map(any, x)))
     metric = runs.table.metric
     is_comparable = quantity.is_final and quantity.metric == metric and runs.is_full and not is_level
     published = getattr(runs.row.published, quantity.of) if is_comparable else None
     places = np.array([] if is_level else [np.array(one, float).mean() for one in x])
-    return _Curve(runs, places, y, math.nan if published is None else metric.scale * published)
+    return _Curve(
+        runs, places, y[:3], y[3], math.nan if published is None else metric.scale * published, is_point
+    )
 
 
 def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]:
@@ -305,72 +350,152 @@ def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]
 
 
 def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[float]:
-    """Returns the mean over a point's runs, and the edges of its band; NaN if one has diverged."""
+    """Returns the mean of a point's runs, its band's edges, and the least; NaN if one has diverged."""
     if any(values["diverged"] for _, values in point):
-        return [math.nan] * 3
+        return [math.nan] * 4
     found = np.array([quantity.read(run, values) for run, values in point])
     if band == "workers":
-        return found.mean(axis=0).tolist()
+        return [*found.mean(axis=0), found[:, 0].min()]
     seeds, half = found[:, 0], math.nan
     if band and len(seeds) > 1:
         half = results.half_interval(seeds) if band == "interval" else seeds.std(ddof=1)
-    return [seeds.mean(), seeds.mean() - half, seeds.mean() + half]
+    return [seeds.mean(), seeds.mean() - half, seeds.mean() + half, seeds.min()]
 
 
-def _panels(curves: Sequence[_Curve], omit: Collection[str]) -> list[tuple[str, list[_Curve]]]:
-    """Groups curves by the settings in `omit`, under titles. A single worker joins the fewest."""
-    by_size, by_data = "workers" in omit, "shards" in omit
+def _are_positive(curves: Sequence[_Curve]) -> bool:
+    return not any((curve.least <= 0).any() for curve in curves)
+
+
+def _above_lowest_seed(curve: _Curve) -> _Curve:
+    """Cuts a band that could reach below 0, and so down to the end of a logarithmic axis."""
+    mean, low, high = curve.y
+    return curve._replace(y=np.array([mean, np.maximum(low, curve.least), high]))
+
+
+def _free(curves: Sequence[_Curve], setting: str, is_points: bool) -> tuple[str, ...]:
+    """Returns the settings in which the rows on one line may differ; none if each row is a curve."""
+    if not is_points:
+        return ()
+    free = labels.FREQUENCY if setting in ("", "p") else (setting,)
+    if setting == "parameters" or (not setting and _are_joined_by_size(curves)):
+        free = _sizes([curve.runs for curve in curves])
+    rows = curves[0].runs.table.rows
+    coupled = (names for row in rows for names in row.coupled if set(names) & set(free))
+    return tuple(dict.fromkeys(itertools.chain(free, *coupled)))
+
+
+def _panels(
+    curves: Sequence[_Curve], setting: str, free: tuple[str, ...], in_panels: bool
+) -> list[Panel]:
+    """Groups curves by their workers and data, if `in_panels`. A single worker joins the fewest."""
+    by_workers = in_panels and setting != "workers"
+    by_data = in_panels and setting not in labels.PARTITION
+    omit = ("workers",) * by_workers + labels.PARTITION * by_data
     fewest = min({one.runs.config["workers"] for one in curves} - {1}, default=1)
 
     def key(curve: _Curve) -> tuple[int, str]:
         config = curve.runs.config
-        return max(config["workers"], fewest) * by_size, labels.partition(config) * by_data
+        return max(config["workers"], fewest) * by_workers, labels.partition(config) * by_data
 
-    groups = sorted(grouped(curves, key).items(), key=lambda item: item[0][0])
-    return [
-        (", ".join(filter(None, (f"W = {size}" * by_size, data))), some)
-        for (size, data), some in groups
-    ]
+    panels = []
+    for (workers, data), some in sorted(grouped(curves, key).items(), key=lambda item: item[0][0]):
+        title = ", ".join(filter(None, (f"W = {workers}" * by_workers, data)))
+        lines = _lines(some, lambda row: labels.kind(row, free))
+        panels.append(Panel(title, _series(lines, setting, free, omit, in_panels)))
+    return panels
 
 
-def _series(
-    curves: Sequence[_Curve], setting: str, is_points: bool, omit: list[str], in_panels: bool
-) -> list[Series]:
-    """Connects the points of rows that differ only in x, and adds their published scores."""
-    table, series = curves[0].runs.table, list[Series]()
-    free = labels.FREQUENCY if setting in ("", "p") else (setting,)
-    if setting == "parameters" or (is_points and not setting and _are_joined_by_size(curves)):
-        free = _sizes([one.runs for one in curves])
-    coupled = (names for row in table.rows for names in row.coupled if {*names} & {*free})
-    free = (*dict.fromkeys(itertools.chain(free, *coupled)),)
+def _panels_of_sizes(
+    curves: Sequence[_Curve], setting: str, free: tuple[str, ...], in_panels: bool
+) -> list[Panel]:
+    """Gives each size a panel, or a dash in one panel. Sizes that differ in `free` share a line."""
 
-    def key(curve: _Curve) -> object:
-        return labels.kind(curve.runs.row, free) if is_points and len(curve.x) else curve.runs.row.label
+    def names(row: Row) -> list[str]:
+        fixed = ([entry for entry in size if not set(entry.settings) & set(free)] for size in row.sizes)
+        return list(dict.fromkeys(map(name_of, fixed)))
+
+    table = curves[0].runs.table
+    titles = list(dict.fromkeys(name for row in table.rows for name in names(row)))
+    joins_methods = bool(setting) and titles == table.sizes  # x is a setting in which they differ
+    panels = []
+    for title in titles:
+        some = [curve for curve in curves if title in names(curve.runs.row)]
+        if some:
+            lines = _lines(some, lambda row: labels.kind(row, free) if joins_methods else row.method)
+            panels.append(Panel(title, _series(lines, setting, free, (), in_panels)))
+    if in_panels or len(panels) == 1:
+        return panels
+    merged = []
+    for panel in panels:
+        dash = labels.dash_of_size(titles.index(panel.title))
+        for series in panel.series:
+            if len(series.x) == 1:  # a point has no line to show its size
+                merged.append(
+                    dataclasses.replace(series, dash="", size=panel.title, notes=[panel.title])
+                )
+            else:
+                merged.append(dataclasses.replace(series, dash=dash, size=panel.title))
+    return [Panel("", merged)]
+
+
+def _lines(curves: Sequence[_Curve], kind: Callable[[Row], object]) -> list[list[_Curve]]:
+    """Connects the points of rows of one kind, from left to right."""
+
+    def key(curve: _Curve) -> tuple[str, object]:
+        row = curve.runs.row
+        return ("kind", kind(row)) if curve.is_point and len(curve.x) else ("label", row.label)
 
     lines = []
     for line in grouped(curves, key).values():  # repeated runs are at one place, and are not connected
         is_function = len({one.x[-1] for one in line if len(one.x)}) == len(line)
         parts = [line] if is_function else grouped(line, lambda one: one.runs.row.label).values()
         lines += [sorted(part, key=lambda one: one.x[-1:].sum()) for part in parts]
+    return lines
+
+
+def _series(
+    lines: Sequence[Sequence[_Curve]],
+    setting: str,
+    free: tuple[str, ...],
+    omit: Collection[str],
+    in_panels: bool,
+) -> list[Series]:
+    """Names and styles the lines of a panel, and adds their published scores."""
+    table = lines[0][0].runs.table
+    is_points = lines[0][0].is_point
+    series = list[Series]()
     rows = [[*{one.runs.row.label: one.runs for one in line}.values()] for line in lines]
     for line, own, name in zip(lines, rows, labels.legend_names(rows, omit), strict=True):
         style = labels.styles(table, free * (len(own) > 1), in_panels)[own[0].row.label]
-        incidents = labels.incidents([one.runs for one in line])
+        remarks = labels.incidents([one.runs for one in line])
+        if any(curve.runs.survivors and not np.isfinite(curve.y[0, -1]) for curve in line):
+            has_values = any(np.isfinite(curve.y[0]).any() for curve in line)
+            remarks += (PARTLY_SHOWN if has_values else "not finite",)
         x, (y, low, high) = np.hstack([one.x for one in line]), np.hstack([one.y for one in line])
         if not len(x):
             taken = [one.dash for one in series if not len(one.x)]  # it has no markers to tell it by
             dash = min((style.dash, *DASHES), key=taken.count)
-            name += " (sends nothing)" * (not setting) + incidents
-            series.append(Series(name, (), y[-1:], style.color, dash, band=(low[-1:], high[-1:])))
+            name += " (sends nothing)" * (not setting)
+            band = low[-1:], high[-1:]
+            series.append(Series(name, (), y[-1:], style.color, dash, band=band, remarks=remarks))
             continue
-        notes = [labels.short_frequency(one.runs.config) for one in line if is_points and not setting]
-        style = style._replace(dash=style.dash * (len(x) > 1))
-        series.append(Series(name + incidents, x, y, *style, (low, high), is_points, notes))
+        notes = _notes(line, free) if is_points and not setting else ()
+        style = style._replace(dash=style.dash if len(x) > 1 else "")
+        series.append(Series(name, x, y, *style, (low, high), is_points, notes, remarks))
         if np.isfinite(scores := [one.published for one in line]).any():
             name += ": thesis" if table.is_from_thesis else ": published"
             theirs = style._replace(dash=":" * (len(x) > 1), is_hollow=not style.is_hollow)
             series.append(Series(name, x, scores, *theirs, is_points=True))
     return series
+
+
+def _notes(line: Sequence[_Curve], free: Collection[str]) -> list[str]:
+    """Says of each point of a line over bytes what its size is, or else how often it communicates."""
+    notes = []
+    for curve in line:
+        along = [entry for entry in curve.runs.row.size if set(entry.settings) & set(free)]
+        notes.append(name_of(along) or labels.short_frequency(curve.runs.config))
+    return notes
 
 
 def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
@@ -393,8 +518,8 @@ def _sizes(rows: Sequence[RowRuns]) -> tuple[str, ...]:
 
 def _note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> str:
     """Says what the bands and bars mean."""
-    seeds = f"{labels.number_of_seeds(one.runs for one in curves)} seeds"
-    mean = "one seed" if seeds == "1 seeds" else f"mean of {seeds}"
+    seeds = labels.seeds_in_words(curve.runs for curve in curves)
+    mean = seeds if seeds == "one seed" else f"mean of {seeds}"
     if not any(np.isfinite(one.y[1]).any() for one in curves):
         return mean
     has_bands = not is_points or any(not len(one.x) for one in curves)
@@ -403,29 +528,89 @@ def _note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> str:
     return f"{mean}; {shapes}: {meanings[band or 'seeds']}"
 
 
-def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, is_late: bool) -> Axis:
-    """Returns an axis that leaves room for the differences between rows.
+def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None, is_late: bool) -> Axis:
+    """Returns the y axis. By default, it is logarithmic if the values span over two decades.
 
-    Scores leave out a minority of rows that end far worse than the rest, such as a collapsed run. With
-    `is_late`, they also leave out the first fifth of training, in which all runs are far off.
+    A row that has blown up does not count, unless all have.
+
+    Raises:
+      ValueError: a logarithmic axis is asked for, and no value is positive.
     """
-    if quantity.metric is None:
-        values = np.hstack([one.y[0] for one in curves])
-        is_distance = quantity.label.startswith("consensus distance")
-        large = values[np.isfinite(values) & (values > _ROUNDING * is_distance)]
-        if len(large) and (is_distance or (large.max() > 20 * large.min() and not (values <= 0).any())):
-            return Axis(f"{quantity.label} (log scale)", True, (large.min() / 1.5, None))
+    metric = quantity.metric
+    most = metric.scale if metric is not None and metric.is_share else math.inf
+    curves = [curve for curve in curves if not _has_blown_up(curve.runs, quantity)] or curves
+    means = _finite([curve.y[0] for curve in curves])
+    positive = means[means > 0]
+    is_distance = quantity.label.startswith("consensus distance")
+    if yscale == "log" and not len(positive):
+        raise ValueError(f"a logarithmic axis needs positive values, and the {quantity.label} has none")
+    if yscale is None and len(positive) and means.min() >= 0:
+        is_accuracy = metric is not None and metric.is_share and metric.is_higher_better
+        is_wide = positive.max() > _TWO_DECADES * positive.min() and not is_accuracy
+        yscale = "log" if is_wide or is_distance else "linear"
+    if yscale == "log":
+        low, high = _log_limits(curves, _above_rounding(positive) if is_distance else positive)
+        return Axis(quantity.label, is_log=True, limits=(low, min(high, most)))
+    if metric is not None:
+        curves = _without_outliers(curves, metric)
+    skips_start = is_late and metric is not None  # in the first fifth of training, all runs are far off
+    late = [curve.y[:, (curve.y.shape[1] - 1) // 5 * skips_start :] for curve in curves]
+    values = _finite([*late, np.array([curve.published for curve in curves])])
+    if not len(values):
         return Axis(quantity.label)
-    sign = -1 if quantity.metric.is_higher_better else 1
+    margin = _MARGIN * (np.ptp(values) or abs(values[0]) or 1)
+    low = values.min() - margin
+    high = values.max() + margin
+    if len(means) and means.min() >= 0 and low <= 0:
+        low = means.min() / 2  # it also suits a logarithmic scale that a user sets later
+    return Axis(quantity.label, limits=(low, min(high, most)))
+
+
+def _finite(arrays: Sequence[np.ndarray]) -> np.ndarray:
+    values = np.hstack([array.ravel() for array in arrays])
+    return values[np.isfinite(values)]
+
+
+def _has_blown_up(runs: RowRuns, quantity: _Quantity) -> bool:
+    """Returns whether a score or a loss has grown by over two decades since the first validation."""
+    metric = quantity.metric
+    if metric is not None and not metric.is_higher_better:
+        key = f"validation_{metric.name}_mean"
+    elif quantity.label == "training loss":
+        key = "training_loss"
+    else:
+        return False
+    for record in runs.survivors or runs.records:
+        first, last = (record.metrics[index].flat().get(key, math.nan) for index in (0, -1))
+        if first > 0 and (last > _TWO_DECADES * first or record.diverged):
+            return True
+    return False
+
+
+def _above_rounding(distances: np.ndarray) -> np.ndarray:
+    """Leaves out consensus distances that are tiny and far below the others, as after averaging."""
+    tiny = distances[distances <= _ROUNDING]
+    others = distances[distances > _ROUNDING]
+    is_apart = len(tiny) and len(others) and others.min() > _TWO_DECADES * tiny.max()
+    return others if is_apart else distances
+
+
+def _log_limits(curves: Sequence[_Curve], means: np.ndarray) -> tuple[float, float]:
+    """Returns limits for these positive means, and for their bands up to a decade below them."""
+    edges = _finite([*(curve.y[1:] for curve in curves), np.array([one.published for one in curves])])
+    powers = np.log10(np.hstack([means, edges[edges > means.min() / 10]]))
+    margin = _MARGIN * (np.ptp(powers) or 1)
+    low, high = 10 ** np.clip([powers.min() - margin, powers.max() + margin], -300, 300)
+    return low, high
+
+
+def _without_outliers(curves: Sequence[_Curve], metric: Metric) -> list[_Curve]:
+    """Leaves out a minority of rows that end far worse than the rest, such as a collapsed run."""
+    sign = -1 if metric.is_higher_better else 1
     losses = sign * np.array([one.y[0, -1] for one in curves])
     ranked, bound = np.sort(losses[np.isfinite(losses)]), math.inf
     for kept in range(len(ranked) - 1, len(ranked) // 2, -1):
         worst, gap = ranked[kept - 1], ranked[kept] - ranked[kept - 1]
         if gap > _FAR * (worst - ranked[0]) > 0 and (kept >= _MANY or gap > abs(worst) / 2):
             bound = worst
-    fitting = [one for one, loss in zip(curves, losses, strict=True) if not loss > bound]
-    late = [one.y[:, (one.y.shape[1] - 1) // 5 * is_late :].ravel() for one in fitting]
-    values = np.hstack([*late, [one.published for one in fitting]])
-    values = values[np.isfinite(values)]
-    low, high = (values.min(), values.max()) if len(values) else (0.0, 0.0)
-    return Axis(quantity.label, limits=(low - 0.07 * (high - low), high + 0.07 * (high - low)))
+    return [curve for curve, loss in zip(curves, losses, strict=True) if not loss > bound]

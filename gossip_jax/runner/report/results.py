@@ -42,6 +42,8 @@ SCORES = {
 }
 """The heading of each kind of score, by its key in `Published`."""
 
+_ROUNDING = 1e-6  # runs whose numbers differ by a smaller share count as identical
+
 SYMBOLS = {"workers": "W", "graph": "graph", "dirichlet_alpha": "Dirichlet α", "p": "p", "period": "τ"}
 SYMBOLS |= {"alpha": "α", "participation": "C"}
 """The settings that have a column in a summary if they vary, with their headings."""
@@ -151,6 +153,15 @@ class RowRuns:
         """The runs that did not diverge."""
         return tuple(record for record in self.records if not record.diverged)
 
+    @functools.cached_property
+    def has_identical_seeds(self) -> bool:
+        """Whether several seeds gave the same run, up to rounding. Their spread then says nothing."""
+        courses = [_course(record) for record in self.survivors]
+        return len(courses) > 1 and all(
+            course.shape == courses[0].shape and np.allclose(course, courses[0], _ROUNDING, atol=0)
+            for course in courses[1:]
+        )
+
     @property
     def diverged_seeds(self) -> list[int]:
         """The seeds that diverged, whether or not their runs went on."""
@@ -168,6 +179,12 @@ class RowRuns:
     def scores(self, of: str) -> np.ndarray:
         """Returns the test score of each of the `survivors`, for a key of `SCORES`: float64 [n]."""
         return np.array([score_of(record, self.table.metric, of) for record in self.survivors], float)
+
+
+def _course(record: Record) -> np.ndarray:
+    """Returns a run's training losses and all its test scores."""
+    losses = [metrics.training_loss for metrics in record.metrics]
+    return np.hstack([losses, *record.result.scores.values()], dtype=float)
 
 
 def worker_scores(record: Record, metric: Metric) -> np.ndarray:
@@ -378,6 +395,16 @@ class Results:
     def stopped(self, table: Table, row: Row, length: Length) -> list[dict[str, Any]]:
         """Returns the settings of a row's runs that diverged and were stopped, without a record."""
         return self._stopped[table.group, table.name, row.label, length]
+
+    def all_stopped(self, table: Table, length: Length | None) -> list[tuple[Row, int]]:
+        """Returns each row of a part that has diverged without a record, and its number of seeds."""
+        shown = {runs.row.label for runs in self.parts(table).get(length, ())}
+        counts = []
+        for row in table.rows:
+            stopped = self.stopped(table, row, length or Length.of(row.config))
+            if stopped and row.label not in shown:
+                counts.append((row, len({settings["seed"] for settings in stopped})))
+        return counts
 
     def of(self, *tables: Table) -> list[RowRuns]:
         """Returns the runs of all rows of these tables, in their order."""

@@ -3,10 +3,10 @@
 import contextlib
 import hashlib
 import io
+import itertools
 import math
-import textwrap
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,26 +14,36 @@ import matplotlib.figure
 import matplotlib.style
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.legend import Legend
-from matplotlib.lines import Line2D
+from matplotlib.font_manager import FontProperties
+from matplotlib.layout_engine import ConstrainedLayoutEngine, TightLayoutEngine
 from matplotlib.ticker import NullLocator
-from matplotlib.transforms import Affine2D, Bbox
+from matplotlib.transforms import Affine2D, Bbox, offset_copy
 
+from gossip_jax.runner.report import legends
 from gossip_jax.runner.report.document import MARKS_PER_CURVE, Chart, Figure, Heatmaps, Panel, Series
 from gossip_jax.runner.storage.pictures import plot_shards
 from gossip_jax.runner.util import escaping, ownership
 
-_REVISION = 2
+_REVISION = 3
 """Raise it when charts are drawn differently, so that existing PNG files are replaced."""
 
 _DIGEST_KEY = "gossip_jax chart"
+_FONT_SIZE = 8  # in points, as in the captions of a paper
+_SMALL = 6.5  # of the notes beside points, and of the source
 _STYLE = {
     "text.parse_math": False,  # a $ is text
     "pdf.fonttype": 42,  # publishers refuse Type 3 fonts
+    "font.size": _FONT_SIZE,
+    "axes.titlesize": "medium",
 }
-_LEGEND_LINES = 20  # fit beside a panel
-_COLUMNS = 4  # of small panels
-_NOTE_SIZE = 7  # in points
+_DPI = 200
+_POINTS = 72  # in an inch
+_COLUMN_WIDTH = 3.3  # of a page with two columns, in inches as the next two
+_PAGE_WIDTH = 6.8
+_PANEL_HEIGHT = 2.3
+_MOST_NARROW_LINES = 9  # a panel with a longer legend gets the page's width
+_PANELS_IN_A_ROW = {1: 1, 2: 2, 3: 3, 4: 2, 5: 3, 6: 3}
+_PAD = 3  # around texts, in points
 _NOTE_PLACES = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1.1, 0), (-1.1, 0), (0, 1.3), (0, -1.3)])
 
 
@@ -46,12 +56,12 @@ def write_png(figure: Figure, path: Path) -> None:
     digest = hashlib.sha256(repr((_REVISION, figure.chart, figure.source)).encode()).hexdigest()
     if not (path.is_file() and f"{_DIGEST_KEY}\0{digest}".encode() in path.read_bytes()):
         metadata = {"Software": None, _DIGEST_KEY: digest}
-        ownership.write(path, encoded(draw(figure), "png", dpi=130, metadata=metadata))
+        ownership.write(path, encoded(_final(figure), "png", dpi=_DPI, metadata=metadata))
 
 
 def write_pdf(figure: Figure, path: Path) -> None:
     """Writes a figure as vector graphics."""
-    ownership.write(path, encoded(draw(figure), "pdf", metadata={"CreationDate": None}))
+    ownership.write(path, encoded(_final(figure), "pdf", metadata={"CreationDate": None}))
 
 
 @contextlib.contextmanager
@@ -77,95 +87,244 @@ def draw(figure: Figure) -> matplotlib.figure.Figure:
     return _draw_chart(figure.chart, figure.source)
 
 
-def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
-    """Draws panels one below the other or, if there are many with one legend, in a grid."""
-    legends = {tuple((one.name, one.color) for one in panel.series) for panel in chart.panels}
-    is_grid = len(chart.panels) >= _COLUMNS and len(legends) == 1
-    columns, width, height, space = (_COLUMNS, 11.0, 3.1, 0.42) if is_grid else (1, 6.4, 4.4, 0.3)
-    rows = -(-len(chart.panels) // columns)
-    drawn = matplotlib.figure.Figure(figsize=(width, height * rows))
-    places = drawn.add_gridspec(rows, columns, hspace=space, wspace=0.08)
-    for number, panel in enumerate(chart.panels):
-        axes, entries = drawn.add_subplot(places[number]), sum(bool(one.name) for one in panel.series)
-        beside = {"loc": "upper left", "bbox_to_anchor": (1.03, 1), "frameon": False}
-        _draw_panel(axes, chart, panel, ncols=-(-entries // _LEGEND_LINES) or 1, **beside)
-        if number % columns:
-            axes.set_ylabel("")
-            axes.tick_params(labelleft=False)
-        if is_grid and number < len(chart.panels) - 1:
-            axes.legend_ = None
-    text = textwrap.fill(escaping.one_line(source), 100)
-    below = {"xytext": (0, -42), "textcoords": "offset points", "xycoords": "axes fraction"}
-    bottom_left = drawn.axes[(rows - 1) * columns]
-    bottom_left.annotate(text, (0, 0), va="top", fontsize="small", color="0.3", **below)
-    box, size = drawn.get_tightbbox().padded(0.1), drawn.get_size_inches()  # with legends and source
-    drawn.set_size_inches(*box.size)
-    for axes in drawn.axes:
-        axes.set_position(Bbox((axes.get_position().get_points() * size - box.p0) / box.size))
+@_styled()
+def _final(figure: Figure) -> matplotlib.figure.Figure:
+    """Draws a figure for a file. A chart is laid out already, so saving need not repeat that."""
+    drawn = draw(figure)
+    if isinstance(figure.chart, Chart):
+        drawn.set_layout_engine(None)
     return drawn
 
 
-def draw_on(given: Any, figure: Figure) -> None:
-    """Draws a chart on a user's axes. Raises ValueError unless there are as many as it has panels."""
-    chart, every = figure.chart, np.ravel(given)
-    assert isinstance(chart, Chart)
-    if len(every) != len(chart.panels) or not all(isinstance(one, Axes) for one in every):
-        titles = [panel.title for panel in chart.panels]
-        raise ValueError(f"ax must be one Axes, or one for each of the panels {titles}; got {given!r}")
-    for axes, panel in zip(every, chart.panels, strict=True):
+def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
+    """Draws a grid of panels above their legend and source, as wide as a paper's column or its page."""
+    listed = legends.entries(chart.panels)
+    count = len(chart.panels)
+    columns = _PANELS_IN_A_ROW.get(count, 4)
+    rows = -(-count // columns)
+    lines = sum(1 + len(entry.text) // 40 for entry in listed)
+    is_narrow = count == 1 and lines <= _MOST_NARROW_LINES
+    width = _COLUMN_WIDTH if is_narrow else _PAGE_WIDTH
+    height = _PANEL_HEIGHT * (1.4 if count == 1 and not is_narrow else rows)
+    drawn = matplotlib.figure.Figure((width, height), _DPI)
+    for number, panel in enumerate(chart.panels):
+        axes = drawn.add_subplot(rows, columns, number + 1)
         _draw_panel(axes, chart, panel)
-        legend = cast(Legend, axes.get_legend())
-        box = legend.get_window_extent()
-        paths = [line.get_path() for line in axes.lines]
-        paths += [path for band in axes.collections for path in band.get_paths()]
-        if any(path.transformed(axes.transData).intersects_bbox(box, filled=False) for path in paths):
-            # No corner is free, so the y axis grows by the legend's height.
-            share = min(box.height / axes.bbox.height + 0.05, 0.5)
-            is_above = box.y0 + box.y1 > axes.bbox.y0 + axes.bbox.y1
-            end = 1 / (1 - share) if is_above else -share / (1 - share)
-            _, limit = (axes.transAxes - axes.transData).transform((0, end))
-            axes.set_ylim(**{"top" if is_above else "bottom": limit})
-            legend.set_loc("upper right" if is_above else "lower right")
+        if number % columns:
+            axes.set_ylabel("")
+            axes.tick_params(labelleft=False)
+        _wrap_labels(axes, _POINTS * (width - 0.7) / columns - 10, _POINTS * height / rows - 40)
+    titles = max(axes.get_title().count("\n") for axes in drawn.axes)
+    height += rows * titles * 1.2 * _FONT_SIZE / _POINTS
+    below = _add_legend_and_source(drawn, listed, chart.note, source)
+    drawn.set_size_inches(width, height + below)
+    share = below / (height + below)
+    drawn.set_layout_engine("constrained", rect=(0, share, 1, 1 - share))
+    _lay_out(drawn)
+    if _turn_crowded_ticks(drawn.axes):
+        _lay_out(drawn)
+    for axes, panel in zip(drawn.axes, chart.panels, strict=True):
+        _annotate(axes, panel)
+    return drawn
+
+
+def _add_legend_and_source(
+    drawn: matplotlib.figure.Figure, listed: Sequence[legends.Entry], note: str, source: str
+) -> float:
+    """Stacks both at the bottom of a figure, and returns their height in inches."""
+    inches = drawn.dpi_scale_trans
+    pad = _PAD / _POINTS
+    room = _POINTS * drawn.get_figwidth() - 2 * _PAD
+    text = legends.wrapped(escaping.one_line(source), room, _SMALL)
+    printed = drawn.text(pad, pad, text, transform=inches, va="bottom", size=_SMALL, color="0.3")
+    top = printed.get_window_extent().y1 / drawn.dpi
+    if listed:
+        legend = drawn.legend(
+            **legends.arguments(listed, [note], room, _FONT_SIZE - 0.5),
+            loc="lower center",
+            bbox_to_anchor=(drawn.get_figwidth() / 2, top + pad),
+            bbox_transform=inches,
+            borderaxespad=0,
+            frameon=False,
+        )
+        top = legend.get_window_extent().y1 / drawn.dpi
+    return top
 
 
 @matplotlib.rc_context({"text.parse_math": False})
-def _draw_panel(axes: Axes, chart: Chart, panel: Panel, **of_legend: Any) -> None:
-    """Draws a panel on axes, which may be a user's. `of_legend` are arguments of `Axes.legend`."""
-    for set_scale, axis in ((axes.set_xscale, chart.x), (axes.set_yscale, chart.y)):
-        if axis.is_log:  # by default, a line would run off to a zero from the point beside it
-            set_scale("log", nonpositive="mask")
-    axes.set(xlim=chart.x.limits, ylim=chart.y.limits, title=panel.title or axes.get_title())
-    for drawn, axis in ((axes.xaxis, chart.x), (axes.yaxis, chart.y)):
-        drawn.set_label_text(axis.label)
+def draw_on(given: Any, figure: Figure) -> None:
+    """Draws a chart on a user's axes, with one legend: inside them if it hides nothing, or else below.
+
+    Raises:
+      ValueError: there are not as many axes as the chart has panels.
+    """
+    chart = figure.chart
+    assert isinstance(chart, Chart)
+    every: list[Axes] = list(np.ravel(given))
+    if len(every) != len(chart.panels) or not all(isinstance(one, Axes) for one in every):
+        titles = [panel.title for panel in chart.panels]
+        raise ValueError(f"ax must be one Axes, or one for each of the panels {titles}; got {given!r}")
+    root = cast(matplotlib.figure.Figure, every[0].get_figure(root=True))
+    for axes, panel in zip(every, chart.panels, strict=True):
+        _draw_panel(axes, chart, panel)
+        width, height = _size_in_points(axes)
+        _wrap_labels(axes, 0.9 * width, 0.9 * height)
+    _lay_out(root, every)
+    if _turn_crowded_ticks(every):
+        _lay_out(root, every)
+    listed = legends.entries(chart.panels)
+    notes = [*chart.note.split("; "), *(f"{escaping.one_line(text)}." for text in figure.warnings)]
+    if listed and not any(_put_legend_inside(axes, listed, notes) for axes in every):
+        _put_legend_below(root, every, listed, notes)
+    for axes, panel in zip(every, chart.panels, strict=True):
+        _annotate(axes, panel)
+
+
+def _put_legend_inside(axes: Axes, listed: Sequence[legends.Entry], notes: Sequence[str]) -> bool:
+    """Adds a legend if the axes have a free place for it, and returns whether they have."""
+    width, _ = _size_in_points(axes)
+    arguments = legends.arguments(listed, notes, 0.8 * width, _legend_size(), most_columns=1)
+    legend = axes.legend(**arguments, loc="best")
+    legend.set_in_layout(False)
+    box = legend.get_window_extent()
+    around = box.padded(_PAD * axes.figure.dpi / _POINTS)
+    lines = (line.get_transform().transform_path(line.get_path()) for line in axes.lines)
+    bands = (
+        axes.transData.transform_path(path) for band in axes.collections for path in band.get_paths()
+    )
+    is_free = (
+        axes.bbox.count_contains(box.corners()) == len(box.corners())
+        and not any(path.intersects_bbox(around, filled=False) for path in lines)
+        and not any(path.intersects_bbox(around, filled=len(path) > 2) for path in bands)
+    )
+    if not is_free:
+        legend.remove()
+    return is_free
+
+
+def _put_legend_below(
+    root: matplotlib.figure.Figure,
+    every: Sequence[Axes],
+    listed: Sequence[legends.Entry],
+    notes: Sequence[str],
+) -> None:
+    """Adds a legend below the lowest axes. If that would halve their height, the figure grows."""
+    axes = min(every, key=lambda axes: round(axes.bbox.y0))
+    pixel = _POINTS / root.dpi
+    frame = cast(Bbox, axes.get_tightbbox(bbox_extra_artists=[]))
+    depth = (axes.bbox.y0 - frame.y0) * pixel + _PAD
+    beside = (axes.bbox.x0 - frame.x0) * pixel  # the width of the y axis's labels
+    legend = axes.legend(
+        **legends.arguments(listed, notes, axes.bbox.width * pixel + beside - _PAD, _legend_size()),
+        loc="upper center",
+        bbox_to_anchor=(0.5, 0),
+        bbox_transform=offset_copy(axes.transAxes, root, -beside / 2, -depth, units="points"),
+        borderaxespad=0,
+        frameon=False,
+    )
+    needed = legend.get_window_extent().height + _PAD / pixel
+    lacking = needed - 0.3 * axes.bbox.height
+    if lacking > 0:
+        root.set_figheight(root.get_figheight() * (1 + lacking / axes.bbox.height))
+    # A constrained layout starts from these positions, and gives up if the legend is far outside.
+    is_tight = isinstance(root.get_layout_engine(), TightLayoutEngine)
+    for other in () if is_tight else every:
+        if round(other.bbox.y0) == round(axes.bbox.y0):
+            _move(other, Bbox([(other.bbox.x0, other.bbox.y0 + needed), other.bbox.p1]))
+    _lay_out(root, every)
+    for other in every:
+        _wrap_labels(other, *_size_in_points(other))
+    _lay_out(root, every)
+
+
+def _legend_size() -> float:
+    """Returns the size of a legend's font on a user's axes, in points."""
+    own = FontProperties(size=matplotlib.rcParams["legend.fontsize"]).get_size_in_points()
+    return min(own, FontProperties(size="small").get_size_in_points())
+
+
+def _size_in_points(axes: Axes) -> np.ndarray:
+    return axes.bbox.size * _POINTS / axes.figure.dpi
+
+
+def _lay_out(root: matplotlib.figure.Figure, every: Sequence[Axes] = ()) -> None:
+    """Runs a figure's layout engine. Without one, these axes shrink until their labels are in it."""
+    engine = root.get_layout_engine()
+    if isinstance(engine, ConstrainedLayoutEngine | TightLayoutEngine):
+        engine.execute(root)
+        return
+    page = root.bbox.padded(-_PAD * root.dpi / _POINTS)
+    for axes in every:
+        frame = cast(Bbox, axes.get_tightbbox(for_layout_only=True))
+        start = axes.bbox.p0 + np.maximum(page.p0 - frame.p0, 0)
+        end = axes.bbox.p1 - np.maximum(frame.p1 - page.p1, 0)
+        if (start < end).all():
+            _move(axes, Bbox([start, end]))
+
+
+def _move(axes: Axes, pixels: Bbox) -> None:
+    """Gives axes a position, which a layout engine may still change."""
+    is_in_layout = axes.get_in_layout()
+    axes.set_position(pixels.transformed(axes.figure.transSubfigure.inverted()))
+    axes.set_in_layout(is_in_layout)
+
+
+def _wrap_labels(axes: Axes, width: float, height: float) -> None:
+    """Wraps the title and the labels of axes that have this size in points."""
+    for text, room in ((axes.title, width), (axes.xaxis.label, width), (axes.yaxis.label, height)):
+        if not text.get_parse_math():  # the user's own title stays as it is
+            size = text.get_fontproperties().get_size_in_points()
+            text.set_text(legends.wrapped(text.get_text().replace("\n", " "), room, size))
+
+
+def _turn_crowded_ticks(every: Sequence[Axes]) -> bool:
+    """Turns the tick labels of all x axes if some overlap, and returns whether they did."""
+    if not any(map(_has_crowded_ticks, every)):
+        return False
+    for axes in every:
+        axes.tick_params("x", labelrotation=90)
+    return True
+
+
+def _has_crowded_ticks(axes: Axes) -> bool:
+    low, high = axes.get_xlim()
+    shown = [text for text in axes.get_xticklabels() if low <= text.get_position()[0] <= high]
+    boxes = [text.get_window_extent().padded(axes.figure.dpi / _POINTS) for text in shown]
+    return any(left.overlaps(right) for left, right in itertools.pairwise(boxes))
+
+
+def _draw_panel(axes: Axes, chart: Chart, panel: Panel) -> None:
+    """Draws a panel without its legend on axes, which may be a user's."""
+    x = panel.x or chart.x
+    # By default, a line would run off to a zero from the point beside it.
+    if x.is_log:
+        axes.set_xscale("log", nonpositive="mask")
+    if chart.y.is_log:
+        axes.set_yscale("log", nonpositive="mask")
+    elif axes.get_yscale() == "log":
+        axes.set_yscale("linear")
+    axes.set(xlim=x.limits, ylim=chart.y.limits)
+    if panel.title:
+        axes.set_title(panel.title, parse_math=False)
+    for drawn, axis in ((axes.xaxis, x), (axes.yaxis, chart.y)):
+        drawn.set_label_text(axis.label, parse_math=False)
         drawn.set_minor_locator(NullLocator())
         if axis.ticks:
             drawn.set_ticks([place for place, _ in axis.ticks], [text for _, text in axis.ticks])
     axes.grid(alpha=0.3)
-    count = len(panel.series)
-    lines = [_draw_series(axes, one, number, count) for number, one in enumerate(panel.series)]
-    named = [(line, one.name) for line, one in zip(lines, panel.series, strict=True) if one.name]
-    small = {"fontsize": "small", "title_fontsize": "small", "alignment": "left", "handlelength": 3.2}
-    if named:
-        axes.legend(
-            *zip(*named, strict=True), title=chart.note.replace("; ", "\n"), **small, **of_legend
-        )
-    _annotate(axes, panel)
+    for number, series in enumerate(panel.series):
+        _draw_series(axes, series, number, len(panel.series))
 
 
-def _draw_series(axes: Axes, series: Series, number: int, count: int) -> Line2D:
-    """Draws one of `count` series, and returns its handle for the legend."""
-    every = 1 if series.is_points else max(len(series.x) // MARKS_PER_CURVE, 1)
-    (line,) = axes.plot(
+def _draw_series(axes: Axes, series: Series, number: int, count: int) -> None:
+    """Draws one of `count` series."""
+    every = 1 if series.is_points else max(round(len(series.x) / MARKS_PER_CURVE), 1)
+    axes.plot(
         series.x,
         series.y,
-        label=series.name,  # for a user's own legend
-        color=series.color,
-        linestyle=series.dash or "none",
-        linewidth=1.2,
-        marker=series.marker,
-        markersize=8 if series.marker == "*" else 5.5,
+        label=series.label,  # for a user's own legend
         markevery=(number % every, every),  # staggered, so that curves do not hide each other's
-        markerfacecolor="white" if series.is_hollow else series.color,
+        **legends.line_style(series, min(matplotlib.rcParams["font.size"], 10)),
     )
     if len(series.band[0]) and series.is_points:
         bars = np.abs(np.array(series.band) - series.y)
@@ -173,7 +332,6 @@ def _draw_series(axes: Axes, series: Series, number: int, count: int) -> Line2D:
     elif len(series.band[0]):
         opacity = 0.15 if count <= 8 else 0.08
         axes.fill_between(series.x, *series.band, color=series.color, alpha=opacity, linewidth=0)
-    return line
 
 
 def _annotate(axes: Axes, panel: Panel) -> None:
@@ -190,13 +348,20 @@ def _annotate(axes: Axes, panel: Panel) -> None:
         ends = [(points, points), (points[:-1], points[1:]), *[edges] * one.is_points]
         along = np.concatenate([np.linspace(start, end, 20).reshape(-1, 2) for start, end in ends])
         taken += [Bbox([point - 1, point + 1]) for point in along if np.isfinite(point).all()]
+    legend = axes.get_legend()
+    if legend is not None:
+        taken += [
+            legend.get_window_extent().transformed(Affine2D().scale(_POINTS / axes.figure.dpi))
+        ] * 50
     frame, placed = axes.viewLim.transformed(to_points), []
     for series in panel.series:
         for note, *point in zip(series.notes, series.x, series.y, strict=False):
             at = to_points.transform(point)
-            if not note or any(note == text and math.dist(at, near) < 25 for text, near in placed):
+            if not note or not frame.contains(*at):
                 continue
-            half = np.array([0.29 * len(note), 0.5]) * _NOTE_SIZE
+            if any(note == text and math.dist(at, near) < 25 for text, near in placed):
+                continue
+            half = np.array([0.29 * len(note), 0.5]) * _SMALL
             centres = at + _NOTE_PLACES * (half + 4)
             boxes = [Bbox([centre - half, centre + half]) for centre in centres]
             box = min(
@@ -204,8 +369,9 @@ def _annotate(axes: Axes, panel: Panel) -> None:
                 key=lambda box: box.count_overlaps(taken) - 50 * frame.count_contains(box.corners()),
             )
             where = {"xytext": box.p0 + half - at, "textcoords": "offset points", "ha": "center"}
-            axes.annotate(
-                note, (point[0], point[1]), va="center", size=_NOTE_SIZE, color="0.15", **where
+            printed = axes.annotate(
+                note, (point[0], point[1]), va="center", size=_SMALL, color="0.15", **where
             )
+            printed.set_in_layout(False)
             taken += [box] * 50
             placed.append((note, at))

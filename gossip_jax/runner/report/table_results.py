@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     import matplotlib.figure
     import pandas
 
-    from gossip_jax.runner.report.plots import Band
+    from gossip_jax.runner.report.document import Figure
+    from gossip_jax.runner.report.plots import Band, LeftOut, Scale
 
 _WIDTH = 120  # characters of the table as text
 
@@ -32,7 +33,7 @@ class Figures(list["matplotlib.figure.Figure"]):
     def _repr_mimebundle_(self, include: object = None, exclude: object = None) -> dict[str, str]:
         from gossip_jax.runner.report import static_charts
 
-        encoded = (static_charts.encoded(one, "png", dpi=90) for one in self)
+        encoded = (static_charts.encoded(one, "png", dpi=140) for one in self)
         pictures = [base64.b64encode(one).decode() for one in encoded]
         bundle = {"image/png": pictures[0]} if pictures else {}
         if len(pictures) > 1:
@@ -59,8 +60,8 @@ class TableResults:
     def runs(self) -> "pandas.DataFrame":
         """A line for each run, with its settings and test scores, as in `runs.csv`.
 
-        Group it by `table`, `row` and `length`. Of a tuned row, it has only the best choice. The
-        scores of a run that `diverged` are NaN.
+        Group it by `table`, `row` and `length`, or with `expand` by `method` and `size`. Of a tuned
+        row, it has only the best choice. The scores of a run that `diverged` are NaN.
         """
         return _frame(lines.runs(self._results))
 
@@ -110,6 +111,7 @@ class TableResults:
         y: str | None = None,
         of: str | None = None,
         band: "Band | None" = "seeds",
+        yscale: "Scale | None" = None,
         rows: Sequence[str] | str | None = None,
         table: str | None = None,
         ax: Any = None,
@@ -134,9 +136,12 @@ class TableResults:
             Default: that of the table.
           band: what bands and bars span: "seeds" (± 1 standard deviation), "interval" (the 95%
             confidence interval of the mean), "workers" (the worst to the best), or None.
-          rows: the labels of the rows to draw. Default: all.
+          yscale: "linear" or "log". Default: "log" if the values are positive and span over two
+            decades, or if `ax` has that scale.
+          rows: the labels of the rows to draw, or names of methods. Default: all.
           table: the name of the table, if the folder has several.
-          ax: matplotlib axes to draw all rows on, or an array with axes for each panel.
+          ax: matplotlib axes to draw all rows on, with a line style for each size; or an array with
+            axes for each panel. If the legend has no room in them, they shrink or the figure grows.
           link_mbit: makes x the estimated seconds if each worker had a link of so many Mbit/s: the time
             of computing, plus that of the bytes sent, as far as `overlap` does not hide them.
           latency_ms: the time of a round trip on that link. Default: 0.
@@ -151,20 +156,30 @@ class TableResults:
         """
         from gossip_jax.runner.report import build, plots, static_charts  # matplotlib is slow to import
 
-        for name, value in {"x": x, "y": y, "of": of, "band": band, "table": table}.items():
+        texts = {"x": x, "y": y, "of": of, "band": band, "yscale": yscale, "table": table}
+        for name, value in texts.items():
             if not isinstance(value, str | None):
                 raise ValueError(f"plot: {name} must be one name; got {value!r}")
         _check_link(x, link_mbit=link_mbit, latency_ms=latency_ms, step_seconds=step_seconds)
         link = None if link_mbit is None else plots.Link(link_mbit, latency_ms or 0.0, step_seconds)
-        is_default = band == "seeds" and all(one is None for one in (x, y, of, rows, table, ax, link))
+        options = x, y, of, yscale, rows, table, ax, link
+        is_default = band == "seeds" and all(option is None for option in options)
         if names and not is_default:
             raise ValueError("plot takes the names of the report's figures or x, y and so on, not both")
         if not is_default:
-            groups = self._selected([rows] if isinstance(rows, str) else rows, table)
-            plot = functools.partial(plots.plot, x=x or "steps", y=y, of=of, band=band, link=link)
+            wanted = [rows] if isinstance(rows, str) else rows
+            groups = self._selected(wanted, table)
+            if yscale is None and any(map(_is_logarithmic, np.ravel(ax))):
+                yscale = "log"
+
+            def figure_of(shown: list[RowRuns]) -> "Figure":
+                in_panels = ax is None or np.size(ax) > 1
+                absent = self._absent(shown, wanted)
+                return plots.plot(shown, x or "steps", y, of, band, in_panels, link, yscale, absent)
+
             if ax is None:
-                return Figures(static_charts.draw(plot(one)) for one in groups)
-            static_charts.draw_on(ax, plot(_only(groups), in_panels=np.size(ax) > 1))
+                return Figures(static_charts.draw(figure_of(shown)) for shown in groups)
+            static_charts.draw_on(ax, figure_of(_only(groups)))
             return ax
         with in_python():
             figures, chosen = build.build_any(self._results).figures, list[str]()
@@ -211,8 +226,23 @@ class TableResults:
         return shown or f"no finished runs in {self.path}"
 
     def _repr_html_(self) -> str | None:
-        found = (comparison.summaries(self._results, table) for table in self._results.tables)
-        return "".join(grid.html() for grids in found for grid in grids.values()) or None
+        return "".join(grid.html() for grid in comparison.overview(self._results)) or None
+
+    def _absent(self, shown: Sequence[RowRuns], wanted: Sequence[str] | None) -> "LeftOut":
+        """Returns the wanted rows of a table that have no runs among those shown, by the reason."""
+        first = shown[0]
+        length = None if first.has_full_length else first.length
+        stopped = {row.label for row, _ in self._results.all_stopped(first.table, length)}
+        present = {runs.row.label for runs in shown}
+        absent = [
+            row
+            for row in first.table.rows
+            if row.label not in present and (wanted is None or row.aliases.intersection(wanted))
+        ]
+        return {
+            "they diverged": [row for row in absent if row.label in stopped],
+            "they have no runs of this length": [row for row in absent if row.label not in stopped],
+        }
 
     def _selected(self, labels: Sequence[str] | None, name: str | None) -> list[list[RowRuns]]:
         """Returns the first of the `parts` of each table that has runs of these rows."""
@@ -220,7 +250,7 @@ class TableResults:
             known = ", ".join(table.name for table in self._results.tables)
             raise ValueError(f"there is no table {name!r}; there are {known}")
         rows = [runs.row for runs in self._results.of(*tables)]
-        run = {name for row in rows for name in (row.label, row.origin) if name}
+        run = {name for row in rows for name in row.aliases}
         wanted, groups = run if labels is None else {*labels}, []
         if not wanted or wanted - run:
             raise ValueError(
@@ -228,9 +258,7 @@ class TableResults:
             )
         for table in tables:
             parts = self._results.parts(table).values()
-            chosen = (
-                [one for one in part if {one.row.label, one.row.origin} & wanted] for part in parts
-            )
+            chosen = ([one for one in part if one.row.aliases & wanted] for part in parts)
             groups += [*filter(None, chosen)][:1]
         return groups
 
@@ -244,6 +272,12 @@ def _check_link(x: str | None, **numbers: float | None) -> None:
             raise ValueError(f"plot: {name} must be a positive number; got {value!r}")
         if numbers["link_mbit"] is None or x not in (None, "seconds"):
             raise ValueError("plot: an estimate behind a link needs link_mbit, and x='seconds' or no x")
+
+
+def _is_logarithmic(axes: object) -> bool:
+    from matplotlib.axes import Axes
+
+    return isinstance(axes, Axes) and axes.get_yscale() == "log"
 
 
 def _only(groups: Sequence[list[RowRuns]]) -> list[RowRuns]:

@@ -147,6 +147,13 @@ def _bars(runs: Sequence[tuple[str, Status | None]], width: int) -> Table:
     return grid
 
 
+def _range_of(values: Sequence[float], format_spec: str) -> str:
+    """Formats the value of a run, or the lowest and the highest of a group. NaN is the highest."""
+    ordered = np.sort(values)
+    ends = (format(value, format_spec) for value in (ordered[0], ordered[-1]))
+    return " to ".join(dict.fromkeys(ends))
+
+
 class EpochProgress:
     """Shows the position, the loss, steps a second, the validation score, the time left and the phase.
 
@@ -217,9 +224,9 @@ class EpochProgress:
             self._print(phase)
         self._tell()
 
-    def step(self, step: int, loss: float) -> None:
-        """Notes the steps done, and their recent training loss."""
-        self._loss = f"{'local ' * (self._setup.group.size > 1)}loss {loss:.4g}, "
+    def step(self, step: int, losses: Sequence[float]) -> None:
+        """Notes the steps done, and the recent training loss of each run."""
+        self._loss = f"{'local ' * (self._setup.group.size > 1)}loss {_range_of(losses, '.4g')}, "
         self._reach(step)
         self._tell()
 
@@ -228,8 +235,12 @@ class EpochProgress:
         progress, metrics = after[0]
         if metrics is not None:
             metric = self._setup.config.task.metric
-            score = metric.on_terminal(metrics.scores[f"validation_{metric.name}_mean"])
-            score = "diverged" if metrics.diverged else score
+            key = f"validation_{metric.name}_mean"
+            validations = [epoch.metrics for epoch in after if epoch.metrics is not None]
+            scores = [values.scores[key] for values in validations if not values.diverged]
+            score = _range_of(scores, metric.format) if scores else "diverged"
+            if 0 < len(scores) < len(validations):
+                score += f" ({len(validations) - len(scores)} diverged)"
             self._score, self._scored_at = f", validation {metric.label} {score}", metrics.updates
         self._reach(self._setup.steps_after(progress.epoch))
         now = awake.seconds()

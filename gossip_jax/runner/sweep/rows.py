@@ -8,7 +8,7 @@ import itertools
 import math
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import (
     DEFAULTS,
@@ -29,7 +29,16 @@ from gossip_jax.runner.storage.migrations.settings import (
     table_directory,
     with_moved_task,
 )
-from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, value_of
+from gossip_jax.runner.sweep.table import (
+    Choice,
+    Entry,
+    Published,
+    Row,
+    Values,
+    digest,
+    name_of,
+    value_of,
+)
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import errors, escaping, keywords
@@ -54,6 +63,9 @@ KEYS = {
 }
 """The keys of a table, with their types."""
 
+ENTRY_NAME = "name"
+"""The key that names a coupled entry of `expand`."""
+
 _ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
 _DERIVED = {"validate_every", "task_info", "protocol_info", "origin"}
 SETTINGS = {*names_of("result")} - {"seed"} - _DERIVED - _ASYNCHRONOUS
@@ -75,57 +87,126 @@ class _Listed(str):
     """The VALUE in a list of NAME=VALUE: text that is yet to be parsed, and not a string value."""
 
 
-def expansions(expand: Settings, row: Settings) -> list[list[Values]]:
-    """Returns each list over which a row is expanded. An item has several values if they are coupled.
+class Expansion(NamedTuple):
+    """A list over which a row is expanded."""
 
-    Those are the lists of its own `expand`, and the table's for whatever the row does not set itself.
-    """
-    own, found = _lists(row.get("expand", {})), list[list[Values]]()
+    entries: list[Entry]
+    applied: tuple[str, ...]
+    """The settings of the entries that the row does not set itself."""
+    is_size: bool
+    """Whether its entries are sizes at which methods are compared, and not variants of a method."""
+
+
+def expansions(expand: Settings, row: Settings) -> list[Expansion]:
+    """Returns the lists of the table's `expand` and of a row's own, which may replace the table's."""
+    own = _lists(row.get("expand", {}))
     taken = {*row, *_flat({name: _entries(row, name) for name in ARGUMENTS})}
-    for items in _lists(expand):
-        replacing = [one for one in own if dict(one[0]).keys() == dict(items[0]).keys()]
-        names = taken.union(*(dict(one[0]) for one in own))
-        left = dict.fromkeys(tuple(pair for pair in item if pair[0] not in names) for item in items)
-        found += replacing or [[*left]] * any(left)
-    found += [one for one in own if one not in found]
-    names = [name for items in found for name, _ in items[0]]
+    taken.update(name for entries in own for name in entries[0].settings)
+    lists = list[Expansion]()
+    for entries in _lists(expand):
+        settings = entries[0].settings
+        is_size = "protocol" not in settings
+        replacing = next((other for other in own if set(other[0].settings) == set(settings)), None)
+        if replacing is None:
+            applied = tuple(name for name in settings if name not in taken)
+            lists.append(Expansion(entries, applied, is_size))
+        else:
+            own.remove(replacing)
+            lists.append(Expansion(replacing, replacing[0].settings, is_size))
+    lists += [Expansion(entries, entries[0].settings, is_size=False) for entries in own]
+    names = [name for expansion in lists for name in expansion.applied]
     if twice := [name for name in names if names.count(name) > 1]:
         raise ValueError(f"expand has {twice[0]} in two lists")
-    return found
+    return lists
 
 
-def _lists(expand: object) -> list[list[Values]]:
+def values_of(lists: Sequence[Expansion], entries: Sequence[Entry]) -> Values:
+    """Returns the values that a row gets from one entry of each of its lists."""
+    return tuple(
+        (name, value)
+        for expansion, entry in zip(lists, entries, strict=True)
+        for name, value in entry.values
+        if name in expansion.applied
+    )
+
+
+def placed(row: Row, lists: Sequence[Expansion], entries: Sequence[Entry]) -> Row:
+    """Returns a row with the variant and the size that one entry of each of its lists gives it."""
+    size = list[Entry]()
+    variant = list[Entry]()
+    for expansion, entry in zip(lists, entries, strict=True):
+        if expansion.is_size:
+            size.append(entry)
+        elif set(expansion.applied) & dict(row.expanded).keys():
+            variant.append(entry)
+    sizes = dict.fromkeys([*row.sizes, tuple(size)]) if size else ()
+    coupled = tuple(expansion.applied for expansion in lists if len(expansion.applied) > 1)
+    return dataclasses.replace(row, variant=name_of(variant), sizes=tuple(sizes), coupled=coupled)
+
+
+def _lists(expand: object) -> list[list[Entry]]:
     """Checks an `expand`. A name that is no setting has a list of tables, whose values go together."""
     if not isinstance(expand, dict):
         raise ValueError(f"expand must be a table, such as {{ workers = [4, 8] }}; got {expand!r}")
-    found = list[list[Values]]()
+    lists = list[list[Entry]]()
     for name, values in _flat(expand).items():
-        is_list, is_setting = isinstance(values, list) and values, name.partition(".")[0] in SETTINGS
-        if is_list and not is_setting and all(isinstance(one, dict) and one for one in values):
-            tables = [*map(_flat, values)]
-            if any(one.keys() != tables[0].keys() for one in tables):
-                raise ValueError(f"each table in expand's {name} must have the same settings")
-            require_known([key.partition(".")[0] for key in tables[0]], SETTINGS)
-            items = [
-                (*((key, _typed_values(key, [one[key]])[0]) for key in tables[0]),) for one in tables
-            ]
-            if len({*items}) < len(items):
-                raise ValueError(f"{name} must have different values; got {values}")
-            found.append(items)
+        is_list = isinstance(values, list) and values
+        is_setting = name.partition(".")[0] in SETTINGS
+        if not is_setting and isinstance(values, dict) and _are_tables(values.values()):
+            raise ValueError(
+                f'expand needs a list for {name}; name its entries as in [{{ name = "small", ... }}]'
+            )
+        if is_list and not is_setting and _are_tables(values):
+            lists.append(_coupled(name, values))
             continue
         require_known([name.partition(".")[0]], SETTINGS)
         if not is_list:
             raise ValueError(f"expand needs a list of values for {name}; got {values!r}")
-        found.append([((name, one),) for one in _typed_values(name, values)])
-    return found
+        items = [((name, value),) for value in _typed_values(name, values)]
+        lists.append([Entry(_described(item), item) for item in items])
+    return lists
+
+
+def _are_tables(values: Collection[object]) -> bool:
+    return bool(values) and all(isinstance(value, dict) and value for value in values)
+
+
+def _coupled(name: str, given: Sequence[Settings]) -> list[Entry]:
+    """Checks a list of tables. One without a name is called by the first settings that identify it."""
+    tables = [_flat(table) for table in given]
+    own_names = [table.pop(ENTRY_NAME, None) for table in tables]
+    for own_name in own_names:
+        if own_name is not None and not (isinstance(own_name, str) and own_name.strip()):
+            raise ValueError(f"a name in expand's {name} must be a text; got {own_name!r}")
+    if not tables[0] or any(table.keys() != tables[0].keys() for table in tables):
+        raise ValueError(f"each table in expand's {name} must have the same settings, at least one")
+    require_known([key.partition(".")[0] for key in tables[0]], SETTINGS)
+    items = [tuple((key, _typed_values(key, [table[key]])[0]) for key in tables[0]) for table in tables]
+    if len(set(items)) < len(items):
+        raise ValueError(f"{name} must have different values; got {given}")
+    shown = 1
+    while len({item[:shown] for item in items}) < len(items):
+        shown += 1
+    entries = [
+        Entry(own_name or _described(item[:shown]), item)
+        for own_name, item in zip(own_names, items, strict=True)
+    ]
+    if len({entry.name for entry in entries}) < len(entries):
+        raise ValueError(f"{name} must have different names; got {name_of(entries)}")
+    return entries
 
 
 def label_of(origin: str, expanded: Values) -> str:
-    """Returns the label of an expanded row. It names no folder above the table's."""
-    texts = ((name, " ".join(one) if name == "init_from" else str(one)) for name, one in expanded)
+    """Returns the label of an expanded row."""
+    return f"{origin}, {_described(expanded)}" if expanded else origin
+
+
+def _described(values: Values) -> str:
+    """Returns a text such as "width = 8, steps = 10". It names no folder above the table's."""
+    texts = ((name, " ".join(one) if name == "init_from" else str(one)) for name, one in values)
     shown = [(name.rpartition(".")[2], text.removeprefix("<python>:")) for name, text in texts]
     parts = [f"{name} = {os.path.basename(one) if os.path.isabs(one) else one}" for name, one in shown]
-    return ", ".join([origin, *parts])
+    return ", ".join(parts)
 
 
 def grid_of(settings: Settings) -> dict[str, Choice]:

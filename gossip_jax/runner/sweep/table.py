@@ -65,6 +65,27 @@ class Length(NamedTuple):
         return f"{number:,} {unit}{'' if number == 1 else 's'}{examples}"
 
 
+class Entry(NamedTuple):
+    """An item of a list in `expand`. It has several values if they are coupled."""
+
+    name: str  # as reports show it, such as "small" or "workers = 16"
+    values: Values
+
+    @property
+    def settings(self) -> tuple[str, ...]:
+        """The names of its values."""
+        return tuple(name for name, _ in self.values)
+
+
+Size = tuple[Entry, ...]
+"""One entry from each list of a table's `expand`. Reports compare the methods at each size."""
+
+
+def name_of(entries: Iterable[Entry]) -> str:
+    """Returns the name of a size, or of a part of it."""
+    return ", ".join(entry.name for entry in entries)
+
+
 @dataclasses.dataclass(frozen=True)
 class Published:
     """Published test scores of a row, for comparison."""
@@ -94,6 +115,10 @@ class Row:
     """The values that tell it from those."""
     coupled: tuple[tuple[str, ...], ...] = ()
     """The names among those whose values `expand` changes together."""
+    variant: str = ""
+    """The names of its entries that choose a method and not a size, as in its own `expand`."""
+    sizes: tuple[Size, ...] = ()
+    """Those that it stands for: several if it sets an expanded setting itself, or does not use it."""
     baseline: str | None = None
     """The label or origin of the row that it is compared with, if that is not the table's."""
     eval_every: int | None = None
@@ -108,6 +133,27 @@ class Row:
     """The earlier defaults with which its runs began."""
     warnings: tuple[str, ...] = ()
     """About settings of the table that do not take effect in this row."""
+
+    @property
+    def method(self) -> str:
+        """Its name without its size."""
+        return ", ".join(filter(None, (self.origin or self.label, self.variant)))
+
+    @property
+    def size(self) -> Size:
+        """The entries that all its `sizes` have."""
+        first = self.sizes[0] if self.sizes else ()
+        return tuple(entry for entry in first if all(entry in size for size in self.sizes))
+
+    @property
+    def short_label(self) -> str:
+        """Its method and its size. Reports show this; the `label` has every expanded value."""
+        return ", ".join(filter(None, (self.method, name_of(self.size))))
+
+    @property
+    def aliases(self) -> set[str]:
+        """The names that select it."""
+        return {self.label, self.short_label, self.method, self.origin or self.label}
 
     def run(
         self,
@@ -181,7 +227,9 @@ class Row:
 
     def is_meant(self, name: str | None, by: Row) -> bool:
         """Returns whether another row means this one by a name: its label, or its origin and values."""
-        return self.label == name or (self.origin == name and {*self.expanded} <= {*by.expanded})
+        if name in (self.label, self.short_label):
+            return True
+        return name in (self.origin, self.method) and set(self.expanded) <= set(by.expanded)
 
     def at(self, choice: Choice) -> Row:
         """Returns the row with the values of a choice. Raises ValueError if they are not allowed."""
@@ -243,6 +291,11 @@ class Table:
         return self.rows[0].config.task.metric
 
     @property
+    def sizes(self) -> list[str]:
+        """The names of its sizes; empty without `expand`."""
+        return list(dict.fromkeys(name_of(size) for row in self.rows for size in row.sizes))
+
+    @property
     def baselines(self) -> list[str]:
         """The labels or origins of all rows that others are compared with."""
         return [*filter(None, dict.fromkeys([self.baseline, *(row.baseline for row in self.rows)]))]
@@ -261,7 +314,7 @@ class Table:
         if len(row.config["init_from"]) != 1:
             return None
         (name,), _ = split_step(row.config["init_from"])
-        if not any(name in (one.label, one.origin) for one in self.rows):
+        if not any(name in other.aliases for other in self.rows):
             return None
         for other in itertools.takewhile(lambda one: one.label != row.label, self.rows):
             if other.is_meant(name, by=row):
@@ -303,7 +356,7 @@ class Table:
         return found
 
     def select(self, labels: Iterable[str] | None) -> tuple[Row, ...]:
-        """Returns the rows with these labels or origins, in the table's order, or all for None.
+        """Returns the rows with these `Row.aliases`, in the table's order, or all for None.
 
         Raises:
           ValueError: `labels` is empty, or has a label of no row.
@@ -314,9 +367,9 @@ class Table:
         if not wanted:
             raise ValueError(f"name a row of {self.name}; its rows are {', '.join(known)}")
         for label in wanted:
-            if label not in known and not any(label == row.origin for row in self.rows):
+            if not any(label in row.aliases for row in self.rows):
                 raise ValueError(f"{self.name} has no row {label!r}; its rows are {', '.join(known)}")
-        return tuple(row for row in self.rows if row.label in wanted or row.origin in wanted)
+        return tuple(row for row in self.rows if row.aliases.intersection(wanted))
 
 
 def best_choice(metric: Metric, scores: Mapping[Choice, float]) -> Choice:

@@ -18,7 +18,7 @@ from gossip_jax.runner.config.validation import LIMITS
 from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.sweep.rows import KEYS, MAX_CHOICES, prefixed
-from gossip_jax.runner.sweep.table import CHOSEN_BY, Row, Table, Values, slug
+from gossip_jax.runner.sweep.table import CHOSEN_BY, Entry, Row, Table, slug
 from gossip_jax.runner.util import escaping, ownership
 
 MAX_BYTES = 2**20
@@ -72,6 +72,23 @@ def locate(table: Path) -> Path:
     if is_meant_as_name and not os.path.isfile(table):
         raise ValueError(f"there is no table {name!r}; the installed ones are {', '.join(names)}")
     return table
+
+
+def dumps(content: dict[str, Any]) -> str:
+    """Returns a table as TOML. Its `expand` keeps its order, on which the names of its rows depend."""
+    others = {key: value for key, value in content.items() if key != "expand"}
+    first = f"expand = {_inline(content['expand'])}\n" if "expand" in content else ""
+    return first + tomli_w.dumps(others)
+
+
+def _inline(value: object) -> str:
+    """Returns a value on one line. tomli_w would move the tables within it behind its other values."""
+    if isinstance(value, dict):
+        pairs = (f"{_inline(key)} = {_inline(item)}" for key, item in value.items())
+        return f"{{ {', '.join(pairs)} }}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_inline, value))}]"
+    return tomli_w.dumps({"value": value}).removeprefix("value = ").rstrip()
 
 
 def copy_path(table: Table, results: Path) -> Path:
@@ -151,7 +168,7 @@ class Source:
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
-        self._coupled = dict[str, tuple[tuple[str, ...], ...]]()
+        self._lists = dict[str, list[rows.Expansion]]()
         self._expanded = self._expand()
 
     @classmethod
@@ -173,7 +190,10 @@ class Source:
         """The most workers of any row. CPU devices must be made before a task's code uses JAX."""
         shared = self._content.get("settings", {}).get("workers", DEFAULTS["workers"])
         given = self._content["rows"]
-        counts = [(given[origin] | dict(one)).get("workers", shared) for origin, one in self._expanded]
+        counts = [
+            (given[origin] | dict(rows.values_of(self._lists[origin], entries))).get("workers", shared)
+            for origin, entries in self._expanded
+        ]
         return max((n for n in counts if type(n) is int and 1 <= n <= LIMITS["workers"]), default=1)
 
     def table(self, import_tasks: bool = True) -> Table:
@@ -198,7 +218,7 @@ class Source:
             raise ValueError(f"{self._where}: all rows must be scored by one metric; got {labels}")
         allowed = dict.fromkeys([*content["rows"], *(row.label for row in found)])
         for name in (content.get("baseline"), *(row.baseline for row in found)):
-            if name not in (None, *allowed):
+            if name is not None and not any(name in row.aliases for row in found):
                 raise ValueError(
                     f"{self._where}: baseline must be {' or '.join(allowed)}; got {name!r}"
                 )
@@ -237,21 +257,21 @@ class Source:
         path = Path(self._file)
         return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else self._file
 
-    def _expand(self) -> list[tuple[str, Values]]:
-        """Returns the label in the file and the expanded values of each row."""
-        found = list[tuple[str, Values]]()
+    def _expand(self) -> list[tuple[str, tuple[Entry, ...]]]:
+        """Returns the label in the file of each row, with one entry of each of its lists."""
+        found = list[tuple[str, tuple[Entry, ...]]]()
         for origin, row in self._content["rows"].items():
             with prefixed(f"{self._where}, row {origin}"):
                 if not isinstance(row, dict):
                     raise ValueError(f"a row must be a table of settings; got {row!r}")
                 rows.require_whole_label(origin, row)
-                lists = rows.expansions(self._content.get("expand", {}), row)
+                self._lists[origin] = rows.expansions(self._content.get("expand", {}), row)
+                lists = [expansion.entries for expansion in self._lists[origin]]
                 if (count := len(found) + math.prod(map(len, lists))) > MAX_ROWS:
                     raise ValueError(
                         f"expand makes {count:,} rows up to here; the limit is {MAX_ROWS:,}"
                     )
-            self._coupled[origin] = tuple((*dict(one[0]),) for one in lists if len(one[0]) > 1)
-            found += [(origin, (*itertools.chain(*items),)) for items in itertools.product(*lists)]
+            found += [(origin, entries) for entries in itertools.product(*lists)]
         return found
 
     def _shared(self) -> dict[str, Any]:
@@ -268,7 +288,8 @@ class Source:
     def _rows(self, import_tasks: bool) -> dict[str, Row]:
         """Returns each row by a label with all its expanded values, also those that it does not use."""
         shared, made, by_label, choices = self._shared(), dict[str, Row](), dict[str, Row](), 0
-        for origin, expanded in self._expanded:
+        for origin, entries in self._expanded:
+            expanded = rows.values_of(self._lists[origin], entries)
             own, label = self._content["rows"][origin], rows.label_of(origin, expanded)
             with prefixed(f"{self._where}, row {label}"):
                 mine = own | dict(expanded)
@@ -277,17 +298,18 @@ class Source:
                 place = self._place(label, offered | mine, import_tasks)
                 row = rows.make(origin, expanded, offered, own, place)
                 version = self.versions.get(row.label, "")
-                row = dataclasses.replace(row, version=version, coupled=self._coupled[origin])
+                row = dataclasses.replace(row, version=version)
                 made[label] = first = by_label.setdefault(row.label, row)
                 if (first.origin, first.expanded) != (origin, row.expanded):
                     raise ValueError("another row has this label too")
+                by_label[row.label] = rows.placed(first, self._lists[origin], entries)
                 choices += math.prod(len(values) for _, values in row.grid) * (first is row)
                 if choices > MAX_CHOICES:
                     raise ValueError(
                         f"the grids up to this row have {choices:,} combinations of values; the limit "
                         f"is {MAX_CHOICES:,}"
                     )
-        return made
+        return {label: by_label[row.label] for label, row in made.items()}
 
     def _place(self, label: str, settings: dict[str, Any], import_tasks: bool) -> dict[str, Any]:
         """Returns where a row's code is, and what a copy says about that code."""

@@ -54,8 +54,8 @@ class Hooks(NamedTuple):
 
     on_phase: Callable[[str], object] = lambda phase: None
     """Gets "compiling", "training", "scoring" or "saving"."""
-    on_step: Callable[[int, float], object] = lambda step, loss: None
-    """Gets the steps done, and the recent mean loss of this process's workers."""
+    on_step: Callable[[int, Sequence[float]], object] = lambda step, losses: None
+    """Gets the steps done, and for each run the recent mean loss of this process's workers."""
     pause_request: Callable[[], PauseRequest] = lambda: PauseRequest.NONE
     """Returns whether this process requests a checkpoint or a stop. The loop polls it."""
 
@@ -394,14 +394,14 @@ class Loop:
 
 
 class _LossReport:
-    """Passes the mean loss since the last report to `Hooks.on_step`."""
+    """Passes each run's mean loss since the last report to `Hooks.on_step`."""
 
     def __init__(
         self,
         setup: Setup,
         plans: Sequence[plan.Plan],
         carry: Carry,
-        on_step: Callable[[int, float], object],
+        on_step: Callable[[int, Sequence[float]], object],
     ):
         self._setup, self._plans, self._on_step = setup, plans, on_step
         self._step, self._loss, self._sent_at = carry.step, self._total(carry), awake.seconds()
@@ -412,12 +412,17 @@ class _LossReport:
             return
         setup, loss = self._setup, self._total(carry)
         trains = plan.trains(setup, self._plans, carry.shares, self._step, carry.step)
-        if count := int(trains[..., setup.rows(setup.local_workers)].sum()):
-            self._on_step(carry.step, (loss - self._loss) / count)
+        counts = trains[..., setup.rows(setup.local_workers)].sum(axis=(1, 2))
+        if counts.all():
+            with np.errstate(invalid="ignore"):  # a loss may be infinite
+                losses = (loss - self._loss) / counts
+            self._on_step(carry.step, losses.tolist())
         self._step, self._loss, self._sent_at = carry.step, loss, awake.seconds()
 
-    def _total(self, carry: Carry) -> float:
-        return sum(_local_totals(self._setup, carry)[..., Column.LOSS].ravel().tolist())
+    def _total(self, carry: Carry) -> np.ndarray:
+        """Returns the sum of each run's losses: float64 [runs]."""
+        with np.errstate(invalid="ignore"):
+            return _local_totals(self._setup, carry)[..., Column.LOSS].sum(axis=0, dtype=np.float64)
 
 
 def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:

@@ -5,6 +5,7 @@ import fractions
 import html
 import itertools
 import math
+import re
 
 from rich import box
 from rich.cells import cell_len
@@ -15,6 +16,9 @@ from rich.text import Text
 from gossip_jax.runner.util import escaping
 
 _GAP = 2  # characters between two columns on a terminal
+_COLUMN = 60  # characters that are legible in one column of a two-column page
+_LONG_LABEL = 40  # characters, beyond which LaTeX wraps the first column
+_EXPONENT = re.compile(r"([+−-]?)(\d(?:\.\d+)?)e([-+−]\d\d+)")
 UNKNOWN = "unknown"
 """Stands for bytes that were not counted."""
 
@@ -32,6 +36,8 @@ class Grid:
     note: str = ""
     links: tuple[str, ...] = ()
     """In Markdown, the link target of each line's first cell."""
+    bold: frozenset[tuple[int, int]] = frozenset()
+    """The line and the column of each cell to emphasise."""
 
     def without_empty_columns(self) -> Grid:
         """Returns the table without the columns in which no line has a text."""
@@ -42,6 +48,8 @@ class Grid:
     def markdown(self) -> str:
         """Returns a GitHub-flavoured table, followed by the note."""
         header, *lines = ([*map(escaping.markdown, line)] for line in (self.header, *self.lines))
+        for number, column in self.bold:
+            lines[number][column] = f"**{lines[number][column]}**"
         for line, target in zip(lines, self.links, strict=False):
             line[0] = f"[{line[0]}]({target})"
         rule = ["---"] + ["---:"] * (len(header) - 1)
@@ -54,52 +62,65 @@ class Grid:
         def text(plain: str) -> str:  # notebooks would set what is between two $ as a formula
             return html.escape(escaping.one_line(plain)).replace("$", "<span>$</span>")
 
-        def row(tag: str, cells: tuple[str, ...]) -> str:
-            styled = (
-                f'<{tag} style="text-align: {"right" if column else "left"}">{text(cell)}</{tag}>'
-                for column, cell in enumerate(cells)
-            )
+        def row(tag: str, cells: tuple[str, ...], number: int | None = None) -> str:
+            styled = []
+            for column, cell in enumerate(cells):
+                content = f"<b>{text(cell)}</b>" if (number, column) in self.bold else text(cell)
+                align = "right" if column else "left"
+                styled.append(f'<{tag} style="text-align: {align}">{content}</{tag}>')
             return f"<tr>{''.join(styled)}</tr>"
 
-        body = "".join(row("td", line) for line in self.lines)
+        body = "".join(row("td", line, number) for number, line in enumerate(self.lines))
         return (
             f"<p><b>{text(self.title)}</b></p><table><thead>{row('th', self.header)}</thead>"
             f"<tbody>{body}</tbody></table><p><small>{text(self.note)}</small></p>"
         )
 
     def latex(self) -> str:
-        """Returns a `table` environment with the rules of booktabs, scaled down if it is too wide."""
-        header, *lines = (
-            " & ".join(map(escaping.latex, line)) + r" \\" for line in (self.header, *self.lines)
-        )
+        """Returns a float with the rules of booktabs. A wide one spans both columns of a page."""
+        header = " & ".join(map(escaping.latex, self.header)) + r" \\"
+        lines = []
+        for number, (label, *values) in enumerate(self.lines):
+            cells = [escaping.latex(label), *map(_latex_value, values)]
+            for column in range(len(cells)):
+                if (number, column) in self.bold:
+                    cells[column] = rf"{{\bfseries\boldmath {cells[column]}}}"
+            lines.append(" & ".join(cells) + r" \\")
+        widths = [self._full_width(column) for column in range(len(self.header))]
+        first = "p{18em}" if widths and widths[0] > _LONG_LABEL else "l"
+        environment = "table*" if sum(widths) + _GAP * len(widths) > _COLUMN else "table"
         return "\n".join(
             [
                 "% Made by gossip-jax report; needs booktabs. With graphicx, it is scaled to fit.",
-                r"\begin{table}",
+                rf"\begin{{{environment}}}",
                 r"\centering",
                 rf"\caption{{{escaping.latex(self.title)}. {escaping.latex(self.note)}}}",
+                r"\smallskip",
                 r"\providecommand{\resizebox}[3]{#3}",
                 r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
-                rf"\begin{{tabular}}{{l{'r' * (len(self.header) - 1)}}}",
+                rf"\begin{{tabular}}{{{first}{'r' * (len(self.header) - 1)}}}",
                 r"\toprule",
                 header,
                 r"\midrule",
                 *lines,
                 r"\bottomrule",
                 r"\end{tabular}}",
-                r"\end{table}",
+                rf"\end{{{environment}}}",
                 "",
             ]
         )
 
     def rich(self, width: int) -> Group:
-        """Returns the table for a terminal, split into several if its columns exceed `width`."""
+        """Returns the table for a terminal, split into several if its columns exceed `width`.
+
+        Labels and headings are wrapped, so that no value is cut.
+        """
         pages, free = [[0]], 0
         for column in range(1, len(self.header)):
             needed = self._min_width(column) + _GAP
             if (free < needed and len(pages[-1]) > 1) or column == 1:
                 pages += [[0]] if len(pages[-1]) > 1 else []
-                free = width - self._min_width(0)
+                free = width - min(self._full_width(0), width // 4)
             pages[-1].append(column)
             free -= needed
         tables = [self._page(columns, width) for columns in pages]
@@ -107,23 +128,47 @@ class Grid:
         tables[-1].caption, tables[-1].caption_justify = _text(self.note, "table.caption"), "left"
         return Group(*tables)
 
+    def _full_width(self, column: int) -> int:
+        """Returns the width of a column in which nothing is wrapped."""
+        return max(cell_len(line[column]) for line in (self.header, *self.lines))
+
     def _min_width(self, column: int) -> int:
         """Returns the width of a column's widest cell, or of the longest word of its heading."""
-        words = self.header[column].split() if column else [self.header[column]]
+        words = self.header[column].split()
         return max(map(cell_len, [*words, *(line[column] for line in self.lines)]), default=0)
 
     def _page(self, columns: list[int], width: int) -> RichTable:
         # Widths are explicit because rich would also shrink cells to make room for long headings.
-        full = [max(self._min_width(column), cell_len(self.header[column])) for column in columns]
-        fits = sum(full) + _GAP * (len(columns) - 1) <= width
-        widths = full if fits else [self._min_width(column) for column in columns]
+        room = width - _GAP * (len(columns) - 1)
+        widths = [self._full_width(column) for column in columns]
+        if sum(widths) > room:
+            # Only a text can be so wide that it leaves no room for the labels. It is wrapped too.
+            values = [min(self._min_width(column), room * 3 // 4) for column in columns[1:]]
+            widths = [min(widths[0], max(room - sum(values), 1)), *values]
         table = RichTable(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
         for column, characters in zip(columns, widths, strict=True):
             justify = "right" if column else "left"
-            table.add_column(_text(self.header[column]), justify=justify, width=characters)
-        for line in self.lines:
-            table.add_row(*(_text(line[column]) for column in columns))
+            table.add_column(
+                _text(self.header[column]), justify=justify, width=characters, overflow="fold"
+            )
+        for number, line in enumerate(self.lines):
+            styles = ("bold" if (number, column) in self.bold else "" for column in columns)
+            table.add_row(*map(_text, (line[column] for column in columns), styles))
         return table
+
+
+def _latex_value(cell: str) -> str:
+    """Escapes a cell, and sets a number such as 1.5e-07 with a power of ten."""
+    words = []
+    for word in cell.split(" "):
+        match = _EXPONENT.match(word)
+        if match is None or any(character.isalnum() for character in word[match.end() :]):
+            words.append(escaping.latex(word))
+            continue
+        sign, digits, power = (part.replace("−", "-") for part in match.groups())
+        marks = escaping.latex(word[match.end() :])
+        words.append(rf"${sign}{digits}{{\cdot}}10^{{{int(power)}}}${marks}")
+    return " ".join(words)
 
 
 def _text(text: str, style: str = "") -> Text:

@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import main
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.run import display as console
 from gossip_jax.runner.run.display import EpochProgress
 from gossip_jax.runner.trainer import evaluation
@@ -53,9 +53,29 @@ def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypat
         shown.enter("training")
         clock.now += 30
         assert "epoch 1/4" in line()
-        shown.step(15, 0.25)
+        shown.step(15, [0.25])
         assert shown._now().position == 1.5
         assert "step 15, loss 0.25, 0.17 steps/s, left 0:02:30" in line()
+
+
+def test_the_line_of_a_group_gives_ranges_over_its_runs(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(console, "awake", clock)
+    config = resolve(Config(dataset="quadratic", epochs=2))
+    setup: Any = SimpleNamespace(
+        config=config, steps_after=lambda epoch: 10 * epoch, group=SimpleNamespace(size=1)
+    )
+    shown = EpochProgress(Console(quiet=True), "group", setup)
+    clock.now += 1
+    shown.step(10, [2e14, 0.5, 3.0])
+    progress: Any = SimpleNamespace(epoch=1)
+    validations: list[Any] = [
+        SimpleNamespace(scores={"validation_distance_mean": score}, diverged=score > 1e9, updates=10)
+        for score in (1e14, 0.25, 4.0)
+    ]
+    shown.update([Epoch(progress, metrics) for metrics in validations])
+    assert "loss 0.5 to 2e+14," in shown._now().text
+    assert "optimum 0.25 to 4 (1 diverged)," in shown._now().text
 
 
 def test_the_remaining_time_excludes_compilation(monkeypatch):

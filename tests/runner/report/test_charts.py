@@ -45,9 +45,11 @@ def test_degenerate_data_get_a_finite_range(y, is_log):
 
 
 def test_matplotlib_draws_each_series_and_names_it():
-    axes, _ = static_charts.draw(Figure(CHART, "")).axes
+    drawn = static_charts.draw(Figure(CHART, ""))
+    axes, _ = drawn.axes
+    (legend,) = drawn.legends
     np.testing.assert_equal(axes.lines[0].get_xydata(), [[1, 2], [10, np.nan], [100, 4]])
-    assert [text.get_text() for text in axes.get_legend().get_texts()] == ["curve", "points", "_level"]
+    assert [text.get_text() for text in legend.get_texts()] == ["curve", "points", "_level"]
     assert (axes.get_xscale(), axes.get_xlim(), axes.get_ylim()) == ("log", CHART.x.limits, (0.8, 5.2))
 
 

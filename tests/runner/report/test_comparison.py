@@ -74,7 +74,7 @@ def test_a_lost_or_isolated_worker_is_left_out_but_a_diverged_one_counts(gone, t
 def test_a_missing_and_a_diverged_seed_are_marked(tmp_path):
     with_gap, diverged = MNIST.select(["EG-4-0.031", "AR-4"])
     for seed in (0, 2):
-        write_run(tmp_path, MNIST, with_gap, 0.9, seed)
+        write_run(tmp_path, MNIST, with_gap, 0.9 + seed / 100, seed)
     write_run(tmp_path, MNIST, diverged, 0.9, diverged=True)
     grid = comparison.summaries(read(tmp_path), MNIST)[None]
     assert [line_of(grid, row.label)["n"] for row in (with_gap, diverged)] == ["2#", "0 of 1§"]
@@ -101,8 +101,8 @@ def test_rows_are_compared_with_their_baseline_seed_by_seed(tmp_path):
 
 def test_named_seeds_are_not_taken_for_diverged_ones(tmp_path):
     table = dataclasses.replace(MNIST, seeds=(7, 20_270_105))
-    for seed in table.seeds:
-        write_run(tmp_path, table, table.rows[0], 0.9, seed)
+    for seed, accuracy in zip(table.seeds, (0.9, 0.91), strict=True):
+        write_run(tmp_path, table, table.rows[0], accuracy, seed)
     assert line_of(comparison.summaries(Results(tmp_path, [table]), table)[None], "AR-4")["n"] == "2"
 
 

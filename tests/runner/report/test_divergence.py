@@ -65,7 +65,7 @@ def test_a_row_with_a_diverged_seed_is_not_ranked(results):
 @pytest.mark.parametrize(("x", "score"), [("steps", 76.0), ("bytes", 76.0), ("p", 81.015)])
 def test_figures_leave_out_diverged_seeds_and_say_so(results, x, score):
     (panel,) = plots.plot(results.of(*results.tables), x).chart.panels
-    (series,) = (one for one in panel.series if "diverged" in one.name)
+    (series,) = (one for one in panel.series if "diverged" in one.label)
     assert max(series.y) == pytest.approx(score)
 
 
@@ -161,5 +161,5 @@ def test_a_curve_goes_on_after_a_seed_has_ended(tmp_path):
     found = Results.of_folder(tmp_path)
     (series,) = plots.plot(found.of(*found.tables)).chart.panels[0].series
     means = results.curves.groupby("updates")["validation_loss_mean"].mean()
-    assert (series.name, series.x) == ("A (1 of 3 ended early)", (5, 10, 15, 20))
+    assert (series.label, series.x) == ("A (1 of 3 ended early)", (5, 10, 15, 20))
     np.testing.assert_allclose(series.y, means, rtol=1e-5)

@@ -87,8 +87,8 @@ def test_text_stays_text_in_plots(tmp_path):
     series = [Series(text, [1, 2], [1, number], "red") for number, text in enumerate(TEXTS)]
     figure = Figure(chart(Axis(TEXTS[0]), Axis(TEXTS[0]), [Panel(TEXTS[0], series)]), "", TEXTS[0])
     static_charts.write_png(figure, tmp_path / "plot.png")  # as mathematics, it could not be parsed
-    texts = static_charts.draw(figure).axes[0].get_legend().get_texts()
-    assert [(text.get_text(), text.get_parse_math()) for text in texts] == [
+    texts = static_charts.draw(figure).legends[0].get_texts()
+    assert [(text.get_text().replace("\n", " "), text.get_parse_math()) for text in texts] == [
         (one, False) for one in TEXTS
     ]
 

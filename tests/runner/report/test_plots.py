@@ -24,7 +24,7 @@ AGAINST_BYTES = {"x": "bytes", "y": "test_accuracy"}
 
 
 def series_of(rows, *arguments, panel=0, **options) -> dict[str, Series]:
-    return {one.name: one for one in plot(rows, *arguments, **options).chart.panels[panel].series}
+    return {one.label: one for one in plot(rows, *arguments, **options).chart.panels[panel].series}
 
 
 def again(folder, rows):
@@ -82,7 +82,8 @@ def test_the_seconds_behind_a_link_add_the_transfers_that_overlap_does_not_hide(
         assert [found[name].x[0] for name in "ABC"] == pytest.approx(expected, 1e-5)
     assert series_of(rows, link=Link(1e9))["C"].x == (8,)
     (figure,) = TableResults(Results(tmp_path, [rows[0].table])).plot(link_mbit=1000, latency_ms=2)
-    assert figure.axes[0].get_xlabel() == "estimated seconds behind 1,000 Mbit/s, 2 ms (log scale)"
+    label = figure.axes[0].get_xlabel().replace("\n", " ")
+    assert label == "estimated seconds behind 1,000 Mbit/s, 2 ms (log scale)"
 
 
 def test_examples_that_an_earlier_release_did_not_count_are_not_guessed(tmp_path):
@@ -110,6 +111,7 @@ def test_any_recorded_quantity_is_drawn_over_training_or_a_setting(found):
         ({"rows": ["A", "Z"]}, r"no runs of the rows \['Z'\]"),
         ({"y": ["accuracy"]}, "y must be one name"),
         ({"ax": [1, 2]}, r"one for each of the panels \['W = 4'\]"),
+        ({"yscale": "symlog"}, "yscale must be linear, log or None"),
         ({"link_mbit": 0}, "link_mbit must be a positive number"),
         ({"link_mbit": 10, "x": "bytes"}, "x='seconds'"),
         ({"step_seconds": 1.0}, "needs link_mbit"),
@@ -178,8 +180,8 @@ def test_expanded_rows_are_one_line_under_their_own_name(tmp_path):
 def test_the_reports_plots_have_names_instead_of_codes_and_the_thesis_has_worker_0(document):
     assert document.figures["mnist_protocols-5-epochs-against-bytes"].chart.y.label.endswith("worker 0")
     for figure in document.figures.values():
-        for _, series in figure.chart.panels:
-            names = [one.name for one in series]
+        for panel in figure.chart.panels:
+            names = [one.name for one in panel.series]
             assert len({*names}) == len(names) > 0
             assert not [name for name in names if re.search(r"[A-Z]{2}-\d", name)]
 
@@ -265,7 +267,7 @@ def test_only_a_collapsed_run_is_off_the_axis(x, accuracy, is_far, tmp_path):
     )
     write_run(tmp_path, rows[2].table, rows[2].row, 0.905)
     write_run(tmp_path, rows[3].table, rows[3].row, accuracy)
-    assert ("D, off the scale" in series_of(again(tmp_path, rows), x)) == is_far
+    assert ("D (off the scale)" in series_of(again(tmp_path, rows), x)) == is_far
 
 
 def test_rows_that_differ_in_more_than_x_are_not_connected(tmp_path):

@@ -271,7 +271,7 @@ def test_heavy_steps_keep_empty_arrays_and_keys(backend, workers, monkeypatch):
 def test_steps_are_reported_with_their_loss():
     seen, setup = [], set_up()
     Loop([setup], Hooks(on_step=lambda *now: seen.append(now))).train([initial_progress(setup)])
-    assert seen == [(12, pytest.approx(trained(setup).metrics.training_loss))]
+    assert seen == [(12, [pytest.approx(trained(setup).metrics.training_loss)])]
 
 
 @pytest.mark.parametrize(

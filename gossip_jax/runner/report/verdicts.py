@@ -1,0 +1,85 @@
+"""The sentences of a report that say which row is the best, and among which rows."""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from gossip_jax.runner.report import comparison, labels
+from gossip_jax.runner.report.results import SCORES, RowRuns, plotted_volume
+from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util.grids import percent
+
+_MOST_NAMED = 3
+
+
+def paragraphs(rows: Sequence[RowRuns]) -> list[str]:
+    """Returns a verdict in Markdown for each size of a table, or one on all its rows."""
+    texts = [_paragraph(size, some) for size, some in comparison.of_each_size(rows).items()]
+    texts[-1] += comparison.optimizer_warning(rows)
+    return [escaping.markdown(text) for text in texts]
+
+
+def _paragraph(size: str, rows: Sequence[RowRuns]) -> str:
+    """Returns the verdict on the rows of which no seed diverged, and names the others."""
+    own_names = labels.legend_names([[runs] for runs in rows])
+    names = {runs.row.label: name for runs, name in zip(rows, own_names, strict=True)}
+    healthy = [runs for runs in rows if not runs.diverged_seeds]
+    text = _verdict(healthy, names, size) if healthy else "No row has trained with all its seeds."
+    diverged = [
+        f"{names[runs.row.label]} ({len(runs.diverged_seeds)} of {runs.num_runs})"
+        for runs in rows
+        if runs.diverged_seeds
+    ]
+    if diverged:
+        text += f" Not ranked, since seeds diverged: {_listed(diverged)}."
+    identical = [names[runs.row.label] for runs in rows if runs.has_identical_seeds]
+    if identical:
+        text += f" The seeds gave identical runs in {_listed(identical)}."
+    return f"{size}: {text}" if size else text
+
+
+def _listed(names: Sequence[str]) -> str:
+    return "; ".join(names) if len(names) <= _MOST_NAMED else f"{len(names)} rows"
+
+
+def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> str:
+    """Calls the leading row the best only if its paired intervals against all others exclude 0."""
+    metric = rows[0].table.metric
+    of = rows[0].main_score
+    first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
+    if not np.isfinite(first.scores(of)).all():
+        return f"No row has a finite test {metric.label} with all its seeds."
+    others = [runs for runs in rows if runs is not first]
+    close = list[str]()
+    for runs in others:
+        lead = comparison.paired(first, runs, of)
+        if not (lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0):
+            close.append(names[runs.row.label])
+    score = comparison.score_text(first, of) + "%" * metric.is_share
+    volume = plotted_volume([first])
+    text = (
+        f"{names[first.row.label]} has a test {metric.label} of {score} after {first.length} "
+        f"({SCORES[of]}, n = {len(first.records)}). "
+        f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(first))}."
+    )
+    if not others:
+        return text
+    among = f"Among {_scope(rows, size)},"
+    if close:
+        doubt = f"these runs do not separate it from {_listed(close)}"
+        return f"{text} {among} none has a better mean, but {doubt}."
+    if first.missing_seeds:  # earlier releases left no note of a diverged seed
+        return f"{text} {among} none has a better mean, but some of its seeds are missing."
+    return f"{text} {among} it is the best: its paired 95% interval against each other row excludes 0."
+
+
+def _scope(rows: Sequence[RowRuns], size: str) -> str:
+    """Says which rows are ranked, and in which conditions they differ."""
+    conditions = {
+        "workers": {runs.config["workers"] for runs in rows},
+        "length": {runs.length for runs in rows},
+        "partition of the data": {labels.partition(runs.config) for runs in rows},
+    }
+    differing = [name for name, values in conditions.items() if len(values) > 1]
+    scope = f"the {len(rows)} ranked rows of this {'size' if size else 'table'}"
+    return f"{scope}, which differ in their {' and '.join(differing)}" if differing else scope
