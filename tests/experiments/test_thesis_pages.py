@@ -50,6 +50,19 @@ def test_the_first_screen_has_the_headline_both_scores_and_a_plot(tmp_path):
     assert "History of the rules" in document.pages["claims"].text
 
 
+def test_the_first_page_has_gossiping_sgd_and_the_effect_of_an_undecided_claim(tmp_path):
+    for label, accuracy in (("AR-4", 0.986), ("EG-4-0.031", 0.987), ("GS-4-0.031", 0.9865)):
+        write(tmp_path, label, accuracy)
+    document = build_report(Results(tmp_path, [MNIST]))
+    assert "Gossiping SGD, p = 1/32" in [
+        s.name for s in document.figures["headline"].chart.panels[0].series
+    ]
+    text = document.pages["REPORT"].text
+    assert "above the thesis's in 1 of 1 rows" in text
+    assert "lead is +0.05 points here, and +0.12 in the thesis" in text
+    assert "Claim 1, MNIST: Elastic Gossip differs from All-reduce by +0.10 (one seed" in text
+
+
 @pytest.mark.parametrize(("seeds", "is_outside"), [((0.98, 0.99), False), ((0.98, 0.9802), True)])
 def test_a_published_score_outside_the_prediction_interval_is_named(seeds, is_outside, tmp_path):
     write(tmp_path, "AR-4", *seeds)

@@ -121,8 +121,7 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     share = below / (height + below)
     drawn.set_layout_engine("constrained", rect=(0, share, 1, 1 - share))
     _lay_out(drawn)
-    if _turn_crowded_ticks(drawn.axes):
-        _lay_out(drawn)
+    _separate_ticks(drawn, drawn.axes)
     for axes, panel in zip(drawn.axes, chart.panels, strict=True):
         _annotate(axes, panel)
     return drawn
@@ -170,8 +169,7 @@ def draw_on(given: Any, figure: Figure) -> None:
         width, height = _size_in_points(axes)
         _wrap_labels(axes, 0.9 * width, 0.9 * height)
     _lay_out(root, every)
-    if _turn_crowded_ticks(every):
-        _lay_out(root, every)
+    _separate_ticks(root, every)
     listed = legends.entries(chart.panels)
     notes = [*chart.note.split("; "), *(f"{escaping.one_line(text)}." for text in figure.warnings)]
     if listed and not any(_put_legend_inside(axes, listed, notes) for axes in every):
@@ -244,7 +242,7 @@ def _legend_size() -> float:
 
 
 def _size_in_points(axes: Axes) -> np.ndarray:
-    return axes.bbox.size * _POINTS / axes.figure.dpi
+    return np.array(axes.bbox.size) * _POINTS / axes.figure.dpi
 
 
 def _lay_out(root: matplotlib.figure.Figure, every: Sequence[Axes] = ()) -> None:
@@ -256,8 +254,8 @@ def _lay_out(root: matplotlib.figure.Figure, every: Sequence[Axes] = ()) -> None
     page = root.bbox.padded(-_PAD * root.dpi / _POINTS)
     for axes in every:
         frame = cast(Bbox, axes.get_tightbbox(for_layout_only=True))
-        start = axes.bbox.p0 + np.maximum(page.p0 - frame.p0, 0)
-        end = axes.bbox.p1 - np.maximum(frame.p1 - page.p1, 0)
+        start = axes.bbox.p0 + np.maximum(np.subtract(page.p0, frame.p0), 0)
+        end = axes.bbox.p1 - np.maximum(np.subtract(frame.p1, page.p1), 0)
         if (start < end).all():
             _move(axes, Bbox([start, end]))
 
@@ -277,13 +275,22 @@ def _wrap_labels(axes: Axes, width: float, height: float) -> None:
             text.set_text(legends.wrapped(text.get_text().replace("\n", " "), room, size))
 
 
-def _turn_crowded_ticks(every: Sequence[Axes]) -> bool:
-    """Turns the tick labels of all x axes if some overlap, and returns whether they did."""
+def _separate_ticks(root: matplotlib.figure.Figure, every: Sequence[Axes]) -> None:
+    """If tick labels of an x axis overlap, breaks those of all axes at spaces, or else turns them."""
     if not any(map(_has_crowded_ticks, every)):
-        return False
+        return
     for axes in every:
-        axes.tick_params("x", labelrotation=90)
-    return True
+        texts = [label.get_text() for label in axes.get_xticklabels()]
+        if any(" " in text for text in texts):
+            lines = [text.replace(", " if ", " in text else " ", "\n") for text in texts]
+            axes.set_xticks(axes.get_xticks(), lines)
+    if any(map(_has_crowded_ticks, every)):
+        for axes in every:
+            axes.tick_params("x", labelrotation=90)
+    _lay_out(root, every)
+    for axes in every:
+        _wrap_labels(axes, *_size_in_points(axes))
+    _lay_out(root, every)
 
 
 def _has_crowded_ticks(axes: Axes) -> bool:

@@ -150,17 +150,16 @@ def _lists(expand: object) -> list[list[Entry]]:
         raise ValueError(f"expand must be a table, such as {{ workers = [4, 8] }}; got {expand!r}")
     lists = list[list[Entry]]()
     for name, values in _flat(expand).items():
-        is_list = isinstance(values, list) and values
         is_setting = name.partition(".")[0] in SETTINGS
         if not is_setting and isinstance(values, dict) and _are_tables(values.values()):
             raise ValueError(
                 f'expand needs a list for {name}; name its entries as in [{{ name = "small", ... }}]'
             )
-        if is_list and not is_setting and _are_tables(values):
+        if not is_setting and isinstance(values, list) and _are_tables(values):
             lists.append(_coupled(name, values))
             continue
         require_known([name.partition(".")[0]], SETTINGS)
-        if not is_list:
+        if not (isinstance(values, list) and values):
             raise ValueError(f"expand needs a list of values for {name}; got {values!r}")
         items = [((name, value),) for value in _typed_values(name, values)]
         lists.append([Entry(_described(item), item) for item in items])
