@@ -117,7 +117,7 @@ def test_a_diverged_run_and_unusual_folder_names_are_compared_too(two_runs, call
     Path("run-1").rename("na\udcffme")
     assert called(report.main, "--runs", "_first", "a|$b_$c", "na\udcffme", "--html", "a.html")[0] == 0
     names = ["_first", "a|$b_$c", "na\ufffdme"]
-    assert names_in(plots_of(Path("a.html"))[0]) == names
+    assert names_in(plots_of(Path("a.html"))[0]) == [names[0], f"{names[1]} (not finite)", names[2]]
     assert re.findall(r"<th\b.*?>(.*?)</th>", body_of(Path("a.html")))[1:4] == names
 
 
