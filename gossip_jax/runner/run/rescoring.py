@@ -131,10 +131,10 @@ def _scorer(config: Resolved, program: Program, examples: PyTree) -> Callable[[M
     shapes = None
     if config.data.task is not None:
         task = config.task.own()
-        batch = data.batch_shapes(examples, min(task.eval_batch_size, data.number_of(examples)))
+        shapes = inspection.score_shapes(config, program, examples)
         if inspection.is_loss_default_score(task):  # refuses a loss in training mode
+            batch = data.batch_shapes(examples, min(task.eval_batch_size, data.number_of(examples)))
             inspection.inspect(config, program, batch, examples)
-        shapes = program.trace("score", *program.initial_model.result, batch).result
         used_columns.require_scored(program, examples)
     examples = data.read_if_small(examples)  # once for all replicas
     return lambda replica: program.scorer.finished(program.scorer.of_one(replica, examples), shapes)

@@ -51,25 +51,12 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     Raises:
       ValueError: a function fails, or the scores would not be those of the exported model.
     """
-    task, learner = config.task.own(), program.learner(program.frozen)
+    task = config.task.own()
     model = program.initial_model.result
     with user_code("the gradient of the task's loss function"):
         gradient = program.gradient(batch)
     (loss, (_, values)), _ = gradient.result
-    scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
-    shapes = (data.batch_shapes(one, data.number_of(one)) for one in scored)
-    by_shape = {signature(one): one for one in shapes}
-    scores = [program.trace("score", *model, one).result for one in by_shape.values()]
-    sums = scores[0]
-    if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
-        raise ValueError(
-            "the task has a finish function, so its score function must return sums over a batch, "
-            "whose shapes do not depend on the number of examples"
-            if task.finish
-            else "the task's score function must return the same names for batches of any size"
-        )
-    if learner.finish is not None:  # for its errors
-        learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums))
+    sums = score_shapes(config, program, *evaluation_sets)
     first = len(jax.tree.leaves((program.frozen, model[0])))
     traced = _traced_loss(program, gradient)
     listed = {metric.name for metric in task.metrics}
@@ -87,7 +74,9 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     warnings = list[str]()
     if is_loss_default_score(task):
         if isinstance(task.score, LossAsScore):
-            inputs = program.frozen, *model, next(iter(by_shape.values())), keys.run_key(0)
+            size = min(task.eval_batch_size, data.number_of(evaluation_sets[0]))
+            scored = data.batch_shapes(evaluation_sets[0], size)
+            inputs = program.frozen, *model, scored, keys.run_key(0)
             traced = TracedLoss(_in_evaluation_mode(task.score, *inputs), first)
         warnings += _as_score(config, traced.effects(listed))
         if arguments.takes_step(task.loss):
@@ -112,6 +101,28 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
         warnings=tuple(warnings),
         once_a_step=once_a_step,
     )
+
+
+def score_shapes(config: Resolved, program: Program, *evaluation_sets: PyTree) -> PyTree:
+    """Returns the shapes of the task's score. Raises ValueError if it fails, or they vary by batch."""
+    task = config.task.own()
+    learner = program.learner(program.frozen)
+    model = program.initial_model.result
+    scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
+    shapes = (data.batch_shapes(one, data.number_of(one)) for one in scored)
+    by_shape = {signature(one): one for one in shapes}
+    scores = [program.trace("score", *model, one).result for one in by_shape.values()]
+    sums = scores[0]
+    if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
+        raise ValueError(
+            "the task has a finish function, so its score function must return sums over a batch, "
+            "whose shapes do not depend on the number of examples"
+            if task.finish
+            else "the task's score function must return the same names for batches of any size"
+        )
+    if learner.finish is not None:  # for its errors
+        learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums))
+    return sums
 
 
 def _traced_loss(program: Program, gradient: Trace) -> TracedLoss:
