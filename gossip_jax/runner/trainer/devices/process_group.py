@@ -24,7 +24,7 @@ _CHARACTERS = 1 << 17  # of all processes in one message
 
 
 class DisagreementError(ValueError):
-    """The processes drew different communication rounds, and would deadlock."""
+    """The processes have different communication rounds or programs, and would deadlock."""
 
 
 class ProcessGroup:

@@ -31,6 +31,7 @@ from gossip_jax.runner.config.own_protocol import OwnSpec
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer.devices.resident import batch_at
+from gossip_jax.runner.trainer.tracing import products
 from gossip_jax.runner.trainer.update import (
     accumulation,
     measurements,
@@ -126,6 +127,7 @@ class Step:
       shared: the indices of the leaves of the model state that are averaged with the gradients.
       once_a_step: the leaves of the model state that micro-batches do not advance.
       holds_one_model: whether the workers of a device share their parameters. See `one_model`.
+      orders_products: whether programs with collectives compute matrix products in a fixed order.
     """
 
     config: Resolved
@@ -136,6 +138,7 @@ class Step:
     shared: tuple[int, ...] = ()
     once_a_step: OnceAStep = OnceAStep()  # noqa: RUF009
     holds_one_model: bool = False
+    orders_products: bool = False
 
     @functools.cached_property
     def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
@@ -175,6 +178,10 @@ class Step:
         if config["wire_dtype"] or config.training.layer_metrics or self.usage.calls:
             return False
         return self._ends_of_sums(1) is None
+
+    def portable(self, function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+        """Returns a function with collectives in the form that all processes compile alike."""
+        return products.in_fixed_order(function) if self.orders_products else function
 
     def exchanged(self, params: PyTree) -> PyTree:
         """Returns the shapes of what the protocol exchanges, given those of the parameters."""
@@ -283,7 +290,7 @@ class Step:
         if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_own):
             update = training.by_route(update)
         batch, round = batch_at(batches, index), _at(shared.rounds, index)
-        return _tallied(update, state, tally, batch, round=round, shared=shared)
+        return _tallied(self.portable(update), state, tally, batch, round=round, shared=shared)
 
     def take_steps(
         self,
@@ -380,7 +387,8 @@ class Step:
             traced = shared.traced_at(index)
             return self._apply(traced, shared.key, state, found, round, is_silent=counts is None)
 
-        return _tallied(apply, state, tally, gradient, round=round, shared=shared)
+        update = apply if counts is None else self.portable(apply)
+        return _tallied(update, state, tally, gradient, round=round, shared=shared)
 
     @retracing.anew()
     def exchange(
