@@ -131,11 +131,13 @@ def evaluate(
 
     evaluated = []
     for run, setup in enumerate(setups):
-        mean, of_workers, of_mean = jax.tree.map(operator.itemgetter(run), of_group)
-        mean_sums = program.scorer.sums_in(of_mean)
-        worker_sums = mean_sums if mean.are_equal else program.scorer.sums_in(of_workers)
+        own: _Evaluation = jax.tree.map(operator.itemgetter(run), of_group)
+        mean_sums = program.scorer.sums_in(own.of_mean)
+        worker_sums = mean_sums if own.mean.are_equal else program.scorer.sums_in(own.of_workers)
+        params, model_state = own.mean.model
+        mean = MeanReplica(params, model_state, float(own.mean.distance))
         scores = evaluation.scores_of(setup, worker_sums, mean_sums[0])
-        evaluated.append(Evaluated(MeanReplica(*mean.model, float(mean.distance)), scores))
+        evaluated.append(Evaluated(mean, scores))
     return evaluated
 
 
