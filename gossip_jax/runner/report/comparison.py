@@ -283,13 +283,16 @@ def _summary(
         texts = dict.fromkeys(("ours", *SCORES.values()), _DIVERGED)
         texts |= {"row": row.short_label, "n": _count(0, count)}
         lines += (tuple(texts.get(heading, "") for heading in header),)
+    baselines = [runs.config for runs in rows if runs.config["protocol"] == "all_reduce"]
+    has_narrow_baseline = any(config["wire_dtype"] for config in baselines)
+    reference = "All-reduce's at full precision" if has_narrow_baseline else "All-reduce's"
     return Grid(
         f"{table.title}; {length}" if length else table.title,
         header,
         lines,
         f"Test {_with_unit(metric)} after the last step: mean ± standard deviation over n seeds; "
         f"{'differences in percentage points; ' * bool(published and metric.is_share)}"
-        f"bytes{' sent' * (len(counts) == 1)} as a share of All-reduce's."
+        f"bytes{' sent' * (len(counts) == 1)} as a share of {reference}."
         + _VOLUMES * (len(counts) > 1)
         + optimizer_warning(rows)
         + _footnotes(lines),
