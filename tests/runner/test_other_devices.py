@@ -10,6 +10,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.storage.migrations.runs import has_frozen
+from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.data.batches import Batches
 
@@ -140,6 +141,19 @@ def test_a_stream_with_other_floats_on_another_device_is_refused_and_not_trained
         ValueError, match=r"training data cannot be compared.*another device \(gpu A100\)"
     ):
         table(X)
+
+
+def test_a_tasks_file_and_function_run_with_precise_products(tmp_path):
+    (tmp_path / "made.py").write_text(
+        "import jax\n"
+        "from gossip_jax.runner import Task\n"
+        "at_import = jax.config.jax_default_matmul_precision\n"
+        "def task():\n"
+        "    name = f'{at_import} {jax.config.jax_default_matmul_precision}'\n"
+        "    return Task(data=print, init=print, loss=print, name=name)\n"
+    )
+    assert Source("made.py:task", directory=tmp_path).load().name == "highest highest"
+    assert jax.config.jax_default_matmul_precision is None
 
 
 def test_data_is_made_with_precise_products_and_frozen_parameters_on_the_cpu():

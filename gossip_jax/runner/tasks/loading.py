@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from gossip_jax._base.signatures import parameters_of
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util import keywords, numerics
 from gossip_jax.runner.util.spelling import flag
 
 
@@ -135,7 +135,7 @@ def find(setting: str, reference: str, directory: Path | None, kind: type) -> ob
     if not location or not name.isidentifier():
         raise ValueError(f"{setting} must be FILE.py:NAME or MODULE:NAME; got {reference}")
     if (key := (location, directory or Path.cwd())) not in _imported:
-        with _beside(*key):
+        with _beside(*key), numerics.precise_products():
             _imported[key] = _import(setting, *key)
     module, _ = _imported[key]
     if not hasattr(module, name):
@@ -197,7 +197,12 @@ def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
     if callable(found):
         settings = parse_arguments(flag("task_args"), parameters_of(found), arguments, reference)
         location = reference.rpartition(":")[0]
-        with _beside(location, directory), noting_imports(), user_code(flag("task", reference)):
+        with (
+            _beside(location, directory),
+            noting_imports(),
+            numerics.precise_products(),
+            user_code(flag("task", reference)),
+        ):
             found = found(**settings)
     elif arguments:
         raise ValueError(
