@@ -274,15 +274,29 @@ def test_statistics_that_training_does_not_read_advance_together_with_their_coun
     assert_close(parts, whole)
 
 
-@pytest.mark.parametrize(
-    "advance",
-    [lambda seen, batch: 0.9 * seen + batch.mean(), lambda seen, batch: seen + len(batch)],
-    ids=["its values", "its size"],
-)
-def test_micro_batches_are_refused_if_training_reads_state_of_the_batch(advance):
+@pytest.mark.parametrize("protocol", ["all_reduce", "local_sgd"])
+@pytest.mark.slow_but_one
+def test_micro_batches_count_the_examples_of_the_whole_batch_without_computing_on_it(protocol):
+    def loss(weights, batch, state):
+        return jnp.mean(jnp.tanh(batch @ weights)) * state / 100, state + len(batch)
+
+    task = with_state(jnp.int32(0), loss)
+    settings = SHORT | {"protocol": protocol, "batch_size": 42}
+    settings |= {"period": 2} if protocol == "local_sgd" else {}
+    setup = set_up(task, **settings, accumulate=3)
+    state = trained(setup).progress.state
+    assert_close((state.params, state.model_state), state_after(task, **settings))
+    (steps,) = setup.program.steps.values()
+    lines = [line for program in steps.programs.values() for line in program.as_text().splitlines()]
+    shapes = [line.partition(" tanh(")[0].rpartition("[")[2] for line in lines if " tanh(" in line]
+    assert shapes
+    assert not any("21" in shape for shape in shapes)
+
+
+def test_micro_batches_are_refused_if_training_reads_state_of_the_batch():
     def loss(weights, batch, state):
         return weights.sum() * state["later"], {
-            "seen": advance(state["seen"], batch),
+            "seen": 0.9 * state["seen"] + batch.mean(),
             "later": state["seen"],
         }
 

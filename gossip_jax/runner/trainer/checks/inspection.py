@@ -145,16 +145,6 @@ def _once_a_step(
         return OnceAStep()
     sources = traced.sources()
     of_batch = sources.downstream(sources.reads_batch)
-    others = sources.of_leaf.keys() - of_batch
-    if others:
-        # A count of examples reads only the batch's shape, which shows in the code for another size.
-        with contextlib.suppress(UserCodeError):  # the loss may take only the size of a micro-batch
-            shapes = data.batch_shapes(batch, data.number_of(batch))
-            whole = _traced_loss(program, program.trace("gradient", *model, shapes, keys.run_key(0)))
-            of_size = {
-                index for index in others if whole.code_of_leaf(index) != traced.code_of_leaf(index)
-            }
-            of_batch = sources.downstream(of_batch | of_size)
     read = sources.upstream(sources.of_training)
     if read & of_batch:
         raise ValueError(
@@ -170,7 +160,13 @@ def _once_a_step(
     if not leaves:
         return OnceAStep()
     drawn_from = {index for index, path in enumerate(paths) if path in streams} - with_each_batch
-    return OnceAStep(leaves=tuple(sorted(leaves | drawn_from)), keys=tuple(sorted(drawn_from)))
+    # A count of examples reads only the batch's shape, which shows in the code for another size.
+    reads_size = False
+    with contextlib.suppress(UserCodeError):  # the loss may take only the size of a micro-batch
+        shapes = data.batch_shapes(batch, data.number_of(batch))
+        whole = _traced_loss(program, program.trace("gradient", *model, shapes, keys.run_key(0)))
+        reads_size = any(whole.code_of_leaf(index) != traced.code_of_leaf(index) for index in leaves)
+    return OnceAStep(tuple(sorted(leaves | drawn_from)), tuple(sorted(drawn_from)), reads_size)
 
 
 def is_loss_default_score(task: Task) -> bool:

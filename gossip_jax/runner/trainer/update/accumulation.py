@@ -43,10 +43,12 @@ class OnceAStep(NamedTuple):
     Attributes:
       leaves: their indices among the leaves of the state.
       keys: those of them that are random keys. Each micro-batch derives its own from them.
+      reads_size: whether one is computed from the size of the batch, as a count of examples is.
     """
 
     leaves: tuple[int, ...] = ()
     keys: tuple[int, ...] = ()
+    reads_size: bool = False
 
 
 def of_batch(
@@ -102,6 +104,8 @@ def of_micro_batch(
     units = None if learner.count is None else learner.count(batch)
     if once_a_step.leaves:
         advances = num_later == 0 if units is None else (num_later == 0) & (units > 0)
+        if once_a_step.reads_size:  # only these leaves are computed: the rest is dead code
+            raw = _backward(learner, params, model_state, batch, key)
         after = jax.tree.leaves(raw.model_state)
         held = {leaf: jnp.where(advances, after[leaf], before[leaf]) for leaf in once_a_step.leaves}
         found = found._replace(model_state=shared_state.replaced(found.model_state, held))
