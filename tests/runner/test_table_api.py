@@ -46,6 +46,22 @@ def trained_runs(monkeypatch):
     return found
 
 
+@slow
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_rows_that_branch_from_two_models_of_a_group_each_get_their_own(
+    is_of_earlier_release, monkeypatch, tmp_path
+):
+    if is_of_earlier_release:  # it named these runs by the second in which they began
+        monkeypatch.setattr("gossip_jax.runner.storage.parts.RUN_ID", "began")
+        monkeypatch.setattr("secrets.token_hex", lambda _: "2027-01-01T00:00:00+00:00")
+    rows = {"slow": {"learning_rate": 0.001}, "fast": {"learning_rate": 0.02}}
+    first = run_table({"settings": ALONE, "rows": rows}, TASK, out=tmp_path / "first", keep_models=True)
+    monkeypatch.undo()
+    branches = {row: {"init_from": str(first.model(row)), "learning_rate": 1e-9} for row in rows}
+    second = run_table({"settings": ALONE, "rows": branches}, TASK, out=tmp_path / "second")
+    np.testing.assert_allclose(losses(second), losses(first), rtol=1e-5)
+
+
 def test_it_takes_every_flag_of_the_command_with_its_default():
     declared = inspect.signature(runner.table).parameters
     for field in dataclasses.fields(table.Options):

@@ -36,12 +36,17 @@ MODEL = PARAMS, MODEL_STATE
 START_ID = "start_id"
 """The key, in a provenance entry, of a random name that the processes of one start have in common."""
 RUN_ID = "run_id"
-"""The key, in the first provenance entry of a run that began again, of the name that it had."""
+"""The key, in the first provenance entry, that names a table's run, or a run that began again."""
 
 
 def run_of(first: Mapping[str, Any]) -> str:
     """Returns a run's name, from its first provenance entry. Without one, its time serves."""
     return str(first.get(RUN_ID) or first.get(START_ID) or first.get("began", ""))
+
+
+def is_unique(run: str) -> bool:
+    """Returns whether a name from `run_of` is random, and not a time that other runs may share."""
+    return run.isalnum()
 
 
 def of_worker(worker: int) -> str:

@@ -22,7 +22,7 @@ import xxhash
 
 from gossip_jax.runner.config import Config, Resolved, outer, typed
 from gossip_jax.runner.config.origin import Cursor, Origin, split_step
-from gossip_jax.runner.storage import changes, leaves, states
+from gossip_jax.runner.storage import changes, leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import BEFORE_END, WHOLE, Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.recovery import agreement, history
@@ -198,7 +198,11 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
         return given
     if not names:
         return _held_of_deleted(config, given, shelf) or given
-    folder = shelf.absolute() / _name_on_shelf(names, step)
+    name = _name_on_shelf(names, step)
+    if not all(map(parts.is_unique, names)):  # a table's model of an earlier release
+        paths = [os.path.realpath(path) for path in split_step(given)[0]]
+        name = f"{name}-{_name_on_shelf(paths, step)}"
+    folder = shelf.absolute() / name
     try:
         if not exists(folder):
             _hold(config, partial)
@@ -232,7 +236,7 @@ def _held_of_deleted(config: Resolved, given: tuple[str, ...], shelf: Path) -> t
         held = (str(note.parent),)
         with contextlib.suppress(ValueError, OSError):  # a damaged one may be of another row
             source = Source(Resolved.unchecked(config, init_folders=held))
-            is_of_step = note.parent.name == _name_on_shelf([source.run], step)
+            is_of_step = note.parent.name.startswith(_name_on_shelf([source.run], step))
             if is_of_step and os.path.realpath(source.folder) in wanted:
                 return held
     return ()
