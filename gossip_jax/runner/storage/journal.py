@@ -196,6 +196,8 @@ class Journal:
         self._add_provenance(progress)
         if name is not None:
             self.provenance[0][parts.RUN_ID] = name
+        elif not self.has_directory:  # a table's starts have no names, and a group's have one time
+            self.provenance[0][parts.RUN_ID] = secrets.token_hex(8)
         return progress
 
     def resume(self, position: Position, notes: dict[str, Any], accepted: Changes) -> Progress:
