@@ -30,6 +30,7 @@ from gossip_jax.runner.trainer.options import (
     balance,
     controller,
     corrections,
+    equal_replicas,
     exchanges,
     reported_traffic,
 )
@@ -150,6 +151,7 @@ def end(setup: Setup, progress: Progress) -> Epoch:
 def _validate(setups: Sequence[Setup], runs: Sequence[Progress]) -> list[Epoch]:
     if not evaluation.is_due(setups[0], runs[0].epoch):
         return [Epoch(progress, None) for progress in runs]
+    runs = [equal_replicas.restored(setup, run) for setup, run in zip(setups, runs, strict=True)]
     found = run_groups.evaluate(setups, runs, [setup.validation for setup in setups])
     return [
         evaluation.measure(setup, progress, progress.loss, known=known)
