@@ -68,7 +68,9 @@ def supervise(
     uses_gpu = hardware.uses_gpu()
     settings = {**settings, "uses a GPU (JAX_PLATFORMS=cpu turns it off):": uses_gpu}
     if uses_gpu:
-        # XLA would divide its autotuning among the processes, which needs equal GPUs and programs.
+        # XLA would divide its autotuning among the processes, and wait a day for the results of a
+        # program that another process does not compile. Without that, each may choose other kernels,
+        # so the trainer compares the order of their collectives.
         xla.add_flag(_SHARD_AUTOTUNING, "false")
     platforms = jax.config.values["jax_platforms"]
     if exchanges_on_cpu and platforms and "cpu" not in platforms.split(","):

@@ -190,7 +190,7 @@ def _coded_mean(
     """Like `_exact_mean`, with fewer bytes. Returns None unless all workers decode the same bits."""
     program, count = setup.program, len(setup.workers)
     weights = np.ones(count, np.float32) if weights is None else weights / weights.mean()
-    mapped = program.placement.map(_estimate, in_axes=(0, None))
+    mapped = program.placement.map(program.step.portable(_estimate), in_axes=(0, None))
     estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
     mean, _ = _common_on_host(setup, (estimates, ()), setup.workers)
     return mean and (mean, float(program.local.gather(program.to_local(distances))[0]))

@@ -3,7 +3,7 @@
 Measured times play no part, so a resumed run chooses the same.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from typing import NamedTuple
 
 from jaxtyping import PyTree
@@ -54,8 +54,7 @@ def choose(
     """Returns the fastest plan, and then those to fall back on if it does not fit in memory."""
     wanted, placement = config.training.steps_per_launch, program.cohorts.placement
     updates = [*program.step.kinds_of_update(rounds, is_group)]
-    # XLA may order the collectives of a program differently, if it compiles the gradient differently.
-    can_fuse = program.is_uniform
+    can_fuse = program.can_fuse
     # Only the host can skip a step on behalf of all workers of a device.
     can_loop = can_fuse and not config.communication.balance
     has_several_replicas = placement.workers_per_device > 1 and not program.step.holds_one_model
@@ -109,13 +108,18 @@ class Compiler:
         self._setup, self._program, self._num_runs = setup, setup.program, num_runs
         self._budget, self._on_compile, self._is_first = budget, on_compile, True
 
-    def candidates(self, batch: PyTree, rounds: gj.Round) -> list[LaunchPlan]:
-        """Returns the plans to try for such batches and rounds, without those known not to fit."""
+    def candidates(self, batch: PyTree, rounds: gj.Round) -> Iterator[LaunchPlan]:
+        """Yields the plans to try for such batches and rounds, without those known not to fit."""
         program, is_group = self._program, self._num_runs > 1
-        plans = choose(self._setup.config, program, program.workload(batch), rounds, is_group)
-        return [
-            one for one in plans if (one, signature(batch), self._num_runs) not in program.too_large
-        ]
+        while True:
+            for launch in choose(
+                self._setup.config, program, program.workload(batch), rounds, is_group
+            ):
+                if (launch, signature(batch), self._num_runs) not in program.too_large:
+                    yield launch
+            # Several processes choose again until `Program.matches_peers` accepts or refuses a plan.
+            if not program.stepping.has_several_processes:
+                return
 
     def compile(
         self,
@@ -124,7 +128,9 @@ class Compiler:
         arguments: Arguments,
         exchange: capacity.Exchange | None,
     ) -> Compiled | None:
-        """Returns the steps of a plan, or None if they do not fit in memory and it has a fallback.
+        """Returns the steps of a plan, or None if another plan must be tried.
+
+        That is so if they do not fit in memory, or differ from those of another process.
 
         Args:
           launch: one of the `candidates`.
@@ -141,6 +147,8 @@ class Compiler:
             if is_new := (steps := program.steps.get(key)) is None:
                 self._on_compile()
                 steps = self._build(launch, batch, arguments)
+                if not self._matches_peers(steps):
+                    return None
             if is_new or (self._is_first and self._budget.evaluates):
                 self._budget.reserve(steps, state, exchange, needs_headroom=launch.has_fallback)
                 memory.trim()
@@ -155,6 +163,15 @@ class Compiler:
             _warn_if_ignored(self._setup.config.training, launch)
         program.steps[key], self._is_first = steps, False
         return steps
+
+    def _matches_peers(self, steps: Compiled) -> bool:
+        program = self._program
+        names = steps.programs.keys() & {"step", "steps", "exchange"}  # the others send nothing
+        if not (names and program.stepping.has_several_processes):
+            return True
+        is_fused = isinstance(steps, compiled.Fused)
+        platform = program.stepping.devices[0].platform
+        return program.matches_peers(self._setup.group, steps.programs[names.pop()], platform, is_fused)
 
     def _build(self, launch: LaunchPlan, batch: PyTree, arguments: Arguments) -> Compiled:
         config, program = self._setup.config, self._program

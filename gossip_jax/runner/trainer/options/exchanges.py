@@ -162,10 +162,15 @@ class Exchanges:
         place = self._place
         moved = layout.move(params, self._program.placement, place, copies=True)
         own = place.scatter((moved, self._state))
-        mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         platform = place.devices[0].platform
         options = xla.compiler_options(platform) | xla.least_memory(platform)
-        return mapped.lower(*own, *shared).compile(compiler_options=options)
+        program, group = self._program, self._setup.group
+        while True:
+            exchange = program.step.portable(program.step.exchange)
+            mapped = place.map(exchange, (0, 0, *[None] * len(shared)), (0, 1))
+            compiled = mapped.lower(*own, *shared).compile(compiler_options=options)
+            if group.size == 1 or program.matches_peers(group, compiled, platform):
+                return compiled
 
 
 class Exchanging(Wrapper):

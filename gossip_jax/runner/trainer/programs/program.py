@@ -1,8 +1,8 @@
 """The compiled functions of a run. Runs that differ only in traced settings or seed share them."""
 
+import dataclasses
 import functools
 import weakref
-import zlib
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -22,7 +22,12 @@ from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import control
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.devices import capacity, layout
-from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.devices.process_group import (
+    SINGLE_PROCESS,
+    DisagreementError,
+    ProcessGroup,
+)
+from gossip_jax.runner.trainer.programs import collectives
 from gossip_jax.runner.trainer.programs.participation import Cohorts
 from gossip_jax.runner.trainer.programs.scoring import Model, Scorer
 from gossip_jax.runner.trainer.steps import workload
@@ -41,6 +46,7 @@ from gossip_jax.runner.trainer.update.accumulation import OnceAStep
 from gossip_jax.runner.trainer.update.optimizer import GRADIENTS_ONLY, Usage, as_arguments, placeholders
 from gossip_jax.runner.trainer.update.step import FROZEN, Step
 from gossip_jax.runner.util import retracing, xla
+from gossip_jax.runner.util.messages import log
 
 _SMALL_MODEL = 2**18  # bytes, which even unoptimised code initialises in milliseconds
 
@@ -85,7 +91,6 @@ class Programs:
                 traces=traces_of(config, self._dataset, self.digests),
                 placement=placement,
                 frozen=self._frozen[where],
-                is_uniform=_is_uniform(config, placement, self._group),
                 usage=usage,
                 values=values,
                 shared=shared,
@@ -121,7 +126,6 @@ class Program:
         placement: gj.Placement,
         frozen: Any = None,
         *,
-        is_uniform: bool = True,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
         shared: tuple[int, ...] = (),
@@ -138,7 +142,6 @@ class Program:
           placement: where the workers run.
           frozen: the task's frozen parameters, on every device. They are always passed as an argument:
             as constants, they would be copied into each compiled program.
-          is_uniform: whether all processes compile the same gradient.
           usage: what the task's optimizer needs beside gradients.
           values: the names of the further values that the loss returns.
           shared: the leaves of the model state that are averaged with the gradients.
@@ -146,7 +149,8 @@ class Program:
           holds_one_model: whether the workers of a device share their parameters. See `one_model`.
           is_reusable: whether later runs of this process may use what is compiled here.
         """
-        self._config, self.is_uniform = compiled, is_uniform
+        self._config = compiled
+        self.can_fuse = True  # until the processes find that they compile the gradient differently
         self.placement, self.frozen = placement, frozen
         self.local = layout.placement_of_process(placement)
         # This placement has a worker for each row of the parameters and of the optimizer's state.
@@ -221,7 +225,45 @@ class Program:
         """Returns a cache key for all that is compiled into the steps on batches like this one."""
         sizes = number_of(batch), number_of(batch) // self._config.training.accumulate
         counts = (self.trace("count", batch_shapes(batch, size)).code for size in sizes)
-        return self._code, self.gradient(batch).code, *counts
+        return self._code, self.step.orders_products, self.gradient(batch).code, *counts
+
+    def matches_peers(
+        self, group: ProcessGroup, compiled: jax.stages.Compiled, platform: str, is_fused: bool = False
+    ) -> bool:
+        """Returns whether a new program can communicate with those of the other processes.
+
+        If not, later programs leave out more of what may differ: first the gradient, and then the
+        kernels of matrix products. The caller must compile again. All processes must call it.
+
+        Args:
+          group: the processes.
+          compiled: the program with the collectives.
+          platform: that of its devices.
+          is_fused: whether it also holds the gradient.
+
+        Raises:
+          DisagreementError: the programs differ even so.
+        """
+        own = collectives.digest(compiled, platform)
+        digests, are_fused = zip(*group.barrier("the compiled programs", [own, is_fused]), strict=True)
+        if len(set(digests)) == 1:
+            return True
+        if self.can_fuse and any(are_fused):
+            self.can_fuse = False
+        elif not self.step.orders_products:
+            self.step = dataclasses.replace(self.step, orders_products=True)
+            log.info(
+                "the processes compile unlike programs: trying slower matrix products in a fixed order"
+            )
+        else:
+            other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])
+            differing = "loss, optimizer" if any(are_fused) else "optimizer"
+            raise DisagreementError(
+                f"processes {group.processes[0]} and {group.processes[other]} compile different "
+                f"programs for their exchange, and would wait for each other for ever: give all the "
+                f"same {differing}, shapes of examples and XLA_FLAGS"
+            )
+        return False
 
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers, given the run's key."""
@@ -358,16 +400,6 @@ def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) 
     """Returns the functions of a run's task. A task with frozen parameters does not read `dataset`."""
     options = config.select(config.task.options)
     return config.task.make(dataset, **options, **({} if frozen is None else {"frozen": frozen}))
-
-
-def _is_uniform(config: Resolved, placement: gj.Placement, group: ProcessGroup) -> bool:
-    """Returns whether all processes compile the same gradient, which their devices may change."""
-    if group.size == 1:
-        return True
-    limit = None if jax.default_backend() == "cpu" else capacity.memory_of(placement)[1]
-    choices = repr((config.training.accumulate, config.data.task_args, limit))
-    every = group.barrier("the kind of step", zlib.crc32(choices.encode()))
-    return len({*every}) == len({*group.device_kinds.values()}) == 1
 
 
 def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
