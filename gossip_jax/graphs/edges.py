@@ -193,13 +193,23 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
     """
     at: list[dict[int, int]] = [{} for _ in range(num_workers)]  # by worker: colour -> neighbour
     degree = np.bincount(np.array(edges, np.int64).ravel(), minlength=num_workers)
-    palette = range(int(degree.max(initial=0)) + 1)
+    max_degree = int(degree.max(initial=0))
+    taken = [0] * num_workers  # by worker: a bit for each colour in `at`
 
-    def free(worker: int) -> int:
-        return next(colour for colour in palette if colour not in at[worker])
+    def free(*workers: int) -> int:
+        """Returns the lowest colour that none of the workers has."""
+        bits = functools.reduce(operator.or_, (taken[worker] for worker in workers))
+        return (~bits & (bits + 1)).bit_length() - 1
 
     def paint(one: int, other: int, colour: int) -> None:
         at[one][colour], at[other][colour] = other, one
+        taken[one] |= 1 << colour
+        taken[other] |= 1 << colour
+
+    def erase(one: int, other: int, colour: int) -> None:
+        for worker in (one, other):
+            del at[worker][colour]
+            taken[worker] &= ~(1 << colour)
 
     def flip_path(start: int, first: int, second: int) -> None:
         """Swaps two colours along the alternating path from a worker at which `first` is free."""
@@ -208,13 +218,13 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
             path.append((worker, at[worker][colour], colour))
             worker, colour = at[worker][colour], first + second - colour
         for one, other, colour in path:
-            del at[one][colour], at[other][colour]
+            erase(one, other, colour)
         for one, other, colour in path:
             paint(one, other, first + second - colour)
 
     for one, other in edges:
-        both_free = next((c for c in palette[:-1] if c not in at[one] and c not in at[other]), None)
-        if both_free is not None:
+        both_free = free(one, other)
+        if both_free < max_degree:
             paint(one, other, both_free)
             continue
         fan = [other]
@@ -241,10 +251,11 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
         )
         for i in range(end):  # rotates the fan
             colour = colour_of[fan[i + 1]]
-            del at[one][colour], at[fan[i + 1]][colour]
+            erase(one, fan[i + 1], colour)
             paint(one, fan[i], colour)
         paint(one, fan[end], last)
-    return [next(c for c, worker in at[one].items() if worker == other) for one, other in edges]
+    colours = [{neighbour: colour for colour, neighbour in own.items()} for own in at]
+    return [colours[one][other] for one, other in edges]
 
 
 def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, int]]:
