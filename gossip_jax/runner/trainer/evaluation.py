@@ -19,7 +19,6 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.sources import ReadingStopped
 from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.devices import layout
-from gossip_jax.runner.trainer.programs.scoring import Model
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result, Speed
 from gossip_jax.runner.trainer.progress.state import (
     Epoch,
@@ -162,7 +161,7 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
     elif scored is None or scored.of_mean is None or setup.test is not setup.validation:
         scored = _score(setup, progress.state, mean, setup.test)
     assert scored.of_mean is not None
-    found = named(setup, scored.by_metric, scored.of_mean, setup.test)
+    found = _named(setup, scored.by_metric, scored.of_mean, setup.test)
     steps = setup.steps_after(progress.epoch)
     bytes_sent = float(progress.traffic.bytes_sent.mean())
     averaged = setup.program.step.num_gradients(steps)
@@ -184,7 +183,7 @@ def result(setup: Setup, progress: Progress, known: Evaluated | None = None) -> 
     )
 
 
-def named(
+def _named(
     setup: Setup, of_workers: Mapping[str, np.ndarray], of_mean: Mapping[str, float], examples: Any
 ) -> dict[str, Any]:
     """Returns the scores on a set of examples by their names in `Result.scores`."""
@@ -210,12 +209,8 @@ def sample(setup: Setup, progress: Progress) -> bytes | None:
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
     stacked = setup.program.to_local(setup.program.init_model(*init_arguments(setup)))
-    return of_model(setup, mean_replica.row_of(setup, stacked, 0), examples)
-
-
-def of_model(setup: Setup, model: Model, examples: Any) -> dict[str, float]:
-    """Returns the scores of one replica. All processes must call it."""
-    found = _score(setup, None, MeanReplica(*model, distance=0.0), examples).of_mean
+    params, model_state = mean_replica.row_of(setup, stacked, 0)
+    found = _score(setup, None, MeanReplica(params, model_state, distance=0.0), examples).of_mean
     assert found is not None
     return found
 
