@@ -48,7 +48,10 @@ PROTOCOLS = {
 }
 EVENTS_OF_A_DRAWN_RUN = 5
 # The other factors of the test of pairs are drawn. These are fixed by the machines and the endless run.
-FIXED = ("event", "schedule", "length", "devices", "dispatch", "checkpoints", "export")
+FIXED = (
+    *("start", "company", "event", "schedule", "length", "reading"),
+    *("devices", "dispatch", "checkpoints", "export"),
+)
 PATIENCE = 600  # seconds
 PEER_TIMEOUT = 20  # seconds
 

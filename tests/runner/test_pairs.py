@@ -16,6 +16,7 @@ from gossip_jax._base import axis, keys
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import Resolved, resolve, to_stored
 from gossip_jax.runner.config.config import FIELDS
+from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
@@ -42,6 +43,10 @@ from tests.support.numpy_trainer import (
 from tests.support.pairs import EPOCH, EPOCHS
 
 RUN = Path("run")
+OF_THE_EARLIER_RUN = (  # the settings that give a branch its data, and a state that fits
+    *("epochs", "steps", "eval_every", "shards"),
+    *("optimizer", "optimizer_args", "momentum", "wire_bits"),
+)
 
 
 def examples(ids, poisoned):
@@ -57,7 +62,19 @@ class Stream:
 
     def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
         ids = np.arange(len(TARGETS)).reshape(num_workers, -1, batch_size)
-        return examples(ids[worker, first_step - 1 :][:num_steps], self.poisoned)
+        steps = np.arange(first_step, first_step + num_steps)
+        return examples(ids[worker].take(steps - 1, axis=0, mode="wrap"), self.poisoned)
+
+
+class Source:
+    def __init__(self, columns):
+        self.columns = columns
+
+    def __len__(self):
+        return len(self.columns["id"])
+
+    def __getitem__(self, index):
+        return {name: column[index] for name, column in self.columns.items()}
 
 
 def distance(params, batch):
@@ -73,14 +90,14 @@ def init(is_coded, key):
 
 
 def loss(on_nan, params, batch, state):
-    """The state counts how often each example has been seen, and how many in all."""
+    """The state counts how often each example has been seen, and once a step how many in all."""
     is_nan = batch["is_bad"].any() & is_poisoned(state["count"], on_nan)
     value = distance(params, batch) + jnp.where(is_nan, jnp.nan, 0.0) * params["exact"][FRAGILE]
     if "coded" in params:
         gradient = jax.lax.stop_gradient(params["exact"][:TRAINED] - batch["target"].mean(axis=0))
         value += (params["coded"] @ gradient).sum() / COPIES**0.5
     seen = state["seen"] + jax.nn.one_hot(batch["id"], len(TARGETS)).sum(axis=0)
-    return value, {"seen": seen, "count": state["count"] + len(batch["id"])}
+    return value, {"seen": seen, "count": state["count"] + BATCH}
 
 
 def exact_arrays(model):
@@ -92,6 +109,9 @@ def configured(settings, poisoned=()):
         Stream(poisoned) if "STREAM" in settings else examples(np.arange(W * BATCH * EPOCH), poisoned)
     )
     held_out = examples(np.arange(2), ()) | {"target": np.array([HELD_OUT] * 2, np.float32)}
+    if "SOURCE" in settings:
+        train = Source(train)
+        held_out = Source(held_out)
     task = Task(
         data=Dataset(train, held_out, validation=held_out),
         init=functools.partial(init, "wire_bits" in settings),
@@ -104,21 +124,34 @@ def configured(settings, poisoned=()):
     return Config(**pairs.COMMON | given, task=task.name, task_object=task, cache=False, out=RUN)
 
 
+def with_length(config, epochs):
+    return config.replace(steps=epochs * EPOCH) if config["steps"] else config.replace(epochs=epochs)
+
+
 class Life:
     """A run that meets its signals and its NaN, and is resumed as its messages say."""
 
     def __init__(self, settings, monkeypatch):
         config = resolve(configured(settings))
-        self.data = Batches(config, config.load())
-        of_first = [self.examples_of(0, 1 + epoch * EPOCH) for epoch in range(EPOCHS)]
+        # A branch reads on where its earlier run, of one epoch, has ended.
+        longer = resolve(with_length(configured(settings), EPOCHS + 1).replace(init_from=None))
+        self.data = Batches(longer, longer.load())
+        skipped = EPOCH if "init_from" in settings else 0
+
+        def examples_of(worker, first_step):
+            return self.examples_of(worker, skipped + first_step)
+
+        of_first = [examples_of(0, 1 + epoch * EPOCH) for epoch in range(EPOCHS)]
         self.config = configured(settings, of_first if "on_nan" in settings else ())
         self.task, self.policy = self.config["task_object"], settings.get("on_nan", "stop")
         if self.policy == "stop":
             self.policy = "isolate" if config.spec.tolerates_dropout else "continue"
         sizes = SIZES if "STREAM" in settings or config["shards"] == "by_group" else np.ones(W)
         trainer = Trainer(
-            Resolved(**config.groups, on_nan=self.policy), self.examples_of, "on_nan" in settings, sizes
+            Resolved(**config.groups, on_nan=self.policy), examples_of, "on_nan" in settings, sizes
         )
+        if "init_from" in settings:
+            trainer.branch_from(self.train_earlier_run(settings, sizes))
         self.outcomes = {epoch: trainer.epoch() for epoch in range(1, EPOCHS + 1)}
         is_lost = np.isnan(self.outcomes[EPOCHS][1].params[:, :FRAGILE]).any()
         assert is_lost == pairs.ends_in_nan(settings)
@@ -157,8 +190,41 @@ class Life:
         if self.data.is_streamed or self.data.settings.steps or self.data.shards.dtype == object:
             return self.data.read(worker, first_step + np.arange(EPOCH))["id"].ravel()
         key = keys.derive(keys.run_key(pairs.COMMON["seed"]), keys.Purpose.SHUFFLE, first_step, worker)
-        shard = self.data.train["id"][self.data.shards[worker]]
+        shard = self.data.shards[worker]  # an example's index is its ID
         return shard[np.asarray(jax.random.permutation(key, EPOCH * BATCH))]
+
+    def train_earlier_run(self, settings, sizes):
+        """Trains the run that a branch starts from, whose workers never meet. Returns it in NumPy."""
+        shared = {name: settings[name] for name in OF_THE_EARLIER_RUN if name in settings}
+        config = Config(**pairs.COMMON | shared, task=self.task.name, task_object=self.task, p=0.0)
+        config = with_length(config, 1).replace(backend="vmap", cache=False, out=settings["init_from"])
+        runner.train(config=config, quiet=True)
+        trainer = Trainer(resolve(config), self.examples_of, False, sizes)
+        trainer.epoch()
+        return trainer
+
+    def train_in_a_group(self):
+        """Trains the run in a table, after a row with other numbers, and checks it."""
+        row = self.config.given()
+        for name in ("task", "task_object", "out"):
+            del row[name]
+        names = ["seed", "backend", "cache", "on_nan", "steps_per_launch"]
+        options = {name: row.pop(name) for name in names if name in row}
+        options |= {"seeds": [options.pop("seed")], "runs_at_once": 2, "keep_models": True}
+        other = row | {"learning_rate": 0.03} | ({"p": 0.5} if "p" in row else {})
+        table = {"rows": {"other": other, "checked": row}}
+        results = None
+        while results is None:
+            try:
+                results = runner.table(table, self.task, out="table", quiet=True, **options)
+            except KeyboardInterrupt:
+                self.signals.pop(0)
+        model = results.model("checked", pairs.COMMON["seed"])
+        record = records.read(model / "result.json")
+        assert record.runs_at_once == 2
+        expected = self.expected_until(EPOCHS)
+        self.check_results(record, expected)
+        self.assert_close(exact_arrays(TrainedModel(model)), expected[EPOCHS].model)
 
     def train(self, epochs=EPOCHS, stop_after=None):
         """Starts or resumes the run, and checks it once it has ended."""
@@ -179,13 +245,21 @@ class Life:
             except Diverged:
                 assert "on_nan" not in given
                 given["on_nan"], self.divergences = self.policy, self.divergences + 1
-        self.check(finished.record, stop_after or epochs)
+        expected = self.expected_until(stop_after or epochs)
+        self.check_results(finished.record, expected)
+        self.check_folder(finished.record, expected)
 
-    def check(self, record, last):
-        expected = {one: self.outcomes[one][one in (*self.ends, last)] for one in range(1, last + 1)}
-        assert json.loads((RUN / "config.json").read_text())["shares"] == [*self.config["shares"]]
-        final, saved = expected[last], RunDirectory(RUN).checkpoints.epochs()
+    def expected_until(self, last):
+        """Returns the outcome of each epoch, of a run that ends with the last."""
+        ends = self.ends | {last}
+        return {epoch: self.outcomes[epoch][epoch in ends] for epoch in range(1, last + 1)}
+
+    def check_results(self, record, expected):
+        last = max(expected)
+        final = expected[last]
         exact, state = self.state.params["exact"], self.state.model_state
+        if self.config["protocol"] == "all_reduce":  # the workers of a device share one model
+            exact = exact.repeat(W // len(exact), axis=0)
         self.assert_close(exact, final.params)
         np.testing.assert_allclose(exact[:, TRAINED:], final.params[:, TRAINED:], rtol=1e-5)
         np.testing.assert_allclose(state["seen"], final.seen, 0, 2e-5 if self.is_shared else 0)
@@ -198,8 +272,19 @@ class Life:
         assert [(one.epoch, one.exchanges) for one in record.metrics] == [
             (one, expected[one].exchanges) for one in validated
         ]
-        for one in (*record.metrics, RunDirectory(RUN).last_metrics()[-1]):
-            self.assert_close(one.scores["validation_loss_aggregate"], expected[one.epoch].score)
+        for metrics in record.metrics:
+            self.check_validation(metrics, expected)
+
+    def check_validation(self, metrics, expected):
+        self.assert_close(metrics.scores["validation_loss_aggregate"], expected[metrics.epoch].score)
+
+    def check_folder(self, record, expected):
+        last = max(expected)
+        final = expected[last]
+        saved = RunDirectory(RUN).checkpoints.epochs()
+        validated = [metrics.epoch for metrics in record.metrics]
+        assert json.loads((RUN / "config.json").read_text())["shares"] == list(self.config["shares"])
+        self.check_validation(RunDirectory(RUN).last_metrics()[-1], expected)
         if self.config["checkpoint_every"] == 0 and last not in saved:
             return
         self.ends.add(last)
@@ -252,30 +337,12 @@ def in_an_empty_folder(monkeypatch, tmp_path):
 )
 @pytest.mark.filterwarnings("ignore::UserWarning")  # advice on unusual settings
 def test_a_run_equals_numpy_through_its_whole_life(case, monkeypatch):
-    check_life(pairs.settings_of(case), monkeypatch)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "levels",
-    [
-        "uniform isolate two_resumes cosine warmup epochs vmap",
-        "pairing period3 overlap2 restart milestones two_resumes steps pmap",
-        "pairing period3 overlap6 shares isolate extension bfloat16 stream vmap",
-        "uniform examples by_group bits heavy epochs vmap",
-        "uniform drop adam signal epochs fsdp",
-    ],
-)
-@pytest.mark.filterwarnings("ignore::UserWarning")
-def test_corrected_gossip_equals_numpy_through_its_whole_life(levels, monkeypatch):
-    case = {
-        factor: one for factor, own in pairs.FACTORS.items() for one in own if one in levels.split()
-    }
-    check_life(pairs.settings_of(case) | {"protocol": "corrected_gossip", "gain": 0.07}, monkeypatch)
-
-
-def check_life(settings, monkeypatch):
+    settings = pairs.settings_of(case)
     life = Life(settings, monkeypatch)
+    if "GROUP" in settings:
+        life.train_in_a_group()
+        assert not life.signals
+        return
     if "STOPPED_AFTER" in settings:
         life.train(stop_after=settings["STOPPED_AFTER"])
     if "EXTENDED_AFTER" in settings:
@@ -311,7 +378,7 @@ def test_a_pair_that_does_not_fit_is_refused_before_training_by_both_names(pair)
 
 def test_the_cases_hold_every_pair():
     covered = {pair for case in pairs.covering() for pair in pairs.checked_by(case)}
-    assert covered == {*pairs.PAIRS} - {*pairs.REFUSED}
+    assert covered == pairs.POSSIBLE
 
 
 def test_every_setting_is_in_a_factor_or_exempt_with_a_reason():

@@ -4,10 +4,13 @@ It never pauses. From the package it takes only what is random: rounds, absences
 """
 
 import copy
+import dataclasses
 import functools
+import re
 from typing import NamedTuple
 
 import numpy as np
+import optax
 
 import gossip_jax as gj
 from gossip_jax._base import keys
@@ -36,6 +39,15 @@ def is_poisoned(count, on_nan):
     return count == NAN_AFTER if on_nan == "restart" else count >= NAN_AFTER
 
 
+def schedule_of(config):
+    """Returns the communication schedule. A p such as "0.9,0.4@9" becomes one of optax."""
+    if not isinstance(config["p"], str):
+        return config.draw
+    first, later, step = re.split("[,@]", config["p"])
+    phases = [optax.constant_schedule(float(first)), optax.constant_schedule(float(later))]
+    return dataclasses.replace(config.draw, p=optax.join_schedules(phases, [int(step)]))
+
+
 class Outcome(NamedTuple):
     params: np.ndarray  # [W, 9]
     copied: np.ndarray  # [W, 4]: what each copy would be if nothing were quantised
@@ -51,9 +63,8 @@ class Trainer:
         """`examples_of(worker, first_step)` gives the IDs of an epoch's examples, in their order."""
         self.config, self.examples_of, self.has_nan = config, functools.cache(examples_of), has_nan
         self.protocol, self.key = config["protocol"], keys.run_key(config["seed"])
-        self.contacts = np.asarray(
-            gj.in_contact(training.draw_rounds(config.draw, self.key, 1, EPOCH * EPOCHS))
-        )
+        rounds = training.draw_rounds(schedule_of(config), self.key, 1, EPOCH * EPOCHS)
+        self.contacts = np.asarray(gj.in_contact(rounds))
         self.dropped = np.asarray(draw_absences(self.key, 1, EPOCH * EPOCHS, W, config["drop_rate"]))
         self.sampled, self.sizes = sampled(config, range(W), 1 + np.arange(EPOCH * EPOCHS)), sizes
         self.outer = np.append(START, np.zeros(TRAINED))  # the copies come last, one of each
@@ -66,6 +77,15 @@ class Trainer:
         self.is_scheduled, self.due = False, None
         self.drift, self.drift_weight, self.pull_weight = np.zeros_like(self.x), np.ones(W), np.ones(W)
         self.gain = 0.0
+
+    def branch_from(self, earlier):
+        """Takes the replicas, and the states of model and optimizer, of a run of another protocol."""
+        for name in ("x", "m", "v", "seen"):
+            values = getattr(earlier, name)
+            getattr(self, name)[:] = values.mean(axis=0) if self.protocol == "all_reduce" else values
+        self.taken = earlier.taken
+        self.count = earlier.count.copy()
+        self.outer = earlier.x.mean(axis=0)
 
     @property
     def weights(self):

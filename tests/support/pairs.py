@@ -14,12 +14,19 @@ _MODULE = "tests.support.own_methods"
 OWN = f"{_MODULE}:mixing"
 _CANDIDATES = 8  # for each case; the best covers more pairs, so fewer runs are needed
 _PERIODIC = ("local_sgd", "diloco", "sparse_loco")
+_ELASTIC = ("elastic_gossip", "corrected_gossip")
+_COSTLY = ("branch", "group")  # these train a second run, so a case has them only for a new pair
+_NOT_IN_A_GROUP = {  # a table has no such setting or event, or it trains the run alone
+    *("checkpoint_every", "checkpoint_seconds", "export", "validate_every", "devices_per_worker"),
+    *("EXTENDED_AFTER", "STOPPED_AFTER"),
+}
 
 FACTORS = {
     "protocol": {
         "uniform": _GOSSIP | {"p": 0.4},
         "pairing": _GOSSIP | {"peers": "pairing", "p": 0.6},
         "complete": _GOSSIP | {"peers": "graph", "graph": "complete", "routes": "every", "alpha": 0.4},
+        "corrected": {"protocol": "corrected_gossip", "gain": 0.07, "p": 0.6},
         "dpsgd": {"protocol": "dpsgd", "order": "awc"},
         "own": {"protocol": OWN, "protocol_args": ("part=1",), "graph": f"{_MODULE}:circle"},
         "all_reduce": {"protocol": "all_reduce"},
@@ -33,6 +40,9 @@ FACTORS = {
             "fraction": 0.25,
         },
     },
+    "p": {"": {}, "falling_p": {"p": "0.9,0.4@9"}},
+    "start": {"": {}, "branch": {"init_from": "earlier"}},
+    "company": {"": {}, "group": {"GROUP": True}},
     "event": {
         "": {},
         "signal": {"SIGNALS": (12,)},
@@ -64,6 +74,7 @@ FACTORS = {
     "clip": {"": {}, "clip": {"clip": 2.0}},
     "accumulate": {"": {}, "accumulate": {"accumulate": 2}},
     "length": {"epochs": {"epochs": EPOCHS}, "steps": _STEPS, "stream": _STEPS | {"STREAM": True}},
+    "reading": {"": {}, "source": {"SOURCE": True}},
     "shards": {"": {}, "by_label": {"shards": "by_label"}, "by_group": {"shards": "by_group"}},
     "validation": {"": {}, "rarely": {"validate_every": 2}},
     "statistics": {
@@ -119,7 +130,6 @@ EXEMPT = {
     "is tested with pauses and options in tests/runner/trainer/test_control.py": (
         "controller target_distance byte_budget control_every"
     ),
-    "has the cases of corrected gossip in tests/runner/test_pairs.py": "gain",
     "sets the steps or the rate; see tests/runner/test_schedules_and_length.py": (
         "total_examples decay_for final_rate"
     ),
@@ -127,9 +137,10 @@ EXEMPT = {
     "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
     "changes no model": "log profile cache download accept_changes layer_metrics",
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task strict_task",
+    "is set only by stored runs; see tests/runner/test_sources.py": "holds_out_tenth",
     "is derived from the length; see tests/runner/config/test_outer.py": "derived_defaults",
-    "starts another run; see tests/runner/test_init_from.py": (
-        "init_from init_folders origin keep_every keep_steps"
+    "finds or keeps the start of a branch; see tests/runner/test_results_folder.py": (
+        "init_folders origin keep_every keep_steps"
     ),
     "is only for the runs of earlier releases; see tests/compat": "shuffle_intervals",
     "is given in every run's life": "out resume if_exists",
@@ -147,20 +158,32 @@ _CHOSEN = (
     "diloco overlap2 period3 extension every3 pmap",
     "local_sgd half examples by_group period5 two_resumes export vmap",
     "continue clip",
+    "corrected period3 overlap2 restart milestones two_resumes steps pmap",
+    "corrected period3 overlap6 shares isolate extension bfloat16 stream vmap",
 )
 
 
 def settings_of(case):
-    """Merges the settings of a case, which maps factors to levels."""
-    factors = FACTORS | ACROSS_MACHINES
-    return {name: value for one in case for name, value in factors[one][case[one]].items()}
+    """Merges the settings of a case, which maps factors to levels. A later factor wins."""
+    settings = {}
+    for factor, levels in (FACTORS | ACROSS_MACHINES).items():
+        if factor in case:
+            settings |= levels[case[factor]]
+    return settings
+
+
+def _apart(settings):
+    """Returns the settings that move a run's exchanges out of its steps."""
+    names = [name for name in ("participation", "overlap", "shares", "balance") if name in settings]
+    if settings.get("worker_weights") == "examples":
+        names.append("worker_weights")
+    return names
 
 
 def conflict(settings):
     """Returns two settings that must be refused together, or None."""
     protocol, given = settings.get("protocol", "elastic_gossip"), settings.keys()
-    apart = [name for name in ("participation", "overlap", "shares", "balance") if name in given]
-    apart += ["worker_weights"] * (settings.get("worker_weights") == "examples")
+    apart = _apart(settings)
     absent = [name for name in ("drop_rate", "pace") if name in given]
     pairs = [
         *itertools.product(apart, [*absent, "delayed"]),
@@ -180,10 +203,10 @@ def conflict(settings):
         pairs += [("protocol", "delayed"), ("protocol", "wire_dtype")]
     if protocol in ("dpsgd", "all_reduce", OWN):
         pairs += [("protocol", name) for name in apart]
-    if protocol not in ("elastic_gossip", "dpsgd"):
+    if protocol not in (*_ELASTIC, "dpsgd"):
         pairs += [("protocol", name) for name in absent]
         pairs += [("protocol", "on_nan")] * (settings.get("on_nan") in ("isolate", "restart"))
-    if protocol != "elastic_gossip":
+    if protocol not in _ELASTIC:
         pairs.append(("protocol", "wire_bits"))
     if settings.get("schedule") == "cosine":
         pairs.append(("schedule", "EXTENDED_AFTER"))
@@ -195,9 +218,28 @@ def conflict(settings):
     return next((pair for pair in pairs if {*pair} <= given), None)
 
 
+def cannot_meet(settings):
+    """Whether one of the settings would have no effect beside another, although neither is refused."""
+    if isinstance(settings.get("p"), str):
+        has_p = settings.get("protocol", "elastic_gossip") in _ELASTIC and "routes" not in settings
+        if not has_p or {"participation", "share_statistics"} & settings.keys():
+            return True
+    if "GROUP" in settings:
+        trains_alone = _apart(settings) or settings.get("on_nan", "continue") != "continue"
+        if trains_alone or _NOT_IN_A_GROUP & settings.keys():
+            return True
+    if settings.get("protocol") == "corrected_gossip" and "delayed" in settings:
+        return True
+    return "SOURCE" in settings and "STREAM" in settings
+
+
+def _is_possible(settings):
+    return not (conflict(settings) or cannot_meet(settings))
+
+
 def ends_in_nan(settings):
     """Whether the NaN of one parameter reaches all, through the norm of a gradient that is applied."""
-    can_isolate = settings.get("protocol", "dpsgd") in ("elastic_gossip", "dpsgd")
+    can_isolate = settings.get("protocol", "dpsgd") in (*_ELASTIC, "dpsgd")
     can_isolate &= not {"participation", "share_statistics"} & settings.keys()
     continues = settings.get("on_nan") == "continue" or ("on_nan" in settings and not can_isolate)
     return continues and "clip" in settings
@@ -210,6 +252,7 @@ def pairs_in(levels):
 
 PAIRS = pairs_in((factor, level) for factor, levels in FACTORS.items() for level in levels)
 REFUSED = [pair for pair in PAIRS if conflict(settings_of(dict(pair)))]
+POSSIBLE = {pair for pair in PAIRS if _is_possible(settings_of(dict(pair)))}
 
 
 def checked_by(case):
@@ -225,18 +268,21 @@ def completed(case, factors, rng, uncovered=frozenset()):
     def merit(level):
         settings = settings_of(case | dict([level]))
         new = sum(tuple(sorted((level, other))) in uncovered for other in case.items())
-        return not conflict(settings), not ends_in_nan(settings), new + rng.random()
+        luck = rng.random() - (level[1] in _COSTLY)
+        return _is_possible(settings), not ends_in_nan(settings), new + luck
 
     for factor in [factor for factor in factors if factor not in case]:
         case.update([max(((factor, one) for one in factors[factor]), key=merit)])
-    assert not conflict(settings_of(case))
+    assert _is_possible(settings_of(case))
     return {factor: case[factor] for factor in factors}
 
 
 @functools.cache
 def covering():
-    """Returns cases without a conflict, which together hold every pair that is not refused."""
-    rng, uncovered, cases = random.Random(13), {*PAIRS} - {*REFUSED}, []
+    """Returns cases without a conflict, which together hold every pair that is possible."""
+    rng = random.Random(13)
+    uncovered = set(POSSIBLE)
+    cases = []
     factor_of = {level: factor for factor, levels in FACTORS.items() for level in levels}
     plain = {factor: next(iter(levels)) for factor, levels in FACTORS.items()}
     chosen = [plain | {factor_of[level]: level for level in one.split()} for one in _CHOSEN]
