@@ -40,7 +40,7 @@ def look_up(table: np.ndarray, *indices: ArrayLike) -> Array:
     """Indexes a constant table. Constant indices are applied by NumPy, which spares XLA that work."""
     if any(isinstance(index, Array) for index in indices):
         return jnp.asarray(table)[indices]
-    return jnp.asarray(table[indices])
+    return jnp.asarray(table[tuple(np.asarray(index) for index in indices)])
 
 
 def on_route(graph: Graph, route: RouteIndex = EVERY_ROUTE) -> Edges:
@@ -107,6 +107,6 @@ def _is_first(graph: Graph, edges: Edges) -> Bool[Array, "..."]:
     return look_up(first_routes(graph), edges.receiver, edges.source) == edges.route
 
 
-def degrees(ends: Indices, is_counted: Bool[Array, " N"], size: int) -> Int32[Array, " size"]:
+def degrees(ends: Indices, is_counted: Array | np.ndarray, size: int) -> Int32[Array, " size"]:
     """Returns how many of the counted edges have each of `size` receivers, sources or routes."""
     return jnp.zeros(size, jnp.int32).at[ends].add(is_counted.astype(jnp.int32))
