@@ -307,6 +307,10 @@ class ResultsFolder(RuleBasedStateMachine):
     @rule(choice=CHOICE)
     def relabel(self, choice):
         chosen(choice, self.rows).name = next(self.names)
+        # A label in `init_from` is one of a row's settings, so a row that branches may train again.
+        for entry, recipe in list(self.seconds):
+            if entry.earlier_row:
+                del self.seconds[entry, recipe]
         self.is_done = False
 
     @rule(runs_at_once=st.sampled_from([2, 4, "auto", 1]), adds_seed=st.booleans())
