@@ -83,7 +83,7 @@ class WeightedSum:
             return None
         if workers.num_devices == 1 and _product.is_dense(round):
             return self._by_product
-        if round.peer is None and round.graph.has_full_routes:
+        if not round.graph.receives.any() or (round.peer is None and round.graph.has_full_routes):
             return None
         return self._by_contacts
 

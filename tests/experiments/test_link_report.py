@@ -88,7 +88,8 @@ def test_a_time_is_measured_extrapolated_or_unknown(records):
 
 def test_the_figure_has_a_marker_for_each_time_and_open_ones_for_those_extrapolated(records):
     chart = link_report.time_to_accuracy(records)
-    ((_, series),) = chart.panels
+    (panel,) = chart.panels
+    series = panel.series
     points = {(x, y, one.is_hollow) for one in series for x, y in zip(one.x, one.y, strict=True)}
     assert points == {(0, 25, False), (0, 500, False), (0, 500, True), (1, 35, False)}
     assert [one.name for one in series] == ["no communication", "All-reduce SGD", ""]

@@ -26,7 +26,8 @@ def test_disagreement_shrinks_by_the_factor_of_the_spectral_gap(name):
 
 
 def test_the_figure_has_theory_beside_every_graph_that_only_approaches_the_mean():
-    ((_, series),) = mixing.figure(list(GRAPHS.values())).chart.panels
+    (panel,) = mixing.figure(list(GRAPHS.values())).chart.panels
+    series = panel.series
     dashed = [line for line in series if line.dash == "--"]
     assert len(series) - len(dashed) == len(GRAPHS)
     assert len(dashed) == len(GRAPHS) - 1
