@@ -62,6 +62,13 @@ def test_bad_input_is_named(run):
         runner.evaluate(run, other)
 
 
+def test_a_validation_needs_the_training_set_only_to_hold_out_examples(run):
+    given = dataclasses.replace(TASK, data=Dataset(None, X[20:], validation=X[:10]))
+    assert runner.evaluate(run, given, "validation") == run.scores
+    with pytest.raises(ValueError, match="neither a validation set, nor a training set"):
+        runner.evaluate(run, dataclasses.replace(TASK, data=Dataset(None, X[:10])), "validation")
+
+
 def test_a_test_needs_no_optimizer_shards_or_training_set(tmp_path):
     def unusable(*arguments):
         raise AssertionError("only training calls this")

@@ -97,14 +97,15 @@ class Resolved(Config):
         task = (data.task, data.task_args, data.task_dir, data.task_object)
         return (data.dataset, *task, data.data_dir, *self.select(self.task.reads).values())
 
-    def load(self, may_download: bool = True, needs_train: bool = True) -> Dataset:
+    def load(self, may_download: bool = True, scored: str | None = None) -> Dataset:
         """Loads the dataset. Raises ValueError or OSError if that fails.
 
-        Without `needs_train`, the training set of a user's task is neither checked nor read.
+        If only the split `scored` is needed, the training set of a user's task is neither checked nor
+        read, unless that split is held out of it.
         """
         settings = self.select(("data_dir", *self.task.reads))
         if self.data.task is not None:
-            settings["needs_train"] = needs_train
+            settings["scored"] = scored
         if "download" in settings and not may_download:
             settings["download"] = False
         for name in ("data_dir", "text_file"):

@@ -43,7 +43,7 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> str:
-    """Calls the leading row the best only if its paired intervals against all others exclude 0."""
+    """Calls the leading row the best only if its lead shows, and its paired intervals exclude 0."""
     metric = rows[0].table.metric
     of = rows[0].main_score
     first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
@@ -53,7 +53,9 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> st
     close = list[str]()
     for runs in others:
         lead = comparison.paired(first, runs, of)
-        if not (lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0):
+        is_significant = lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0
+        is_visible = comparison.score_text(runs, of) != comparison.score_text(first, of)
+        if not (is_significant and is_visible):
             close.append(names[runs.row.label])
     score = comparison.score_text(first, of) + "%" * metric.is_share
     volume = plotted_volume([first])

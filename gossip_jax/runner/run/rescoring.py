@@ -45,7 +45,7 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
     config = _for_scoring(model, data_dir)
     with jax.enable_x64(model.has_x64):
         log.info(f"reading {config.task.name}")
-        dataset = config.load(needs_train=split == "validation")
+        dataset = config.load(scored=split)
         program = Programs(dataset)(config.of_workers(1), updates_per_epoch=1)
         if model.has_frozen and not has_frozen(model.provenance, program.local_frozen):
             raise ValueError(f"the task has other frozen parameters than the run in {run} had")

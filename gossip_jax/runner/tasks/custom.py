@@ -106,8 +106,10 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
     )
 
 
-def _load_data(source: Source, data_dir: Path | None, needs_train: bool = True, **text: Any) -> Dataset:
-    """Calls the data function and checks its splits. One that is not needed stays as it was given."""
+def _load_data(
+    source: Source, data_dir: Path | None, scored: str | None = None, **text: Any
+) -> Dataset:
+    """Calls the data function and checks its splits. See `Resolved.load` for `scored`."""
     task = source.load()
     data, offered = task.data, {"data_dir": data_dir, **text}
     for name, value in offered.items():
@@ -124,6 +126,13 @@ def _load_data(source: Source, data_dir: Path | None, needs_train: bool = True, 
             f"the data of {source.reference} must be a gossip_jax.runner.Dataset; got "
             f"{type(dataset).__name__}"
         )
+    holds_out = scored == "validation" and dataset.validation is None
+    if holds_out and dataset.train is None:
+        raise ValueError(
+            f"the data of {source.reference} has neither a validation set, nor a training set from "
+            f"which to hold one out"
+        )
+    needs_train = scored is None or holds_out
     splits = {"train": dataset.train} if needs_train and not isinstance(dataset.train, Stream) else {}
     splits["test"] = dataset.test
     if dataset.validation is not None:

@@ -113,6 +113,15 @@ def test_each_size_has_its_verdict(report):
     assert "Among the 2 ranked rows of this size, it is the best" in large
 
 
+def test_a_lead_that_the_table_cannot_show_makes_no_row_the_best(tmp_path):
+    table = study(METHODS, SIZES)
+    for row in table.rows:
+        for seed, gap in enumerate((1.0e-7, 1.1e-7, 1.2e-7)):
+            write_descent(tmp_path, table, row, 0.5 + 0.01 * seed + gap * (row.method == "Ring"), seed)
+    _, small, *_ = build(Results(tmp_path, [table])).pages["REPORT"].parts
+    assert "do not separate it from Ring" in small
+
+
 def test_a_method_with_a_diverged_seed_is_not_bold(tmp_path):
     table = study(METHODS, SIZES)
     ring_small, ring_large, *complete = table.rows
