@@ -5,7 +5,7 @@ processes with the same data divide that work.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -252,7 +252,7 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
 def scores_of(setup: Setup, of_workers: Iterable[np.ndarray], of_mean: np.ndarray | None) -> Scores:
     """Returns the scores of the workers and of their mean, given the `scoring.sums_of` each.
 
-    A worker that lacks a score gets NaN. Workers with equal sums share one call of a task's `finish`.
+    Workers with equal sums share one call of a task's `finish`.
     """
     by_sums = dict[bytes, dict[str, float]]()
     rows = []
@@ -261,9 +261,13 @@ def scores_of(setup: Setup, of_workers: Iterable[np.ndarray], of_mean: np.ndarra
         if key not in by_sums:
             by_sums[key] = finished(setup, sums)
         rows.append(by_sums[key])
-    names = dict.fromkeys(name for row in by_sums.values() for name in row)
-    by_metric = {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
-    return Scores(by_metric, of_mean=None if of_mean is None else finished(setup, of_mean))
+    return Scores(by_name(rows), of_mean=None if of_mean is None else finished(setup, of_mean))
+
+
+def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:
+    """Returns each score of several workers as an array, with NaN for the workers that lack it."""
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: np.array([row.get(name, np.nan) for row in rows]) for name in names}
 
 
 def finished(setup: Setup, sums: np.ndarray) -> dict[str, float]:

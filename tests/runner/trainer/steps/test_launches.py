@@ -16,6 +16,7 @@ from gossip_jax._base import axis, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config import resolve
+from gossip_jax.runner.storage import states
 from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.data import order
 from gossip_jax.runner.trainer.devices import capacity, resident
@@ -223,7 +224,7 @@ def test_an_epoch_fetches_only_scores_and_sends_no_examples(backend, protocol, m
         progress, metrics = next(epochs)
     assert 0 < max(sizes) < 600  # the rounds of 128 steps
     params = jax.device_get(progress.state.params)
-    rows = [*(jax.tree.map(lambda x, i=i: x[i], params) for i in range(4))]
+    rows = [state.params for state in states.to_host(setup, progress.state).values()]
     rows.append(jax.tree.map(lambda x: x.mean(axis=0), params))
     expected = [float(TASK.score(one, setup.validation)["loss"]) for one in rows]
     found = [*metrics.worker_scores["loss"], metrics.scores["validation_loss_aggregate"]]
