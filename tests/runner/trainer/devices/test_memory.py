@@ -149,14 +149,16 @@ def test_a_pause_releases_freed_memory_if_the_activations_of_all_devices_are_lar
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "where", [{}, {"backend": "pmap"}, {"backend": "auto", "devices_per_worker": 2}]
+    ("where", "programs"),
+    [({}, 2), ({"backend": "pmap"}, 1), ({"backend": "auto", "devices_per_worker": 2}, 1)],
 )
-def test_checking_an_evaluation_costs_no_further_compilation(where, caplog):
+def test_checking_an_evaluation_costs_no_further_compilation(where, programs, caplog):
+    """A device with several workers has one program for them, and one for their mean."""
     x = np.ones((7, 1), np.float32)
     task = dataclasses.replace(wide_task(), data=Dataset(np.tile(x, (2, 1)), x, validation=x))
     with jax.log_compiles():
         regression.trained(regression.set_up(task, workers=2, **where))
-    assert len(re.findall(r"Compiling .*float32\[\d,7,1\]", caplog.text)) == 1
+    assert len(re.findall(r"Compiling .*float32\[\d,7,1\]", caplog.text)) == programs
 
 
 def test_a_task_learns_its_share_of_the_memory_before_it_loads(monkeypatch):
