@@ -98,7 +98,7 @@ REFUSED_FOR_SEVERAL_WORKERS = {
     "backtracking": "runs a line search",
     "sophia": "needs further all-reduces, whose bytes cannot be counted",
 }
-COUNT_MORE_SLOWLY = ("MultiSteps", "sam")  # they get the rate of the run's step
+COUNT_MORE_SLOWLY = ("MultiSteps", "sam", "conditionally_mask")  # they get the rate of the run's step
 WITHOUT_SCHEDULE = ("optimistic_adam", "sm3")  # a plain loop injects its value
 
 # Each optimizer runs in both dtypes and with both numbers of workers. One of each kind that the trainer

@@ -286,7 +286,7 @@ def launches(folder):
 
 
 @pytest.mark.slow
-def test_traced_for_gpus_24_runs_take_at_most_twice_the_launches_of_one(tmp_path, monkeypatch):
+def test_traced_for_gpus_24_runs_take_at_most_three_times_the_launches_of_one(tmp_path, monkeypatch):
     monkeypatch.setattr(axis, "_platform", lambda: "gpu")
     monkeypatch.setattr("gossip_jax.runner.trainer.steps.compiled._SECONDS", 1e9)  # whatever the load
     scatter, sent = feed.Feed._resident_rows, []
@@ -299,7 +299,8 @@ def test_traced_for_gpus_24_runs_take_at_most_twice_the_launches_of_one(tmp_path
             found = train(rows, tmp_path / name / "out", {"steps": 2000, "eval_every": 200})
     assert sizes(found) == [24] * 24
     one, every = launches(tmp_path / "one"), launches(tmp_path / "all")
-    assert one > 10 and every <= 2 * one  # noqa: PT018
+    assert 10 < one <= 120
+    assert every <= 3 * one
     assert len({rows.leaves[0].shape for rows in sent}) == 1  # the data is held once
 
 

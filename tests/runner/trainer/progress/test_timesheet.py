@@ -106,7 +106,7 @@ def test_reading_scoring_and_saving_are_told_apart_and_the_time_left_has_them_al
     shown = []
 
     def finish(totals):
-        clock.now += 100  # for each of two workers and their mean
+        clock.now += 100  # once for the two workers, whose totals are equal, and for their mean
         return {"loss": totals["sum"]}
 
     def callback(metrics):
@@ -117,10 +117,10 @@ def test_reading_scoring_and_saving_are_told_apart_and_the_time_left_has_them_al
     monkeypatch.setenv("COLUMNS", "300")
     task = {"score": lambda x, batch: {"sum": x}, "finish": finish, "metrics": [Metric(name="loss")]}
     speed = train(callback=callback, task=task, steps=16, out="run")[2].speed
-    assert speed["process_seconds_scoring"] == [300]
+    assert speed["process_seconds_scoring"] == [200]
     assert speed["process_seconds_saving"] == [20]
     assert speed["process_seconds_computing"] == speed["process_seconds_waiting_for_peers"] == [0]
-    assert "0:15:40 left" in shown[1]  # two more intervals, and the test
+    assert "0:10:40 left" in shown[1]  # two more intervals, and the test
 
 
 @pytest.mark.slow
