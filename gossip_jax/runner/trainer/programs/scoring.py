@@ -1,6 +1,7 @@
 """Scores replicas batch by batch: the workers of a run or of a group of runs, and their mean.
 
 One launch scores all replicas of a device. It takes them in turn, or small ones a few at a time.
+Only for convolutions on a CPU does each replica get a launch of its own.
 """
 
 import functools
@@ -143,6 +144,7 @@ class Scorer:
 
         self._score = layout.over_devices(local, score, (0, 0, None))
         self._score_chosen = layout.over_devices(local, score_chosen, (0, 0, 0, None))
+        self._take_row = layout.over_devices(local, lambda *inputs: _as_row(_row(*inputs)), (0, None))
         self._copy = self._devices.map(lambda model: model, in_axes=None)
 
     def place(self, examples: PyTree) -> Rows:
@@ -156,7 +158,14 @@ class Scorer:
             return sum((self.of_workers(models, data.read(part)) for part in parts), np.zeros(1))
         batches = range(len(self._sizes(examples)))
         groups = [[batch] * self._devices.num_workers for batch in batches]
-        return layout.for_each_worker(self._sums(models, examples, groups), self._workers.num_workers)
+        if isinstance(examples, Rows) or self._can_loop(batches_of(self._learner, examples)[0]):
+            sums = self._sums(models, examples, groups)
+            return layout.for_each_worker(sums, self._workers.num_workers)
+        by_row = [
+            self._sums(self._take_row(models, np.int32(row)), examples, groups)
+            for row in range(self._workers.workers_per_device)
+        ]
+        return np.stack(by_row, axis=1).reshape(self._workers.num_workers, -1)
 
     def in_program(
         self,
@@ -260,11 +269,19 @@ class Scorer:
             jax.tree.map(of_all_workers, model_state),
         )
         most = 0
-        for models in ((params, model_state), of_workers):
+        of_mean = (params, model_state)
+        for models in (of_mean, of_workers) if self._can_loop(batch) else (of_mean,):
             sizes = self._program(models, batches, batch).memory_analysis()
             if sizes is not None:
                 most = max(most, sizes.temp_size_in_bytes)
         return most
+
+    def _can_loop(self, batch: PyTree) -> bool:
+        """Returns whether a program may loop over replicas. On a CPU, a loop slows convolutions."""
+        if self._workers.workers_per_device == 1 or not axis.is_on_cpu():
+            return True
+        score = self._traces("score", self._frozen, *self._model, batch)
+        return not workload.of(score.jaxpr, state_bytes=0).has_convolution
 
     def _sums(self, models: Model, examples: Rows | PyTree, groups: list[list[int]]) -> np.ndarray:
         """Returns `sums_of` each row of stacked models, over groups of batches. See `_scored`."""
@@ -334,12 +351,11 @@ class Scorer:
 
 
 def _of_replicas(traces: Traces, frozen: PyTree, models: Model, batch: PyTree) -> Scored:
-    """Scores each row of a device's models on a batch. An array with one row serves all of them."""
+    """Scores each row of a device's models on a batch."""
     learner = traces.learner(frozen)
 
     def of_row(row: ArrayLike) -> Scored:
-        model = jax.tree.map(lambda leaf: leaf[row] if len(leaf) > 1 else leaf[0], models)
-        return jax.tree.map(jnp.asarray, score_batch(learner, model, batch))
+        return jax.tree.map(jnp.asarray, score_batch(learner, _row(models, row), batch))
 
     count = max((len(leaf) for leaf in jax.tree.leaves(models)), default=1)
     if count == 1:
@@ -388,6 +404,11 @@ def _of_batches(
         last = _as_row(of_batch(full, rest))
         scored = jax.tree.map(lambda *parts: jnp.concatenate(parts), scored, last)
     return jax.tree.map(lambda leaf: leaf.swapaxes(0, 1), scored)
+
+
+def _row(models: Model, row: ArrayLike) -> Model:
+    """Returns one of a device's models. An array with a single row serves all of them."""
+    return jax.tree.map(lambda leaf: leaf[row] if len(leaf) > 1 else leaf[0], models)
 
 
 def _first_row(stacked: PyTree) -> PyTree:

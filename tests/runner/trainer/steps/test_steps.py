@@ -245,6 +245,25 @@ def test_equal_replicas_and_equal_sets_are_scored_once(period, backend, passes, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("where", [{}, {"backend": "shard_map", "workers": 16, "batch_size": 16}])
+def test_a_cpu_scores_convolutions_outside_any_loop(where, monkeypatch):
+    def score(params, batch):
+        outputs = jax.lax.conv(batch[:, None], params["w"][None, None], (1,), "SAME")
+        return {"loss": jnp.mean(outputs**2)}
+
+    programs, compiled_once = [], scoring.compiled_once
+    monkeypatch.setattr(
+        scoring, "compiled_once", lambda *given: programs.append(compiled_once(*given)) or programs[-1]
+    )
+    setup = set_up(dataclasses.replace(TASK, score=score), protocol="no_communication", **where)
+    progress, metrics = trained(setup)
+    expected = jax.vmap(score, (0, None))(progress.state.params, setup.validation)["loss"]
+    assert metrics.worker_scores["loss"] == pytest.approx(expected.tolist(), rel=1e-5)
+    assert programs
+    assert not any(" while(" in program.as_text() for program in set(programs))
+
+
+@pytest.mark.slow
 def test_a_callers_float64_holds_for_every_block():
     wide = X.astype(np.float64)
     with jax.enable_x64(), jax.numpy_dtype_promotion("standard"):
