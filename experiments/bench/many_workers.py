@@ -33,7 +33,6 @@ _SETTINGS: dict[str, Settings] = {
     "no_communication": {},
     "all_reduce": {},
     "elastic_gossip": _IN_PAIRS,
-    "elastic_gossip, 4 bits": _IN_PAIRS | {"wire_bits": 4},
     "corrected_gossip": _IN_PAIRS,
     "gossiping_sgd": {"p": 1.0},
     "elastic_averaging": _EVERY_STEP,
@@ -53,7 +52,7 @@ _SETTINGS: dict[str, Settings] = {
     "exact_diffusion": _ON_A_RING,
     "choco": _ON_A_RING | {"fraction": by_hand.FRACTION},
 }
-"""The trainer's settings for each case of `library.protocols`. All communicate at every step."""
+"""The trainer's settings for each protocol. All communicate at every step."""
 
 _CONVOLUTIONAL_CASES = ("all_reduce", "elastic_gossip")
 
@@ -111,10 +110,9 @@ def _trainer(count: int, protocols: Sequence[str], repeats: int) -> Iterator[Tim
     plain = functools.cache(functools.partial(_plain, count=count, repeats=repeats))
     for network, names in ((MLP, _SETTINGS), (CNN, _CONVOLUTIONAL_CASES)):
         for name in names:
-            protocol = name.partition(",")[0]
-            if protocol not in protocols:
+            if name not in protocols:
                 continue
-            ours = _ours(network, {"protocol": protocol, **_SETTINGS[name]}, count, repeats)
+            ours = _ours(network, {"protocol": name, **_SETTINGS[name]}, count, repeats)
             theirs = plain(network, cases[name].rule)
             yield Timing("runner", f"{network.name}, {name}, start", "", ours.start, theirs.start)
             yield Timing("runner", f"{network.name}, {name}, step", "", ours.step, theirs.step)

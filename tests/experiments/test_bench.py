@@ -30,7 +30,7 @@ def measured(called, monkeypatch, tmp_path):
 
 def test_every_protocol_has_a_counterpart():
     assert {case.partition(",")[0] for case in library.protocols()} == {*gj.protocols.SPECS}
-    assert {case.partition(",")[0] for case in many_workers._SETTINGS} == set(gj.protocols.SPECS)
+    assert set(many_workers._SETTINGS) == set(gj.protocols.SPECS)
 
 
 def test_the_worst_ratio_of_medians_comes_first():
