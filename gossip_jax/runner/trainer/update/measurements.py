@@ -42,7 +42,7 @@ def infinities(state: WorkerState) -> WorkerState:
 
 def is_healthy(state: WorkerState, infinite: Infinite) -> Array:
     """Returns whether a worker's state has no NaN, and infinities only where they belong."""
-    floats = ((name, leaf) for name, leaf in _leaves(state) if _is_float(leaf))
+    floats = _float_leaves(state)
     return jnp.stack([_is_sound(leaf, name in infinite) for name, leaf in floats]).all()
 
 
@@ -53,14 +53,14 @@ def healthy_workers(
     if not axis.is_on_cpu():
         by_leaf = jax.device_get(on_own_mesh(jit(_healthy_rows))(stacked, infinite))
     else:  # NumPy reads the same memory, and compiles nothing
-        floats = ((name, leaf) for name, leaf in _leaves(stacked) if _is_float(leaf))
+        floats = _float_leaves(stacked)
         by_leaf = [_healthy_on_host(local.gather(leaf), name in infinite) for name, leaf in floats]
     return np.all([layout.for_each_worker(rows, local.num_workers) for rows in by_leaf], axis=0)
 
 
 def _healthy_rows(stacked: WorkerState, infinite: Infinite) -> list[Array]:
     """Returns for each floating-point array whether each of its rows is healthy."""
-    floats = ((name, leaf) for name, leaf in _leaves(stacked) if _is_float(leaf))
+    floats = _float_leaves(stacked)
     return [
         jax.vmap(functools.partial(_is_sound, may_be_infinite=name in infinite))(leaf)
         for name, leaf in floats
@@ -83,6 +83,10 @@ def _healthy_on_host(rows: np.ndarray, may_be_infinite: bool) -> np.ndarray:
 
 def _is_float(leaf: Array) -> bool:
     return jnp.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def _float_leaves(tree: PyTree) -> list[tuple[str, Array]]:
+    return [(name, leaf) for name, leaf in _leaves(tree) if _is_float(leaf)]
 
 
 def _leaves(tree: PyTree) -> list[tuple[str, Array]]:
