@@ -32,8 +32,8 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.files import write_atomically
-from gossip_jax.runner.util.grids import Grid
 from gossip_jax.runner.util.messages import announce
+from gossip_jax.runner.util.text_tables import Grid
 
 TARGET, PERIOD, MOST_ROUNDS = 0.97, 60, 1_000
 PUBLISHED = {("iid", 0.1): 87, ("iid", 0.2): 77, ("two_pieces", 0.1): 664, ("two_pieces", 0.2): 619}

@@ -11,7 +11,7 @@ from gossip_jax.graphs import measures
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report.document import COLORS, MARKERS, Axis, Figure, Panel, Series, chart
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 
 _MIN_GRAPHS = 3  # a table with fewer is not about graphs
 _MAX_WORKERS = 128  # the mixing matrices are dense, and a graph can have W of them

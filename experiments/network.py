@@ -45,8 +45,8 @@ from gossip_jax.runner.trainer.setup import Setup, count_traffic, set_up
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.spelling import flag
 
 _MAX_INTERVAL = 100  # steps; within an interval, workers that do not communicate wait for nobody
 _MAX_RACE_INTERVAL = 25  # the same, if the time to the target accuracy is measured

@@ -34,8 +34,8 @@ from experiments.links.namespaces import UNLIMITED, address, inside, network
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.storage.parts import began_at
 from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import flag
 from tests.support import pairs
 
 ROOT = Path(__file__).parents[1]

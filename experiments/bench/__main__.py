@@ -31,8 +31,8 @@ from gossip_jax.runner.util.cli import (
     require_devices,
 )
 from gossip_jax.runner.util.files import write_atomically
-from gossip_jax.runner.util.grids import Grid
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
+from gossip_jax.runner.util.text_tables import Grid
 
 Section = Literal["interfaces", "many", "thesis", "host", "feed", "finetune", "qlora", "tpu"]
 

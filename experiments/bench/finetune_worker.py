@@ -57,7 +57,7 @@ def _ours(job: Job, tokens: np.ndarray) -> Callable[[], object]:
     from jaxtyping import PyTree
 
     from gossip_jax.cli.finetune import _LARGEST_KEPT
-    from gossip_jax.finetune.model import Pretrained
+    from gossip_jax.finetune.models.pretrained import Pretrained
     from gossip_jax.finetune.settings import FinetuneConfig
     from gossip_jax.finetune.task import Finetuning
     from gossip_jax.runner.util import memory, xla

@@ -25,9 +25,9 @@ from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import write_atomically
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.text_tables import Grid
 
 _PROGRAM = "python -m experiments.bench.finetuning_speed"
 _PEERS = ("torch", "transformers", "peft", "trl")

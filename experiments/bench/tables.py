@@ -7,7 +7,7 @@ from experiments.bench.feed import Row as FeedRow
 from experiments.bench.host import Row as HostRow
 from experiments.bench.thesis import Row
 from experiments.bench.tpu import Compiled
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 
 
 def thesis(rows: Sequence[Row]) -> Grid:

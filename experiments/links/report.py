@@ -29,7 +29,7 @@ from gossip_jax.runner.report.document import (
 from gossip_jax.runner.report.labels import frequency, partition
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping, strict_json
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 
 _EXTRAPOLATED = "≈"
 _TASK_SETTINGS = (

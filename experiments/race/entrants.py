@@ -8,7 +8,7 @@ from experiments.links import hosts
 from experiments.race.courses import Settings
 from experiments.race.data import MODEL, RUN, WORKERS
 from gossip_jax.cluster import launcher
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 COMMON = {"task": "experiments.race.task:task", "workers": WORKERS}
 """The settings of all our runs."""

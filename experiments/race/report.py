@@ -24,7 +24,7 @@ from gossip_jax.runner.report.document import (
     chart,
 )
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 
 _NAME = "whole_commands"
 _CAPTION = "Time from the start of the commands to a saved model; open markers are lower bounds"

@@ -5,7 +5,7 @@ from gossip_jax.runner.report import comparison, labels
 from gossip_jax.runner.report.document import Axis, Document, Figure, Panel, Series, chart
 from gossip_jax.runner.report.results import grouped
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.util.grids import Grid, fraction
+from gossip_jax.runner.util.text_tables import Grid, fraction
 
 _FULL, _NARROW = "cifar10_protocols", "cifar10_narrow_long"
 _ALL_REDUCE = "AR-4"

@@ -11,7 +11,7 @@ from gossip_jax.runner.report.document import Chart, Document, Figure, Panel
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.util.grids import Grid, fraction
+from gossip_jax.runner.util.text_tables import Grid, fraction
 
 _DATASETS = {"mnist_protocols": "MNIST", "cifar10_protocols": "CIFAR-10"}
 

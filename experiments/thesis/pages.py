@@ -14,7 +14,7 @@ from gossip_jax.runner.report.build import training_time
 from gossip_jax.runner.report.document import FIRST_PAGE, Chart, Document, Figure, Page, Panel
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import Results, RowRuns
-from gossip_jax.runner.util.grids import Grid, percent
+from gossip_jax.runner.util.text_tables import Grid, percent
 
 _Judged = Sequence[tuple[Hypothesis, list[Finding]]]
 

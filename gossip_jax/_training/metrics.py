@@ -11,7 +11,7 @@ from jax.core import Tracer
 from jaxtyping import Float, Int, Int32, Shaped
 
 from gossip_jax import exchange
-from gossip_jax._base import _finite, _groups, axis
+from gossip_jax._base import _buckets, _finite, axis
 from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._base._typing import Values, jitted
 from gossip_jax._base.wire import at_least_float32
@@ -82,18 +82,20 @@ def mean_replica(params: Any, weights: Values | None = None) -> Any:
         raise ValueError(
             f"mean_replica: weights must have shape {arrays[0].shape[:1]}; got {np.shape(weights)}"
         )
-    means = iter(_means(arrays, _groups.of_stacked(arrays), weights))
+    means = iter(_means(arrays, _buckets.of_stacked(arrays), weights))
     return structure.unflatten([next(means) if _is_array(leaf) else leaf for leaf in leaves])
 
 
 @on_own_mesh
 @jitted("buckets")
-def _means(leaves: list[Array], buckets: _groups.Indices, weights: Values | None = None) -> list[Array]:
+def _means(
+    leaves: list[Array], buckets: _buckets.Indices, weights: Values | None = None
+) -> list[Array]:
     def mean(bucket: list[Array]) -> Array:
-        rows = _groups.join_rows(bucket)
+        rows = _buckets.join_rows(bucket)
         return _mean(rows, weights).astype(rows.dtype) if _is_floating(rows) else _first(rows)
 
-    return _groups.by_group(mean, leaves, buckets)
+    return _buckets.by_group(mean, leaves, buckets)
 
 
 def consensus_distance(
@@ -122,10 +124,10 @@ def consensus_distance(
     if axis_name is not None or _is_in_step(params):
         return _distance_in_step(params, mean, axis_name or "workers")
     leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
-    spans_processes = any(map(_groups.spans_processes, leaves))
+    spans_processes = any(map(_buckets.spans_processes, leaves))
     if mean is None:
         return _distance(
-            leaves, (_groups.of_stacked if spans_processes else _groups.of_small_rows)(leaves)
+            leaves, (_buckets.of_stacked if spans_processes else _buckets.of_small_rows)(leaves)
         )
     means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
@@ -133,7 +135,7 @@ def consensus_distance(
             "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
         )
     if spans_processes:  # an array on this process's devices alone cannot enter the program
-        means = [leaf if _groups.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
+        means = [leaf if _buckets.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
     return _distance_from(leaves, means)
 
 
@@ -172,8 +174,8 @@ def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
 
 @on_own_mesh
 @jitted("buckets")
-def _distance(leaves: list[Array], buckets: _groups.Indices) -> Array:
-    joined = [_groups.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
+def _distance(leaves: list[Array], buckets: _buckets.Indices) -> Array:
+    joined = [_buckets.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
     return _distance_from(joined, [*map(_mean, joined)])
 
 

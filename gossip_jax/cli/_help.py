@@ -20,7 +20,7 @@ import tyro
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.util.cli import make_console
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _STATES_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
 

@@ -24,8 +24,8 @@ from gossip_jax.runner.trainer.progress.results import Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices
-from gossip_jax.runner.util.grids import percent
 from gossip_jax.runner.util.messages import announce, log, redirected
+from gossip_jax.runner.util.text_tables import percent
 
 # The thesis's learning rate and momentum, with a smaller model and eight images a worker and step.
 SETTINGS = Config(

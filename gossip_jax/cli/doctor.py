@@ -24,8 +24,8 @@ from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, Proc
 from gossip_jax.runner.util import children, memory, numerics, plugins
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.xla import is_runtime_failure
 
 _CPU_DEVICES = 4  # on a single machine, unless the environment gives a number

@@ -11,7 +11,7 @@ import tyro
 from gossip_jax.cli import train
 from gossip_jax.cluster import discovery, rendezvous
 from gossip_jax.cluster.options import AUTO, ProcessOptions
-from gossip_jax.finetune.passes import Reading
+from gossip_jax.finetune.data.stream_sizes import Reading
 from gossip_jax.finetune.settings import Request
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.run import frontend

@@ -18,17 +18,17 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.cluster.supervisor import Rescue
 from gossip_jax.runner.asynchronous import driver, pool
-from gossip_jax.runner.config import Config, Resolved, own, portable
+from gossip_jax.runner.config import Config, Resolved, portable, user_objects
 from gossip_jax.runner.run import frontend, resume
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.provenance import versions
 from gossip_jax.runner.storage.recovery import snapshots
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.user.loading import UserCodeError
 from gossip_jax.runner.trainer.devices.process_group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics
-from gossip_jax.runner.util.awake import Stopwatch
+from gossip_jax.runner.util.awake_clock import Stopwatch
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.interrupts import STOP_BARRIER, Interrupted, Interrupts
 from gossip_jax.runner.util.messages import announce, log, redirected
@@ -136,7 +136,7 @@ def run(
         return resume.hint(directory(proposal), config, flags)
 
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
-    has_pairs = config.spec.needs_schedule or own.is_own(config["protocol"])
+    has_pairs = config.spec.needs_schedule or user_objects.is_own(config["protocol"])
     rescue, is_branch = Rescue(save, hint), bool(config["init_from"])
     finished = supervise(train, processes, settings, out, rescue, overlaps, has_pairs, is_branch)
     if finished:  # the processes have parted, so a failure or a delay affects no other

@@ -24,7 +24,7 @@ from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.escaping import one_line
 from gossip_jax.runner.util.files import require_local
-from gossip_jax.runner.util.grids import Grid, megabytes
+from gossip_jax.runner.util.text_tables import Grid, megabytes
 
 _RECENT = 20  # validations in which a spike of the loss stays on the screen
 _RUNS = Grid(

@@ -25,7 +25,7 @@ from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, Abort, Cause, Hello, Refused, Report, Route
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.address import UntrustedNetworkError, first_public
-from gossip_jax.runner.util.awake import Clock
+from gossip_jax.runner.util.awake_clock import Clock
 from gossip_jax.runner.util.interrupts import STOP_BARRIER
 from gossip_jax.runner.util.position import Position
 

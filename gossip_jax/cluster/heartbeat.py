@@ -19,8 +19,8 @@ from typing import Any
 from gossip_jax.cluster import messages
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, PEER_LOST, Timeout
-from gossip_jax.runner.util import awake
-from gossip_jax.runner.util.awake import Clock
+from gossip_jax.runner.util import awake_clock
+from gossip_jax.runner.util.awake_clock import Clock
 
 _SAMPLE_INTERVAL = 1.0  # seconds between two samples
 _MIN_BYTES = 2048  # on one connection in an interval; the heartbeats of JAX's runtime are far below
@@ -73,9 +73,9 @@ class HeartbeatClient:
 
         def values() -> list[Any]:
             with self._on_release:
-                began = awake.seconds()
+                began = awake_clock.seconds()
                 self._on_release.wait_for(lambda: number in self._released)
-                self.seconds_waited += awake.seconds() - began
+                self.seconds_waited += awake_clock.seconds() - began
                 return self._released.pop(number)
 
         return values

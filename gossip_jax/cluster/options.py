@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Literal
 
 from gossip_jax.runner.util.address import Address, own_address, require_private
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.spelling import flag
 
 AUTO = "auto"
 _MAX_PROCESSES = 1000  # the coordinator uses `select`, which takes file descriptors below 1024

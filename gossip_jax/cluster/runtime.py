@@ -10,9 +10,9 @@ import jax
 
 from gossip_jax.cluster import hardware, transport
 from gossip_jax.cluster.authentication import shared_secret
-from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.messages import Cause, Crashed, Failed, Finished
 from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.process_group import DistributedGroup
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.sweep.devices import equal_parts

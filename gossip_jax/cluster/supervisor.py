@@ -26,7 +26,7 @@ from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST, Cause, Crashed, 
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
 from gossip_jax.runner.util.address import free_port, own_address
-from gossip_jax.runner.util.awake import Clock
+from gossip_jax.runner.util.awake_clock import Clock
 from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import STOP_BARRIER, StopRequest, exit_code, stop_signals
 from gossip_jax.runner.util.messages import announce

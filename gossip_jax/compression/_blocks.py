@@ -12,7 +12,7 @@ import numpy as np
 from jax import Array, lax
 
 from gossip_jax._base import axis
-from gossip_jax._base._groups import concatenated
+from gossip_jax._base._buckets import concatenated
 from gossip_jax._base._mesh import inner_axes
 
 

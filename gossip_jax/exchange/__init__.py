@@ -18,7 +18,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
-from gossip_jax._base import _finite, _groups, axis, wire
+from gossip_jax._base import _buckets, _finite, axis, wire
 from gossip_jax._base._mesh import inner_axes, on_shards
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, AxisName, replica_rows, stack_replicas
@@ -254,12 +254,12 @@ def all_gather(tree: Any, axis_name: AxisName) -> Any:
     return structure.unflatten(jax.vmap(groups.split)([*map(gather, groups.join(leaves))]))
 
 
-def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _groups.Groups:
+def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Groups:
     """Groups leaves for a collective. Except over gloo, XLA combines plain ones without a copy."""
     if workers.num_devices == 1 or not (is_coded or uses_gloo()):
-        return _groups.Groups.vectors(leaves, [None] * len(leaves))
-    largest = _groups.MAX_BYTES if uses_gloo() else _groups.part_bytes(leaves)
-    return _groups.Groups.vectors(leaves, [_groups.kind_of(leaf, largest) for leaf in leaves])
+        return _buckets.Groups.vectors(leaves, [None] * len(leaves))
+    largest = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
+    return _buckets.Groups.vectors(leaves, [_buckets.kind_of(leaf, largest) for leaf in leaves])
 
 
 def mean(

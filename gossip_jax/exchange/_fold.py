@@ -17,8 +17,8 @@ from jax import Array, lax
 from jax.extend.core import get_opaque_trace_state
 from jax.typing import ArrayLike
 
-from gossip_jax._base import _groups, axis
-from gossip_jax._base._groups import Groups
+from gossip_jax._base import _buckets, axis
+from gossip_jax._base._buckets import Groups
 from gossip_jax._base._mesh import inner_axes
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, AxisName
@@ -140,10 +140,10 @@ def plan_exchange(
     """
     crosses_devices = workers.devices is not None
     uses_all_routes = min(round.num_routes) == round.graph.num_routes
-    part_bytes = _groups.part_bytes(leaves, _groups.MAX_BYTES if uses_gloo() else 0)
+    part_bytes = _buckets.part_bytes(leaves, _buckets.MAX_BYTES if uses_gloo() else 0)
     indices = [list(range(len(leaves)))]
     if crosses_devices and (uses_all_routes or _keeps_conditionals_in_order()):
-        indices = _groups.parts(leaves, part_bytes)
+        indices = _buckets.parts(leaves, part_bytes)
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     transfer_is_copy = axis.is_on_cpu() and not uses_gloo()
 
@@ -154,8 +154,8 @@ def plan_exchange(
         """Arrays of one kind are joined, and kind None stays alone."""
         if not (crosses_devices or is_coded(leaf)):  # a look-up needs no copy
             return None
-        largest = _groups.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
-        kind = _groups.kind_of(leaf, largest)
+        largest = _buckets.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
+        kind = _buckets.kind_of(leaf, largest)
         return kind and (kind, is_coded(leaf))
 
     def kind_of_total(leaf: Array, total: Array) -> Hashable | None:
@@ -163,8 +163,8 @@ def plan_exchange(
         if not is_elementwise or total.shape != leaf.shape:
             return None
         if is_coded(leaf):
-            return _groups.kind_of(total) if transfer_is_copy else None
-        return None if uses_all_routes else _groups.kind_of(total, _groups.MIN_BYTES)
+            return _buckets.kind_of(total) if transfer_is_copy else None
+        return None if uses_all_routes else _buckets.kind_of(total, _buckets.MIN_BYTES)
 
     def part(indices: list[int]) -> Part:
         sent = [leaves[i] for i in indices]

@@ -27,7 +27,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float32, Int32, Key, UInt8
 
-from gossip_jax._base import _finite, _groups, keys
+from gossip_jax._base import _buckets, _finite, keys
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax.exchange._transport import Read, Swap, Transport
 
@@ -226,8 +226,8 @@ class Coder:
 
     def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Like `Transport.receive`, for small messages: those of one dtype travel together."""
-        kinds = [_groups.kind_of(one) if self.transport.crosses_devices else None for one in messages]
-        groups = _groups.Groups.vectors(messages, kinds)
+        kinds = [_buckets.kind_of(one) if self.transport.crosses_devices else None for one in messages]
+        groups = _buckets.Groups.vectors(messages, kinds)
         return groups.split(self.transport.receive(groups.join(messages), route))
 
 

@@ -13,12 +13,14 @@ import jax.numpy as jnp
 import numpy as np
 import safetensors.numpy
 
-from gossip_jax.finetune import generation, hub, template, weights
-from gossip_jax.finetune.examples import Encoder
-from gossip_jax.finetune.lora import ADAPTER_WEIGHTS, Lora, tensor_name
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import generation
+from gossip_jax.finetune.data import template
+from gossip_jax.finetune.data.examples import Encoder
+from gossip_jax.finetune.models import hub, weights
+from gossip_jax.finetune.models.lora import ADAPTER_WEIGHTS, Lora, tensor_name
+from gossip_jax.finetune.models.pretrained import Pretrained
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 # The default is float32, because a short run changes many weights by less than bfloat16 can represent.
 DTYPES = ("float32", "bfloat16", "float16", "auto")

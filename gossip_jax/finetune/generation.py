@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax.finetune import llama, weights
-from gossip_jax.finetune.examples import Encoder
+from gossip_jax.finetune.data.examples import Encoder
+from gossip_jax.finetune.models import llama, weights
 from gossip_jax.runner.tasks.records.formats import Chat
 from gossip_jax.runner.tasks.records.turns import Message
 

@@ -8,8 +8,8 @@ from jax import Array, lax
 from jax.custom_derivatives import CustomVJPPrimal
 from jaxtyping import PyTree
 
-from gossip_jax.finetune import llama, loops
-from gossip_jax.finetune.packing import Packed
+from gossip_jax.finetune.data.packing import Packed
+from gossip_jax.finetune.models import llama, skipping_loop
 
 CHUNK = 256
 """Positions whose logits exist at one time: 50 MB for a vocabulary of 49,152."""
@@ -33,7 +33,7 @@ def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> A
     hidden = jnp.asarray(model.apply(variables, tokens[:, :-1], segments=segments)[0])
     targets = jnp.where(batch.counts, tokens, _IGNORED)[:, 1:] if is_packed else tokens[:, 1:]
     chunk = CHUNK
-    if not loops.is_partitioned():  # a batch that is sharded over devices stays so
+    if not skipping_loop.is_partitioned():  # a batch that is sharded over devices stays so
         hidden, targets = hidden.reshape(1, targets.size, -1), targets.reshape(1, -1)
         if is_packed:
             counted_first = jnp.argsort(targets[0] == _IGNORED)
@@ -83,7 +83,7 @@ def _sum_chunks(
         return total + jnp.where(is_counted, losses, 0.0).sum(), (d_hidden, d_embedding)
 
     is_needed = counts.any(axis=1) if may_skip else None
-    return loops.sparse_loop(len(hidden), add, (jnp.float32(0), zeros), is_needed)
+    return skipping_loop.sparse_loop(len(hidden), add, (jnp.float32(0), zeros), is_needed)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(3,))

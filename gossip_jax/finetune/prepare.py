@@ -9,23 +9,25 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.finetune import dropping, generation, hub, lora, packing, passes, settings, splits
-from gossip_jax.finetune.examples import Encoder, Example, common_length
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import generation, settings
+from gossip_jax.finetune.data import omissions, packing, splits, stream_sizes
+from gossip_jax.finetune.data.examples import Encoder, Example, common_length
+from gossip_jax.finetune.data.splits import Text, Texts
+from gossip_jax.finetune.models import hub, lora
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig, Request
-from gossip_jax.finetune.splits import Text, Texts
 from gossip_jax.finetune.task import Finetuning, with_template_text
 from gossip_jax.runner.config import Config, Resolved, resolve
-from gossip_jax.runner.config.groups import OutputConfig
 from gossip_jax.runner.config.origin import split_step
+from gossip_jax.runner.config.sections import OutputConfig
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.data import Dataset, number_of
 from gossip_jax.runner.tasks.records import hub as datasets
 from gossip_jax.runner.util import cache, keywords
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.spelling import flag
 
 _OPEN, _CLOSE = "⟦", "⟧"
 _MAX_NAMES = 3
@@ -33,7 +35,7 @@ _MAX_SHOWN = 300  # characters of one counted or uncounted part
 _PLAIN_TOKENS = 64
 
 
-def new_run(request: Request, machines: passes.Machines | None = None) -> Config:
+def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> Config:
     """Checks the settings, shows the data, downloads the model, and compares the machines' texts.
 
     Raises:
@@ -62,7 +64,7 @@ def new_run(request: Request, machines: passes.Machines | None = None) -> Config
         announce("a dry run finds the context, steps and passes as if all machines had this data")
     elif machines and not config.asynchrony.asynchronous:  # which training refuses
         counts = machines.workers(config)
-        while (agreed := passes.agree(own, machines, counts)).context != own.context:
+        while (agreed := stream_sizes.agree(own, machines, counts)).context != own.context:
             announce(f"reading the data again, since the machines agree on --context {agreed.context}")
             finetuning, other = _read(
                 request.changed("finetuning", context=agreed.context), must_fit=True
@@ -79,19 +81,19 @@ def new_run(request: Request, machines: passes.Machines | None = None) -> Config
             texts = texts if len({*texts}) > 1 else [own.text] * len(texts)
     steps, epochs, batch_size = request.training.steps, request.training.epochs, config["batch_size"]
     if epochs is not None:
-        steps = passes.steps_for(epochs, texts, batch_size)
+        steps = stream_sizes.steps_for(epochs, texts, batch_size)
     elif steps is None:
-        steps = passes.default_steps(texts, batch_size, settings.DEFAULT_STEPS)
+        steps = stream_sizes.default_steps(texts, batch_size, settings.DEFAULT_STEPS)
         request = _with_warmup(request, min(settings.DEFAULT_WARMUP, steps // 10))
     config = request.config(steps)
-    passes.show(config, own.text, texts, epochs)
+    stream_sizes.show(config, own.text, texts, epochs)
     if request.text.dry_run:
         return config
     settled = dataclasses.replace(
         _as_stored(finetuning.config),
         revision=finetuning.base.revision,
         chat_date=finetuning.encoder.template.date if finetuning.has_chats else "",
-        worker_texts=passes.encode(texts),
+        worker_texts=stream_sizes.encode(texts),
     )
     arguments = settings.to_task_args(
         finetuning.base.name, settled, begun["task_args"] if begun else ()
@@ -99,7 +101,7 @@ def new_run(request: Request, machines: passes.Machines | None = None) -> Config
     return config.replace(task=settings.TASK, task_args=arguments)
 
 
-def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, passes.Reading]:
+def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_sizes.Reading]:
     """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
     own, config = lora.pinned(request.finetuning), request.config(request.training.steps)
     finetuning = Finetuning(Pretrained(request.model, own.revision or None), own)
@@ -185,7 +187,7 @@ def _with_warmup(request: Request, default: int) -> Request:
 
 def _show_data(
     finetuning: Finetuning, config: Config, request: Request, must_fit: bool = False
-) -> passes.Reading:
+) -> stream_sizes.Reading:
     """Reads the data and prints what it holds."""
     data, epochs, batch_size = config.data, request.training.epochs, config.training.batch_size
     if epochs is not None and not 0 < epochs <= 1e6:
@@ -200,8 +202,8 @@ def _show_data(
     dataset = finetuning.split(texts)
     announce(describe(texts, dataset, finetuning.encoder))
     dataset.train.require_batch(batch_size // config.training.workers)
-    text = passes.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
-    return passes.Reading(text, context, "least" if texts.train.tokens.is_packed else "most")
+    text = stream_sizes.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
+    return stream_sizes.Reading(text, context, "least" if texts.train.tokens.is_packed else "most")
 
 
 def stored_run(path: Path) -> Resolved:
@@ -243,12 +245,17 @@ def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
         finetuning = Finetuning(Pretrained(model, own.revision or None), own)
         text, epochs = _show_data(finetuning, config, request).text, request.training.epochs
         workers, batch_size = stored.training.workers, stored.training.batch_size
-        texts = passes.decode(own.worker_texts) or passes.recorded_texts(text, path, workers)
+        texts = stream_sizes.decode(own.worker_texts) or stream_sizes.recorded_texts(
+            text, path, workers
+        )
         # Without `worker_texts`, --epochs took all texts for one. Its first value keeps the length.
         at_start = texts if own.worker_texts else [text] * workers
-        if epochs is not None and passes.steps_for(epochs, at_start, batch_size) != stored["steps"]:
-            config = config.replace(steps=passes.steps_for(epochs, texts, batch_size))
-        passes.show(stored.replace(steps=config["steps"]), text, texts, epochs)
+        if (
+            epochs is not None
+            and stream_sizes.steps_for(epochs, at_start, batch_size) != stored["steps"]
+        ):
+            config = config.replace(steps=stream_sizes.steps_for(epochs, texts, batch_size))
+        stream_sizes.show(stored.replace(steps=config["steps"]), text, texts, epochs)
     return config if request.text.dry_run else resume.checked(stored, config)
 
 
@@ -323,7 +330,7 @@ def _data_warnings(text: Text, context: int) -> Iterator[str]:
         yield f"{tally.unanswered:,} {of_all} have no answer and are left out"
     if unwanted := text.tokens.reading.unwanted:
         yield f"{unwanted:,} {of_all} are marked as unwanted and are left out"
-    yield from dropping.warnings(text)
+    yield from omissions.warnings(text)
 
 
 def _example(text: Text, encoder: Encoder) -> str:

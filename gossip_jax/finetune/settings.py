@@ -11,7 +11,7 @@ import tyro
 from tyro.conf import DisallowNone, Suppress
 
 from gossip_jax.runner.config import DEFAULTS, Config
-from gossip_jax.runner.config.groups import (
+from gossip_jax.runner.config.sections import (
     AsynchronousConfig,
     CommunicationConfig,
     FaultConfig,
@@ -24,7 +24,7 @@ from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.cli import IntOrAuto
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 TASK = registry.FINETUNE
 TRAITS = registry.arguments_of(TASK)

@@ -12,22 +12,14 @@ from jax import Array
 from jaxtyping import PyTree
 from rich.filesize import decimal
 
-from gossip_jax.finetune import (
-    dropping,
-    export,
-    generation,
-    llama,
-    lora,
-    loss,
-    packing,
-    passes,
-    splits,
-    template,
-    weights,
-)
-from gossip_jax.finetune.examples import Encoder
-from gossip_jax.finetune.model import Pretrained
-from gossip_jax.finetune.packing import Packed
+from gossip_jax.finetune import export, generation, loss
+from gossip_jax.finetune.data import omissions, packing, splits, stream_sizes, template
+from gossip_jax.finetune.data.examples import Encoder
+from gossip_jax.finetune.data.packing import Packed
+from gossip_jax.finetune.data.token_cache import HoldOut
+from gossip_jax.finetune.models import llama, lora, weights
+from gossip_jax.finetune.models.pretrained import Pretrained
+from gossip_jax.finetune.models.tokenizer import Tokenizer
 from gossip_jax.finetune.settings import (
     DEFAULT_STEPS,
     DEFAULT_WARMUP,
@@ -35,17 +27,15 @@ from gossip_jax.finetune.settings import (
     FinetuneConfig,
     from_task_args,
 )
-from gossip_jax.finetune.token_cache import HoldOut
-from gossip_jax.finetune.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords, memory, numerics
-from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.errors import DoesNotFitError
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 LOSS = Metric(
     name="loss", label="loss (nats per token)", format=".4f", report_format=".4f", has_perplexity=True
@@ -193,12 +183,12 @@ class Finetuning:
 
     def split(self, texts: splits.Texts) -> Dataset:
         """Returns the training stream, the validation set and the test set."""
-        dropping.require_named(texts, self.config.drop)
+        omissions.require_named(texts, self.config.drop)
         config, most = self.config, self._eval_sequences(bool(texts.held_out))
         dataset = splits.split(texts, self.encoder.context, most, config.reader)
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
-        stream = dataclasses.replace(dataset.train, texts=passes.decode(self.config.worker_texts))
+        stream = dataclasses.replace(dataset.train, texts=stream_sizes.decode(self.config.worker_texts))
         return dataclasses.replace(dataset, train=stream)
 
     def frozen(self, memory_limit: int | None = None) -> PyTree:

@@ -11,12 +11,12 @@ from jaxtyping import UInt8
 
 from gossip_jax import compression, exchange
 from gossip_jax._base import axis
-from gossip_jax._base._groups import for_each_row
+from gossip_jax._base._buckets import for_each_row
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor, _TopK
 from gossip_jax.compression._bitpack import refusing_derivative
-from gossip_jax.compression._grouped import grouped
+from gossip_jax.compression._bucketed import grouped
 from gossip_jax.spec import Option
 
 CompressorName = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax._base import _finite, _groups, axis, checks, wire
+from gossip_jax._base import _buckets, _finite, axis, checks, wire
 from gossip_jax._base._typing import PyTree
 from gossip_jax.exchange._conditional import varying, when_in_stages
 from gossip_jax.exchange._transport import uses_gloo
@@ -130,9 +130,9 @@ def periodic(
             new, state = finished(*carry)
             return written(everything, new, carry[0]), state
 
-        min_bytes = _groups.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
+        min_bytes = _buckets.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
         everything = list(range(len(leaves)))
-        parts = _groups.parts(leaves, _groups.part_bytes(leaves, min_bytes))
+        parts = _buckets.parts(leaves, _buckets.part_bytes(leaves, min_bytes))
         if len(parts) > 1 and finish is None:
             stages = [functools.partial(whole_step, part) for part in parts]
         elif len(parts) > 1 and _can_park(leaves, base):

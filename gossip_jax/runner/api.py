@@ -15,7 +15,7 @@ from rich.console import Console
 
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.asynchronous import driver, pool
-from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.config import Config, user_objects
 from gossip_jax.runner.run import caller, frontend, rescoring, resume
 from gossip_jax.runner.run.run import Callback
 from gossip_jax.runner.storage import export
@@ -26,9 +26,9 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.cli import require_devices
+from gossip_jax.runner.util.flag_names import in_python
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import in_python
 from gossip_jax.spec import Protocol, Spec
 
 if TYPE_CHECKING:
@@ -128,7 +128,9 @@ def _given(task: Task | str | None, config: Config, methods: dict[str, object]) 
             f"{type(task).__name__} and {type(config).__name__}"
         )
     # An object is wrapped again, since what it reads may have been edited since the last call.
-    objects = {name: one.value for name in methods if isinstance(one := config[name], own.Given)}
+    objects = {
+        name: one.value for name in methods if isinstance(one := config[name], user_objects.Given)
+    }
     config = config.replace(**objects | {name: one for name, one in methods.items() if one is not None})
     task = config["task"] if task is None else task
     if isinstance(task, Task):

@@ -12,7 +12,7 @@ import numpy as np
 from rich.console import Console
 
 from gossip_jax._training.workers import Backend
-from gossip_jax.runner.config import DEFAULTS, Config, LogName, OnNan, own, values
+from gossip_jax.runner.config import DEFAULTS, Config, LogName, OnNan, user_objects, values
 from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
@@ -31,7 +31,7 @@ from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag, in_python
+from gossip_jax.runner.util.flag_names import flag, in_python
 
 _Path = str | os.PathLike[str]
 TableSource = _Path | Mapping[str, Any]
@@ -261,8 +261,8 @@ class _Converter:
     """Converts a table's values to those of TOML. An object becomes an `own.Given`."""
 
     def __init__(self) -> None:
-        self._named: dict[tuple[str, str], own.Given] = {}  # by setting and text
-        self._known: dict[tuple[str, int], own.Given] = {}  # by setting and ID of the object
+        self._named: dict[tuple[str, str], user_objects.Given] = {}  # by setting and text
+        self._known: dict[tuple[str, int], user_objects.Given] = {}  # by setting and ID of the object
 
     def table(self, content: Mapping[str, Any]) -> dict[str, Any]:
         """Raises ValueError for a value without such a form. `Source` checks the others."""
@@ -292,7 +292,7 @@ class _Converter:
         return found
 
     def _value(self, name: str, value: object, label: str) -> object:
-        value = value.value if isinstance(value, own.Given) else value
+        value = value.value if isinstance(value, user_objects.Given) else value
         if isinstance(value, list | tuple) and any(one is None for one in value):
             raise ValueError(
                 f"{name} cannot have None among its values, since a table is stored as TOML: add a "
@@ -302,7 +302,7 @@ class _Converter:
             return {key: self._expanded(key, one, label) for key, one in value.items()}
         if name in values.ARGUMENTS and isinstance(value, Mapping):
             return {key: _argument(name, key, one) for key, one in value.items()}
-        if isinstance(value, list | tuple) and name in (*own.SETTINGS, "task"):
+        if isinstance(value, list | tuple) and name in (*user_objects.SETTINGS, "task"):
             are_edges = name == "graph" and not all(isinstance(one, str) for one in value)
             if type(value) in (list, tuple) and not are_edges:
                 return self._each(name, value, label)
@@ -310,7 +310,7 @@ class _Converter:
             return self._object(name, value, label)
         kind = type(value).__name__
         if name in DEFAULTS:
-            if isinstance(value := values.as_declared(name, str, value), own.Given):
+            if isinstance(value := values.as_declared(name, str, value), user_objects.Given):
                 return self._object(name, value.value, label)
         elif isinstance(value, Mapping):  # the published scores
             return {key: values.plain(one) for key, one in value.items()}
@@ -338,19 +338,21 @@ class _Converter:
             return _argument(setting, entry, [*given] if isinstance(given, tuple) else given)
         if not isinstance(given, list | tuple) or any(one is None for one in given):
             return self._value(name, given, label)
-        labels = (f"{label}{n + 1}" if name in own.RATES else label for n in range(len(given)))
+        labels = (f"{label}{n + 1}" if name in user_objects.RATES else label for n in range(len(given)))
         return [*map(functools.partial(self._value, name), given, labels)]
 
-    def _object(self, setting: str, value: object, label: str) -> own.Given:
+    def _object(self, setting: str, value: object, label: str) -> user_objects.Given:
         """Objects of one name get their row's label too, since runs with equal settings are one run."""
         if (setting, id(value)) in self._known:
             return self._known[setting, id(value)]
         if isinstance(value, Task):
-            given = own.Given.named(value.name, value)
+            given = user_objects.Given.named(value.name, value)
         else:
-            given = own.Given.of(setting, value)
+            given = user_objects.Given.of(setting, value)
         while self._named.setdefault((setting, given), given) is not given:
-            given = own.Given.named(f"{given}_{slug(label).replace('-', '_').replace('.', '_')}", value)
+            given = user_objects.Given.named(
+                f"{given}_{slug(label).replace('-', '_').replace('.', '_')}", value
+            )
         self._known[setting, id(value)] = given
         return given
 

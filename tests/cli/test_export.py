@@ -17,7 +17,7 @@ from gossip_jax.cli import export
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import run_directory
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.tasks.user.loading import Source
 from tests.support.stored import save
 
 TASKS = """

@@ -16,8 +16,10 @@ import scipy.special
 from gossip_jax.cli import export, finetune
 from gossip_jax.cluster import rendezvous
 from gossip_jax.cluster.messages import Inventory, Report
-from gossip_jax.finetune import generation, llama, loss, passes, token_cache, weights
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import generation, loss
+from gossip_jax.finetune.data import stream_sizes, token_cache
+from gossip_jax.finetune.models import llama, weights
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.runner import load_model
 from gossip_jax.runner.config import portable, resolve
 from gossip_jax.runner.config.stored import to_stored
@@ -386,7 +388,10 @@ def test_a_machine_whose_records_exceed_the_context_of_a_run_cannot_join_it_unas
 )
 def test_the_common_context_suits_every_text_unless_a_user_gave_one(reports, expected):
     assert (
-        passes._common_context(passes.Reading(passes.Text("", 1), *one) for one in reports) == expected
+        stream_sizes._common_context(
+            stream_sizes.Reading(stream_sizes.Text("", 1), *one) for one in reports
+        )
+        == expected
     )
 
 

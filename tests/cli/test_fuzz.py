@@ -23,7 +23,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.util import cache
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from tests.support.mutations import TIMES, mutated, mutated_bytes
 from tests.support.table_text import parse_table
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from gossip_jax import runner
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from tests.cluster.test_distributed_runs import Run, results
 from tests.runner.trainer import test_control as control
 from tests.runner.trainer.options import test_corrections as corrections

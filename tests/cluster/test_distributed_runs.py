@@ -20,8 +20,8 @@ import safetensors.numpy
 
 from gossip_jax.cli import export
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.messages import PEER_LOST, Route
+from gossip_jax.cluster.process_group import DistributedGroup
 from gossip_jax.cluster.supervisor import Supervisor
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.journal import Journal

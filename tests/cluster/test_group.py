@@ -11,8 +11,8 @@ import pytest
 import gossip_jax as gj
 from gossip_jax._training import training
 from gossip_jax.cluster import hardware, runtime
-from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.process_group import DistributedGroup
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.trainer.devices.process_group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util.address import free_port

@@ -10,8 +10,8 @@ import pytest
 
 from experiments.links import namespaces
 from gossip_jax.cluster import coordinator
-from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.messages import LEFT_BEHIND
+from gossip_jax.cluster.process_group import DistributedGroup
 from gossip_jax.runner.storage.parts import began_at
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.address import free_port

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import attention
+from gossip_jax.finetune.models import attention
 
 LENGTH, SCALE = 23, 0.4  # five blocks of 5, of which the last is padded
 EXAMPLES = np.array([[*range(7), *range(1), *range(15)], [*range(10), *range(13)]], np.int32)

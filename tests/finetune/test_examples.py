@@ -9,9 +9,11 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import llama, loss, packing, settings
-from gossip_jax.finetune.examples import Example, Tally
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import loss, settings
+from gossip_jax.finetune.data import packing
+from gossip_jax.finetune.data.examples import Example, Tally
+from gossip_jax.finetune.models import llama
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.task import Finetuning, finetune
 from gossip_jax.runner.tasks.records import reader
 from tests.support import chats, tiny_llama, transformers_oracle

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.finetune import export, llama, lora, weights
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import export
+from gossip_jax.finetune.models import llama, lora, weights
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
 from gossip_jax.finetune.task import Finetuning
 from tests.support import tiny_llama

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.finetune import examples, generation, prepare
-from gossip_jax.finetune.examples import Tally
+from gossip_jax.finetune import generation, prepare
+from gossip_jax.finetune.data import examples
+from gossip_jax.finetune.data.examples import Tally
 from gossip_jax.runner.tasks.records import reader
 from tests.finetune.test_examples import counted_parts, encoded, examples_in, finetuning
 from tests.support import chats

@@ -5,9 +5,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import architecture, attention, generation, llama, loss
-from gossip_jax.finetune.lora import Lora
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import generation, loss
+from gossip_jax.finetune.models import architecture, attention, llama
+from gossip_jax.finetune.models.lora import Lora
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.runner.util import numerics
 from tests.support import tiny_llama
 

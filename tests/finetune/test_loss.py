@@ -7,10 +7,11 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax.finetune import architecture, generation, llama, loops, loss
-from gossip_jax.finetune.lora import Lora
-from gossip_jax.finetune.model import Pretrained
-from gossip_jax.finetune.packing import Packed
+from gossip_jax.finetune import generation, loss
+from gossip_jax.finetune.data.packing import Packed
+from gossip_jax.finetune.models import architecture, llama, skipping_loop
+from gossip_jax.finetune.models.lora import Lora
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.finetune.task import Finetuning
 from gossip_jax.runner.util import memory
@@ -117,7 +118,7 @@ def test_no_program_on_a_cpu_multiplies_by_a_whole_large_embedding(base):
 
 def test_a_sparse_loop_runs_what_any_replica_needs():
     def visits(is_needed):
-        return loops.sparse_loop(4, lambda i, seen: seen.at[i].add(1), jnp.zeros(4), is_needed)
+        return skipping_loop.sparse_loop(4, lambda i, seen: seen.at[i].add(1), jnp.zeros(4), is_needed)
 
     needed = np.array([[[0, 1, 0, 0], [0, 0, 0, 0]], [[0, 0, 0, 0], [0, 1, 0, 1]]], bool)
     np.testing.assert_array_equal(jax.jit(jax.vmap(jax.vmap(visits)))(needed)[0, 0], [0, 1, 0, 1])

@@ -12,8 +12,9 @@ import pytest
 import safetensors.numpy
 from huggingface_hub import constants
 
-from gossip_jax.finetune import architecture, export, weights
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import export
+from gossip_jax.finetune.models import architecture, weights
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.runner.util import cache
 from tests.support import tiny_llama
 

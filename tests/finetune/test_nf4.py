@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.finetune import nf4
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune.models import nf4
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.finetune.task import Finetuning
 from tests.finetune.test_export import random_adapters

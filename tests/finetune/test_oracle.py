@@ -6,8 +6,9 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import export, hub, llama, lora, nf4, weights
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune import export
+from gossip_jax.finetune.models import hub, llama, lora, nf4, weights
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig
 from tests.finetune.test_export import random_adapters, with_head
 from tests.finetune.test_llama import TOKENS, logits_of

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import passes
-from gossip_jax.finetune.splits import TokenStream
+from gossip_jax.finetune.data import stream_sizes
+from gossip_jax.finetune.data.splits import TokenStream
 
-TEXTS = {name: passes.Text(name, size) for name, size in zip("abc", (101, 37, 60), strict=True)}
+TEXTS = {name: stream_sizes.Text(name, size) for name, size in zip("abc", (101, 37, 60), strict=True)}
 
 
 @pytest.mark.parametrize(
@@ -22,8 +22,8 @@ TEXTS = {name: passes.Text(name, size) for name, size in zip("abc", (101, 37, 60
     ],
 )
 def test_the_default_is_three_passes_over_the_longest_text_and_at_most_ten_over_any(sizes, expected):
-    texts = [passes.Text(str(size), size) for size in sizes]
-    assert passes.default_steps(texts, batch_size=8, most=1000) == expected
+    texts = [stream_sizes.Text(str(size), size) for size in sizes]
+    assert stream_sizes.default_steps(texts, batch_size=8, most=1000) == expected
 
 
 @pytest.mark.parametrize("names", ["ab", "aaaab", "aba", "aabbcc", "aaa"])
@@ -31,12 +31,14 @@ def test_one_pass_reads_every_sequence_of_every_text_and_no_step_is_spare(names)
     texts = [TEXTS[name] for name in names]
 
     def is_covered(text, steps):
-        stream = TokenStream(np.ravel, text.sequences, texts=passes.decode(passes.encode(texts)))
+        stream = TokenStream(
+            np.ravel, text.sequences, texts=stream_sizes.decode(stream_sizes.encode(texts))
+        )
         own = [worker for worker, one in enumerate(texts) if one == text]
         read = [stream.batches(worker, len(texts), 1, steps, 3, 0) for worker in own]
         return len(np.unique(read)) == text.sequences
 
-    steps = passes.steps_for(1, texts, 3 * len(texts))
+    steps = stream_sizes.steps_for(1, texts, 3 * len(texts))
     assert all(is_covered(text, steps) for text in texts)
     assert not all(is_covered(text, steps - 1) for text in texts)
 
@@ -46,8 +48,8 @@ def test_one_pass_reads_every_sequence_of_every_text_and_no_step_is_spare(names)
 )
 def test_no_two_workers_start_at_the_same_place(names, starts):
     texts = [TEXTS[name] for name in names]
-    assert [passes.start(texts, worker, 12) for worker in range(len(texts))] == starts
+    assert [stream_sizes.start(texts, worker, 12) for worker in range(len(texts))] == starts
 
 
 def test_a_smaller_share_makes_fewer_passes():
-    assert passes.passes_over(TEXTS["c"], [TEXTS["a"], TEXTS["c"]], 30, 4, (4, 1)) == 0.25
+    assert stream_sizes.passes_over(TEXTS["c"], [TEXTS["a"], TEXTS["c"]], 30, 4, (4, 1)) == 0.25

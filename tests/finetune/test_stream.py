@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from gossip_jax.finetune.splits import TokenStream, shuffle
+from gossip_jax.finetune.data.splits import TokenStream, shuffle
 
 
 def numbers(size):

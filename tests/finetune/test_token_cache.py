@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import splits, token_cache
-from gossip_jax.finetune.examples import Encoder
-from gossip_jax.finetune.model import Pretrained
-from gossip_jax.finetune.template import ChatTemplate
+from gossip_jax.finetune.data import splits, token_cache
+from gossip_jax.finetune.data.examples import Encoder
+from gossip_jax.finetune.data.template import ChatTemplate
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.util import cache
 from tests.support import tiny_llama

@@ -3,8 +3,8 @@ import json
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import architecture
-from gossip_jax.finetune.tokenizer import Tokenizer
+from gossip_jax.finetune.models import architecture
+from gossip_jax.finetune.models.tokenizer import Tokenizer
 from tests.support import tiny_llama
 
 

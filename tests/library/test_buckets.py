@@ -13,7 +13,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import exchange
-from gossip_jax._base import _groups
+from gossip_jax._base import _buckets
 from gossip_jax._training import metrics
 from gossip_jax.exchange import _transport
 from tests.support import cases, hlo
@@ -25,7 +25,7 @@ W = 2
 def across_processes(monkeypatch):
     monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)
     monkeypatch.setattr(
-        _groups,
+        _buckets,
         "spans_processes",
         lambda leaf: isinstance(leaf, jax.Array) and not isinstance(leaf, jax.core.Tracer),
     )
@@ -53,11 +53,11 @@ def assert_same(found, expected):
 
 
 def test_buckets_are_bounded_and_hold_one_kind():
-    third = _groups.MAX_BYTES // 3
+    third = _buckets.MAX_BYTES // 3
     sizes = [third, third, 4 * third, 1, third, third, 1, 1]
     leaves = [jax.ShapeDtypeStruct((size,), jnp.uint8) for size in sizes]
     kinds = ["a", "a", "a", "b", "a", "a", None, None]
-    assert _groups.assign(leaves, kinds) == ((0, 1, 4), (2,), (3,), (5,), (6,), (7,))
+    assert _buckets.assign(leaves, kinds) == ((0, 1, 4), (2,), (3,), (5,), (6,), (7,))
 
 
 @pytest.mark.slow_but_one
@@ -122,7 +122,7 @@ def test_packed_metrics_and_gather_equal_the_unpacked_ones(axis_type, monkeypatc
         tree = workers.scatter(values)
         mean, distance = jax.device_get((metrics.mean_replica(tree), metrics.consensus_distance(tree)))
         across_processes(monkeypatch)
-        assert sum(len(bucket) > 1 for bucket in _groups.of_stacked(tree)) == 3
+        assert sum(len(bucket) > 1 for bucket in _buckets.of_stacked(tree)) == 3
         assert_same(workers.gather(tree), values)
         assert_same(jax.device_get(metrics.mean_replica(tree)), mean)
         np.testing.assert_allclose(metrics.consensus_distance(tree), distance, rtol=1e-6)
@@ -131,7 +131,7 @@ def test_packed_metrics_and_gather_equal_the_unpacked_ones(axis_type, monkeypatc
 def test_metrics_send_one_bucket_and_one_scalar(monkeypatch):
     tree = gj.place(W, "pmap").scatter([np.ones((W, 2, 5), np.float32)] * 20)
     across_processes(monkeypatch)
-    buckets, mean = _groups.of_stacked(tree), [np.ones((2, 5), np.float32)] * 20
+    buckets, mean = _buckets.of_stacked(tree), [np.ones((2, 5), np.float32)] * 20
 
     def sent(function):
         return sorted(arrays_sent(jax.jit(function).lower(tree)))
@@ -147,7 +147,7 @@ def test_leaves_that_are_sharded_within_a_worker_are_not_packed(monkeypatch):
     specs = [jax.P("workers", None, "data")] * 2 + [jax.P("workers")] * 2
     tree = [jax.device_put(np.ones((W, 3, 8), np.float32), jax.NamedSharding(mesh, s)) for s in specs]
     across_processes(monkeypatch)
-    assert _groups.of_stacked(tree) == ((0,), (1,), (2, 3))
+    assert _buckets.of_stacked(tree) == ((0,), (1,), (2, 3))
     mean = gj.place(mesh=mesh).map(lambda tree: exchange.mean(tree, "workers"))
     assert arrays_sent(mean.lower(tree[:2])) == ["f32[3,4]"] * 2
 

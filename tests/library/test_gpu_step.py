@@ -12,7 +12,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax._base import _groups, axis
+from gossip_jax._base import _buckets, axis
 from gossip_jax.spec import _optimizer
 from tests.support import cases
 
@@ -66,7 +66,7 @@ def test_a_silent_step_has_one_conditional_and_an_exchange_few(num_leaves, as_fo
 )
 @pytest.mark.slow
 def test_the_step_for_gpus_gives_the_same_result(variant, placement, as_for_gpus, monkeypatch, rng):
-    monkeypatch.setattr(_groups, "MIN_BYTES", 0)  # a part for each leaf
+    monkeypatch.setattr(_buckets, "MIN_BYTES", 0)  # a part for each leaf
     params = {"a": np.ones((W, 3), "f"), "b": np.ones((W, 2, 3), "f")}
     grads = {name: rng.normal(size=(W, 6, *p.shape[1:])).astype("f") for name, p in params.items()}
     optimizer, place = cases.optimizer_of(variant, LOCAL, W), cases.placement(placement, W)

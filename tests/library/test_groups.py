@@ -12,9 +12,9 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import exchange
-from gossip_jax._base import _groups, axis
-from gossip_jax.compression import Compressor, _grouped, quantise, quantise_std, top_k
-from gossip_jax.compression._grouped import grouped
+from gossip_jax._base import _buckets, axis
+from gossip_jax.compression import Compressor, _bucketed, quantise, quantise_std, top_k
+from gossip_jax.compression._bucketed import grouped
 from gossip_jax.protocols._outer import equal_starts
 
 W = 2
@@ -52,7 +52,7 @@ ON_PLATFORMS = [(name, one) for name in PROTOCOLS for one in ("cpu", "gpu")[name
 @pytest.mark.slow
 def test_a_deeper_model_adds_no_collectives_and_no_coders(name, platform, monkeypatch):
     monkeypatch.setattr(axis, "_platform", lambda: platform)
-    monkeypatch.setattr(_groups, "_PARTS", 1)  # as many as the shallow model fills
+    monkeypatch.setattr(_buckets, "_PARTS", 1)  # as many as the shallow model fills
 
     def operations(layers):
         params = [jax.ShapeDtypeStruct((W, *shape), "f") for shape in [(64, 64), (64,)] * layers]
@@ -70,7 +70,7 @@ def test_a_deeper_model_adds_no_collectives_and_no_coders(name, platform, monkey
 def test_grouped_arrays_give_the_results_of_separate_ones(name, monkeypatch, rng):
     updates, params = (leaves_of(rng, [(65, 70), (5,), (0,), ()] * 2) for _ in range(2))
     with monkeypatch.context() as patch:
-        for module in (_groups, _grouped):
+        for module in (_buckets, _bucketed):
             patch.setattr(module, "kind_of", lambda *_: None)
         expected = gj.place(W, "pmap").map(first_step(PROTOCOLS[name]))(updates, params)
     specs = {"in_specs": jax.P("workers"), "out_specs": jax.P("workers")}  # with check_vma
@@ -168,8 +168,8 @@ def test_a_users_combine_sees_one_leaf_at_a_time(rng):
 def test_parts_hold_every_leaf_once_and_are_bounded(rng):
     for _ in range(20):
         leaves = [np.zeros(size**2, np.uint8) for size in rng.integers(0, rng.integers(2, 30), 150)]
-        size = _groups.part_bytes(leaves, 1)
-        parts = _groups.parts(leaves, size)
+        size = _buckets.part_bytes(leaves, 1)
+        parts = _buckets.parts(leaves, size)
         assert sorted(index for part in parts for index in part) == [*range(150)]
         assert len(parts) <= 10
         assert all(sum(leaves[index].size for index in part[:-1]) < 2 * size for part in parts)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax._base import _groups
+from gossip_jax._base import _buckets
 from gossip_jax.exchange import _fold
 from tests.support.cases import AXES, name_of, named
 from tests.support.hlo import holders
@@ -61,7 +61,7 @@ def test_sending_a_replica_in_parts_equals_sending_it_whole(case, monkeypatch, r
 
     at_once = update()
     monkeypatch.setattr(_fold, "_keeps_conditionals_in_order", lambda: True)
-    monkeypatch.setattr(_groups, "MIN_BYTES", 0)
+    monkeypatch.setattr(_buckets, "MIN_BYTES", 0)
     in_parts = update()
     assert max(map(len, holders(in_parts.as_text() or ""))) == 4
     jax.tree.map(np.testing.assert_array_equal, in_parts(*arguments), at_once(*arguments))

@@ -16,7 +16,7 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.schedules import GraphName
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks import sources
+from gossip_jax.runner.tasks.user import indexed
 from tests.support.table_text import parse_table
 
 ROOT = Path(__file__).parents[2]
@@ -77,7 +77,7 @@ def test_the_indexed_dataset_gives_inputs_and_their_next_tokens(monkeypatch, tmp
         np.arange(300, dtype=np.uint16).tofile(name)
     run_programs("docs/data.md", names := {})
     source = names["data"].train
-    assert sources.is_source(source)
+    assert indexed.is_source(source)
     np.testing.assert_array_equal(source[len(source) - 1], [range(129, 257), range(130, 258)])
 
 

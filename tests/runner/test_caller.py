@@ -18,7 +18,7 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner.run import resume
-from gossip_jax.runner.util import cli, spelling
+from gossip_jax.runner.util import cli, flag_names
 from tests.support.regression import TASK, configured
 
 pytestmark = pytest.mark.frees_memory
@@ -151,9 +151,9 @@ def test_errors_name_pythons_arguments(settings, message, tmp_path):
 
 
 def test_a_thread_that_a_call_starts_names_pythons_arguments():
-    with spelling.in_python(), ThreadPoolExecutor(1) as pool:
-        assert pool.submit(spelling.flag, "out", Path("a")).result() == "out='a'"
-    assert spelling.flag("out", Path("a")) == "--out a"
+    with flag_names.in_python(), ThreadPoolExecutor(1) as pool:
+        assert pool.submit(flag_names.flag, "out", Path("a")).result() == "out='a'"
+    assert flag_names.flag("out", Path("a")) == "--out a"
 
 
 def test_a_users_value_that_looks_like_a_flag_is_shown_as_it_is(tmp_path):
@@ -166,7 +166,7 @@ def test_the_hint_for_resuming_is_a_command_or_a_call():
     assert resume.hint(Path("my run"), config, "--trust-network", **changed) == (
         "resume with: gossip-jax train --resume 'my run' --on-nan isolate --abandon a b --trust-network"
     )
-    with spelling.in_python():
+    with flag_names.in_python():
         assert resume.hint(Path("my run"), config, **changed) == (
             "resume with: train(config=Config(resume='my run', on_nan='isolate', abandon=('a', 'b'), "
             "graph=...))"

@@ -18,7 +18,8 @@ from gossip_jax.runner import Config
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.sweep.sweep import Sweep
-from gossip_jax.runner.tasks import hashing, loading
+from gossip_jax.runner.tasks.fingerprints import hashing
+from gossip_jax.runner.tasks.user import loading
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.data import read_digests
 

@@ -195,7 +195,7 @@ def test_the_task_of_another_users_run_is_imported_only_if_it_is_named(
     Path("imported").unlink()
     Path(private_task.rpartition(":")[0]).write_text(TASK_FILE + "edited = True")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another user"))
-    monkeypatch.setattr("gossip_jax.runner.tasks.loading._load", None)  # calling it would fail
+    monkeypatch.setattr("gossip_jax.runner.tasks.user.loading._load", None)  # calling it would fail
     with pytest.warns(UserWarning, match="its frozen parameters are left out"):
         assert runner.load_model(run).keys() == {"params"}
     assert called(export.main, run.path, "--task-dir", "elsewhere")[0] == 0

@@ -25,7 +25,7 @@ from gossip_jax.runner.storage import checkpoints, leaves, records
 from gossip_jax.runner.storage.checkpoint_files import MetricBlocks
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.recovery import history, optimizer_state
-from gossip_jax.runner.storage.recovery.source import with_origin
+from gossip_jax.runner.storage.recovery.parent_run import with_origin
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util.position import Position

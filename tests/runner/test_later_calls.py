@@ -15,7 +15,7 @@ from flax import nnx
 
 import gossip_jax as gj
 from gossip_jax import runner
-from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.tasks.user import loading
 from gossip_jax.runner.util import retracing
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner.run import advice
-from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.tasks.user.loading import Source
 from tests.support.regression import TASK, configured, error, set_up
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.storage.migrations.runs import has_frozen
-from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.tasks.user.loading import Source
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.data.batches import Batches
 

@@ -19,7 +19,7 @@ from gossip_jax.runner import Config
 from gossip_jax.runner.report import comparison, static_charts
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.run import advice
-from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.tasks.user import loading
 from tests.support import own_methods
 from tests.support.commands import ROOT
 from tests.support.trainer import set_up

@@ -19,8 +19,8 @@ from experiments import tables
 from experiments.bench.gpu import arrays
 from gossip_jax._base import keys
 from gossip_jax._training import training
-from gossip_jax.finetune import llama, nf4
-from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune.models import llama, nf4
+from gossip_jax.finetune.models.pretrained import Pretrained
 from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
 from gossip_jax.finetune.task import Finetuning
 from gossip_jax.runner.config import Config, resolve

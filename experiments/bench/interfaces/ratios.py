@@ -5,7 +5,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 
 Interface = Literal["functions", "optax", "peers", "runner", "commands"]
 Size = Literal["small", "large"]

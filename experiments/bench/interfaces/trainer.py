@@ -12,7 +12,7 @@ from experiments.bench import commands
 from experiments.bench.interfaces import model
 from experiments.bench.interfaces.ratios import Size, Timing
 from experiments.bench.interfaces.with_runner import SETTINGS
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _ROWS = {"small": 1, "large": 3}  # of a table, each with two seeds
 _OURS, _PLAIN, _RESULTS, _CALLS = (

@@ -12,7 +12,7 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from gossip_jax._base import _groups, axis, limits
+from gossip_jax._base import _buckets, axis, limits
 from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._training.workers import _mapping, _shard_map
 
@@ -387,7 +387,7 @@ class Placement:
 
         leaves, structure = jax.tree.flatten(tree)
         # Bucket by bucket, because every device holds all W rows of what is being gathered.
-        return structure.unflatten(_groups.by_group(rows, leaves, _groups.of_stacked(leaves)))
+        return structure.unflatten(_buckets.by_group(rows, leaves, _buckets.of_stacked(leaves)))
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
         """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
@@ -411,7 +411,7 @@ class Placement:
         return _shard_map.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
 
 
-_join_rows = on_own_mesh(jax.jit(_groups.join_rows))
+_join_rows = on_own_mesh(jax.jit(_buckets.join_rows))
 
 
 def _copies(leaves: list[Any], number: int) -> list[Any]:

@@ -22,8 +22,8 @@ from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.children import flush_output
+from gossip_jax.runner.util.flag_names import either, flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import either, flag
 
 Resources = Mapping[str, float]
 

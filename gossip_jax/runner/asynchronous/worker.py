@@ -24,7 +24,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.user.loading import UserCodeError
 from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.read_digests import Reading
 from gossip_jax.runner.trainer.progress.results import ACTIVITIES, COMPUTING, DATA, PEERS
@@ -32,7 +32,7 @@ from gossip_jax.runner.trainer.progress.timesheet import UNRECORDED
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.update.step import FROZEN, Column
 from gossip_jax.runner.util import xla
-from gossip_jax.runner.util.awake import Stopwatch
+from gossip_jax.runner.util.awake_clock import Stopwatch
 from gossip_jax.runner.util.files import brief
 from gossip_jax.schedules.rounds import silent_round
 

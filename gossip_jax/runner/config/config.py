@@ -13,8 +13,9 @@ from typing import Annotated, Any
 import msgspec
 import tyro
 
-from gossip_jax.runner.config import own, values
-from gossip_jax.runner.config.groups import (
+from gossip_jax.runner.config import user_objects, values
+from gossip_jax.runner.config.origin import Origin
+from gossip_jax.runner.config.sections import (
     AsynchronousConfig,
     CommunicationConfig,
     DataConfig,
@@ -25,9 +26,8 @@ from gossip_jax.runner.config.groups import (
     ProtocolOptions,
     TrainingConfig,
 )
-from gossip_jax.runner.config.origin import Origin
-from gossip_jax.runner.config.own_protocol import ProtocolInfo
-from gossip_jax.runner.tasks import custom
+from gossip_jax.runner.config.user_protocol import ProtocolInfo
+from gossip_jax.runner.tasks.user import adapter
 
 
 @dataclasses.dataclass(frozen=True, init=False)
@@ -154,10 +154,10 @@ def names_that_may_change() -> list[str]:
 
 def as_json(value: Any) -> Any:
     """Returns the value of a setting as JSON stores it."""
-    if isinstance(value, (custom.TaskInfo, ProtocolInfo)):
+    if isinstance(value, (adapter.TaskInfo, ProtocolInfo)):
         return value.to_json()
     if isinstance(value, Origin):
         return msgspec.json.decode(msgspec.json.encode(value))
     if isinstance(value, tuple):
         return [str(one) if isinstance(one, str) else one for one in value]
-    return str(value) if isinstance(value, (Path, own.Given)) else value
+    return str(value) if isinstance(value, (Path, user_objects.Given)) else value

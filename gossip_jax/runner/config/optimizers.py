@@ -16,7 +16,7 @@ from jaxtyping import PyTree
 from gossip_jax._base.checks import is_set
 from gossip_jax._base.wire import at_least_float32
 from gossip_jax.runner.util import keywords
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.spec import _accumulation
 
 # lbfgs needs the loss for its line search; noisy_sgd's noise would be the same on every worker.

@@ -4,7 +4,7 @@ import math
 from typing import Any
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config.groups import ProtocolName
+from gossip_jax.runner.config.sections import ProtocolName
 
 DEFAULT_PROTOCOLS: tuple[ProtocolName, ...] = (
     "no_communication",

@@ -5,15 +5,15 @@ import functools
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import gain, outer, own, validation
+from gossip_jax.runner.config import gain, outer, user_objects, validation
 from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import parse
-from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.metric import with_directions
+from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util import children
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _MAX_DEFAULT_EVAL_EVERY = 500
 _LEAST_VALIDATED = 20  # steps between validations, which else can take longer than the training
@@ -33,7 +33,7 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
     validation.check_ranges(given)
     config = Resolved.unchecked(given)
     for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
-        is_own = config["task"] is not None if name == "task" else own.is_own(config[name])
+        is_own = config["task"] is not None if name == "task" else user_objects.is_own(config[name])
         if is_own and config[f"{name}_info"] is None:
             ask, what = functools.partial(describe, config), f"the import of {flag(name, config[name])}"
             info = ask() if may_use_jax else children.ask(ask, what, on_cpu=True)
@@ -65,14 +65,16 @@ def _defaults(config: Resolved) -> dict[str, Any]:
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
     defaults["gain"] = None  # it follows from the other settings, once they are checked
     if config.has_own_compressor:  # it may have defaults of its own
-        defaults |= dict.fromkeys(own.SIZES)
+        defaults |= dict.fromkeys(user_objects.SIZES)
     defaults |= dict.fromkeys(outer.open_defaults(config))  # the trainer derives them
     if (total := config["total_examples"]) is not None:
         defaults["steps"] = total // config["batch_size"]
     data = config.data
     if data.text_file is None:
         defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES
-    has_own_code = data.task is not None or any(own.is_own(config[name]) for name in own.SETTINGS)
+    has_own_code = data.task is not None or any(
+        user_objects.is_own(config[name]) for name in user_objects.SETTINGS
+    )
     has_relative_path = any(path and not path.is_absolute() for path in (data.text_file, data.data_dir))
     if has_own_code or has_relative_path or "task_dir" in task.reads:
         defaults["task_dir"] = Path.cwd()
@@ -84,8 +86,8 @@ def _implied(config: Resolved) -> dict[str, Any]:
     found: dict[str, Any] = {}
     if config.data.task_dir is not None:
         found["task_dir"] = config.data.task_dir.absolute()
-    for name in own.RATES:  # such as 1/32
-        if isinstance(text := config[name], str) and not own.is_own(text) and "," not in text:
+    for name in user_objects.RATES:  # such as 1/32
+        if isinstance(text := config[name], str) and not user_objects.is_own(text) and "," not in text:
             found[name] = parse(name, text, None)[0][1]
     has_b1 = any(one.startswith("b1=") for one in config["optimizer_args"])
     has_momentum = config.spec.defaults.get("momentum") == 0  # to which Adam would add its default one

@@ -9,18 +9,19 @@ import numpy as np
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
-from gossip_jax.runner.config import optimizers, outer, own
+from gossip_jax.runner.config import optimizers, outer, user_objects
 from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.origin import Cursor
-from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
-from gossip_jax.runner.tasks import custom, paths, registry
+from gossip_jax.runner.config.user_protocol import OwnSpec, ProtocolInfo, Source
+from gossip_jax.runner.tasks import paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images.classification import FIXED_WIDTH_MODELS
 from gossip_jax.runner.tasks.spec import TaskSpec
+from gossip_jax.runner.tasks.user import adapter
 from gossip_jax.runner.util import keywords
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.spec import Option, Spec
 
@@ -87,8 +88,8 @@ class Resolved(Config):
         data = self.data
         if data.task is None:
             return registry.find(data.dataset)
-        source = custom.Source(data.task, data.task_args, data.task_dir, data.task_object)
-        return custom.spec(source, data.task_info)
+        source = adapter.Source(data.task, data.task_args, data.task_dir, data.task_object)
+        return adapter.spec(source, data.task_info)
 
     @property
     def source(self) -> tuple[Any, ...]:
@@ -117,7 +118,7 @@ class Resolved(Config):
     def spec(self) -> Spec:
         """The description of the protocol."""
         to = self.communication
-        if not own.is_own(to.protocol):
+        if not user_objects.is_own(to.protocol):
             return SPECS[to.protocol]
         source = Source(to.protocol, to.protocol_args, self.data.task_dir)
         return OwnSpec.of(source, self.training.workers, to.protocol_info or self.describe_protocol())
@@ -126,8 +127,10 @@ class Resolved(Config):
         """Imports a user's protocol, and describes it with the given options that its factory names."""
         source = Source(self["protocol"], self["protocol_args"], self.data.task_dir)
         options = self._numbers(source.taken(self.given().keys() & vars(self.options).keys()))
-        if own.is_own(reference := options.get("compressor", "")):
-            options["compressor"] = own.compressor(reference, self.data.task_dir, *self._sizes(()))
+        if user_objects.is_own(reference := options.get("compressor", "")):
+            options["compressor"] = user_objects.compressor(
+                reference, self.data.task_dir, *self._sizes(())
+            )
         return ProtocolInfo.of(source, self.training.workers, options)
 
     @property
@@ -145,17 +148,17 @@ class Resolved(Config):
         if not self.spec.needs_schedule:
             return communication_schedule(workers, 0.0, 1, None, to.graph, None)
         if self.has_own_peers:
-            function = own.function("peers", self["peers"], self.data.task_dir)
+            function = user_objects.function("peers", self["peers"], self.data.task_dir)
             return OwnSchedule(function, flag("peers", self["peers"]), workers)
         graph = to.graph
         if self.has_own_graph:
-            graph = own.graph(graph, self.data.task_dir, workers)
+            graph = user_objects.graph(graph, self.data.task_dir, workers)
         return communication_schedule(workers, p, period, to.peers, graph, to.routes)
 
     @property
     def has_own_peers(self) -> bool:
         """Whether a user's function draws the rounds."""
-        return own.is_own(self["peers"]) and self.spec.needs_schedule
+        return user_objects.is_own(self["peers"]) and self.spec.needs_schedule
 
     @property
     def is_controlled(self) -> bool:
@@ -177,7 +180,7 @@ class Resolved(Config):
     @functools.cached_property
     def sync_period(self) -> int:
         """The period in effect. A user's protocol may have its own, so this imports it."""
-        if not own.is_own(self["protocol"]) or self.spec.needs_schedule:
+        if not user_objects.is_own(self["protocol"]) or self.spec.needs_schedule:
             return self["period"]
         turns = self.spec.build(**self.protocol_options).turns
         return (turns and turns.period) or self["period"]
@@ -185,7 +188,9 @@ class Resolved(Config):
     @property
     def has_own_graph(self) -> bool:
         """Whether `draw` runs a user's code."""
-        return own.is_own(self["graph"]) and self["peers"] == "graph" and self.spec.needs_schedule
+        return (
+            user_objects.is_own(self["graph"]) and self["peers"] == "graph" and self.spec.needs_schedule
+        )
 
     @functools.cached_property
     def depends_on_p(self) -> bool:
@@ -202,13 +207,15 @@ class Resolved(Config):
         """The options that this protocol takes, by name. This imports a user's compressor."""
         options = self._numbers(option.name for option in self.spec.options) | outer.open_defaults(self)
         if self.has_own_compressor:
-            options["compressor"] = own.compressor(self["compressor"], self.data.task_dir, *self.sizes)
+            options["compressor"] = user_objects.compressor(
+                self["compressor"], self.data.task_dir, *self.sizes
+            )
         return options
 
     @property
     def has_own_compressor(self) -> bool:
         """Whether `protocol_options` runs a user's code."""
-        return own.is_own(self["compressor"]) and self.spec.has("compressor")
+        return user_objects.is_own(self["compressor"]) and self.spec.has("compressor")
 
     @property
     def sizes(self) -> tuple[dict[str, object], dict[str, object]]:
@@ -217,8 +224,8 @@ class Resolved(Config):
 
     def _sizes(self, options: Iterable[Option]) -> tuple[dict[str, object], dict[str, object]]:
         ours = {one.name: one.default for one in (*COMPRESSION, *options) if one.default}
-        given = {name: self[name] for name in own.SIZES if self[name] is not None}
-        return given, {name: ours[name] for name in own.SIZES}
+        given = {name: self[name] for name in user_objects.SIZES if self[name] is not None}
+        return given, {name: ours[name] for name in user_objects.SIZES}
 
     @property
     def own_optimizer_args(self) -> tuple[str, ...]:
@@ -228,7 +235,7 @@ class Resolved(Config):
     @property
     def left_to_factories(self) -> list[str]:
         """The settings in which a stored run may differ if a user's factories get the same."""
-        sizes = own.SIZES if self.has_own_compressor else ()
+        sizes = user_objects.SIZES if self.has_own_compressor else ()
         return ["protocol_info", *(name for name in sizes if self[name] is None)]
 
     @property
@@ -249,7 +256,7 @@ class Resolved(Config):
         """The setting, if any, by which the learning rate depends on the length of the run."""
         if self["schedule"] in optimizers.FINAL_RATES:
             return "schedule"
-        return "warmup" if isinstance(self["warmup"], str) and self["schedule"] != custom.OWN else None
+        return "warmup" if isinstance(self["warmup"], str) and self["schedule"] != adapter.OWN else None
 
     def compiled(self) -> Resolved:
         """Returns the settings that are compiled into the program, with all others at their defaults.
@@ -305,15 +312,15 @@ class Resolved(Config):
             names ^= {"routes"}
         if not spec.needs_schedule:
             names |= {"peers", "graph", "routes"}
-        if not own.is_own(self.communication.protocol):
+        if not user_objects.is_own(self.communication.protocol):
             names.add("protocol_args")
         if self.optimization.optimizer not in LAYERWISE:
             names.add("layerwise")
         if self.optimization.optimizer != "sgd":
             names.add("momentum")
-        if self.optimization.optimizer == custom.OWN and not self.data.plain_task:
+        if self.optimization.optimizer == adapter.OWN and not self.data.plain_task:
             names.add("optimizer_args")
-        if self.optimization.schedule == custom.OWN:
+        if self.optimization.schedule == adapter.OWN:
             names |= {"learning_rate", "warmup", "halve_after", "tenth_after"}
         return names
 
@@ -323,7 +330,7 @@ class Resolved(Config):
         names = {name for name, (other, values) in _IDLE_WITH.items() if self[other] in values}
         if self.data.task is not None:
             names.add("dataset")
-        if own.is_own(self.options.compressor):
+        if user_objects.is_own(self.options.compressor):
             names |= {"chunk", "tile", "value_bits", "pack_indices"}
         if not self.task.uses_data_dir:
             names.add("data_dir")

@@ -15,9 +15,9 @@ from jax.typing import ArrayLike
 
 import gossip_jax as gj
 from gossip_jax.graphs.complete import Routes
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.util import retracing
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import drawn_by
 
 GraphName = Literal["complete", "ring", "chain", "star", "torus", "hypercube", "exponential", "base"]

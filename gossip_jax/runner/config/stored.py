@@ -12,14 +12,14 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from gossip_jax.runner.config import own
+from gossip_jax.runner.config import user_objects
 from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
 from gossip_jax.runner.config.optimizers import SPANS
 from gossip_jax.runner.config.origin import Origin
-from gossip_jax.runner.config.own_protocol import ProtocolInfo
+from gossip_jax.runner.config.user_protocol import ProtocolInfo
 from gossip_jax.runner.config.validation import BUILT_IN
-from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.registry import TASKS, arguments_of
+from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util import keywords
 
 KINDS = {
@@ -44,7 +44,9 @@ def to_stored(config: Config) -> dict[str, Any]:
 
 def typed(key: str, value: Any) -> Any:
     """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
-    if isinstance(value, own.Given) or (key in (*own.RATES, *SPANS) and isinstance(value, str)):
+    if isinstance(value, user_objects.Given) or (
+        key in (*user_objects.RATES, *SPANS) and isinstance(value, str)
+    ):
         return value
     if key == "init_from" and isinstance(value, str):
         return (value,)
@@ -63,7 +65,7 @@ def typed(key: str, value: Any) -> Any:
             items = "whole numbers" if of is int else "strings"
             raise ValueError(f"{key} must be a list of {items}; got {value!r}")
         return tuple(value)
-    if key in BUILT_IN and not (value in [*BUILT_IN[key]] or own.is_own(value)):
+    if key in BUILT_IN and not (value in [*BUILT_IN[key]] or user_objects.is_own(value)):
         names = ", ".join(filter(None, BUILT_IN[key]))
         raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
     if kind in (TaskInfo, ProtocolInfo):
@@ -95,8 +97,8 @@ def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
             for name, _, text in (one.partition("=") for one in found["task_args"])
             if name not in special.local
         ]
-    for name in ("task", *own.SETTINGS):
-        if own.is_own(found.get(name)):
+    for name in ("task", *user_objects.SETTINGS):
+        if user_objects.is_own(found.get(name)):
             found[name] = os.path.basename(found[name])
     return found
 
@@ -124,8 +126,10 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
     It names files without their folders, and a task's arguments without their values.
     """
     found = dict(settings)
-    for name in ("dataset", "text_file", "task", *own.SETTINGS):
-        is_schedule = name in own.RATES and not own.is_own(found[name])  # its slashes are fractions
+    for name in ("dataset", "text_file", "task", *user_objects.SETTINGS):
+        is_schedule = name in user_objects.RATES and not user_objects.is_own(
+            found[name]
+        )  # its slashes are fractions
         if isinstance(found[name], str) and not is_schedule:
             found[name] = Path(found[name]).name
     found["init_from"] = [Path(one).name for one in found["init_from"]]

@@ -8,15 +8,15 @@ from typing import Any, get_args
 from gossip_jax._base import checks
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
-from gossip_jax.runner.config import optimizers, own, values
+from gossip_jax.runner.config import optimizers, user_objects, values
 from gossip_jax.runner.config.config import Config
-from gossip_jax.runner.config.groups import AsynchronousConfig
 from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.config.resolved import DEPENDS_ON, FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import GraphName, PeersName, parse
-from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.config.sections import AsynchronousConfig
+from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.util.files import require_local
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 LIMITS = {
     "workers": 1024,
@@ -63,7 +63,7 @@ _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("seed", lambda value: 0 <= value < 2**32, "in [0, 2^32)"),
     ("target_distance", *_POSITIVE),
     ("byte_budget", *_POSITIVE),
-    ("controller", own.is_own, "FILE.py:NAME"),
+    ("controller", user_objects.is_own, "FILE.py:NAME"),
     ("gain", lambda value: 0 <= value <= 1, "in [0, 1]"),
     ("drop_rate", *_BELOW_ONE),
     ("dirichlet_alpha", *_POSITIVE),
@@ -120,11 +120,11 @@ def check_ranges(config: Config) -> None:
         _require(config, name, allowed, config[name] is None or holds(config[name]))
     for name, choices in BUILT_IN.items():
         allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
-        _require(config, name, allowed, config[name] in choices or own.is_own(config[name]))
+        _require(config, name, allowed, config[name] in choices or user_objects.is_own(config[name]))
     for name, allowed in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
         if not isinstance(value := config[name], str | None):
             checks.in_range("train", flag(name), value, allowed)
-        elif value is not None and not own.is_own(value):
+        elif value is not None and not user_objects.is_own(value):
             for _, one in parse(name, value, num_steps=None):
                 checks.in_range("train", f"each value of {flag(name)}", one, "[0, 1]")
     split_step(config["init_from"])
@@ -150,7 +150,9 @@ def check_compatible(config: Resolved) -> None:
     one_each = f"a number for each of the {training.workers} workers"
     _require(config, "pace", one_each, len(config["pace"]) in (0, training.workers))
     if spec.rounds == "fixed graph":
-        _require(config, "peers", f"graph with {spec.name}", peers == "graph" or own.is_own(peers))
+        _require(
+            config, "peers", f"graph with {spec.name}", peers == "graph" or user_objects.is_own(peers)
+        )
     if training.batch_size % training.workers:
         raise ValueError(
             f"train: {flag('batch_size')} counts the examples of all workers, so it must be a multiple "
@@ -182,7 +184,7 @@ def require_effect(config: Resolved) -> None:
     if config["wire_bits"] is not None:
         _require(config, "wire_bits", f"left out with {spec.name}", spec.has("wire_bits"))
         _require(config, "wire_bits", f"left out with {flag('delayed', True)}", not config["delayed"])
-    if own.is_own(protocol := config.communication.protocol):
+    if user_objects.is_own(protocol := config.communication.protocol):
         for name in sorted({*without_effect} & vars(config.options).keys() & config.unused):
             allowed = f"left out with {protocol}, which has no argument {name}"
             if any(one.startswith(f"{name}=") for one in config.communication.protocol_args):
@@ -261,11 +263,11 @@ def _check_control(config: Resolved) -> None:
         _require_unset(config, f"with {given}", "target_distance")
     if target is None:
         _require_unset(config, f"without {flag('target_distance')}", "byte_budget")
-    if config.is_controlled and not any(map(config.varies, ("p",) if target else own.RATES)):
+    if config.is_controlled and not any(map(config.varies, ("p",) if target else user_objects.RATES)):
         raise ValueError(f"train: {given} has nothing to set, since this run does not use {flag('p')}")
     if config["routes"] == "matcha" and config.varies("p"):
         raise ValueError(f"train: {flag('routes', 'matcha')} needs a constant {flag('p')}")
-    for name in own.RATES:
+    for name in user_objects.RATES:
         if isinstance(config[name], str):
             is_set = controller is not None or (name == "p" and target is not None)
             _require(config, name, f"a number with {given}, which starts from it", not is_set)

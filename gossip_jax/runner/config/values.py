@@ -10,9 +10,9 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import numpy as np
 
-from gossip_jax.runner.config import own
+from gossip_jax.runner.config import user_objects
 from gossip_jax.runner.util import keywords
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 ARGUMENTS = ("optimizer_args", "protocol_args", "task_args")
 """The settings that hold keyword arguments, each as NAME=VALUE."""
@@ -43,10 +43,10 @@ def plain(value: object) -> object:
 
 def as_declared(name: str, declared: object, value: object) -> object:
     """Converts a value to the declared type of its setting, if it stands for one of that type."""
-    if name in own.SETTINGS and (
-        callable(value) if name in own.RATES else not isinstance(value, str | None)
+    if name in user_objects.SETTINGS and (
+        callable(value) if name in user_objects.RATES else not isinstance(value, str | None)
     ):
-        return own.Given.of(name, value)
+        return user_objects.Given.of(name, value)
     if name in ARGUMENTS and isinstance(value, Mapping):
         return tuple(
             keywords.argument(key, keywords.Written.of(storable(name, key, one)))

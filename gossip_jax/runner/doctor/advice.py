@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_jax.runner.doctor.timing import Timing
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _WAIT = 0.25  # the time that a run may wait, relative to its computing
 _LOAD = 0.9  # the part of the overlapping steps that an exchange may take

@@ -31,8 +31,8 @@ from gossip_jax.runner.report.results import (
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.table import Length, Row, Table, slug
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.grids import Grid
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
+from gossip_jax.runner.util.text_tables import Grid
 
 Extension = Callable[[Document, Results], None]
 """Adds pages of its own to a report. A page named `FIRST_PAGE` replaces the tables' headlines."""

@@ -30,7 +30,7 @@ from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.sweep.defaults import EQUAL_DATA, unequal_defaults
 from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length, Row, Table, name_of
 from gossip_jax.runner.tasks.metric import Metric, significant
-from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
+from gossip_jax.runner.util.text_tables import UNKNOWN, Grid, fraction, megabytes, percent
 
 _PROVISIONAL, _AT_EDGE, _SOME_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
 _SEED_MISSING, _GROUPED = "#", "°"

@@ -11,7 +11,7 @@ from matplotlib.colors import to_hex
 from matplotlib.ticker import MaxNLocator
 
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 
 FIRST_PAGE = "REPORT"
 GENERAL_TITLE = "Results"

@@ -18,7 +18,7 @@ from gossip_jax.runner.report.results import (
     shown_settings,
 )
 from gossip_jax.runner.sweep.table import Row, Table
-from gossip_jax.runner.util.grids import fraction
+from gossip_jax.runner.util.text_tables import fraction
 
 FREQUENCY = ("p", "period", "global_period")
 """The settings that say how often a method communicates."""

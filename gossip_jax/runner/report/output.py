@@ -10,7 +10,7 @@ from gossip_jax.runner.report.build import build, build_any
 from gossip_jax.runner.report.document import FIRST_PAGE, GENERAL_TITLE, Document, figure_path
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping, ownership
-from gossip_jax.runner.util.spelling import either, flag
+from gossip_jax.runner.util.flag_names import either, flag
 
 
 def write_report(

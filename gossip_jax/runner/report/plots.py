@@ -16,7 +16,7 @@ from gossip_jax.runner.report.results import SCORES, RowRuns, grouped, is_number
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.table import Row, name_of
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.util.grids import fraction
+from gossip_jax.runner.util.text_tables import fraction
 
 Band = Literal["seeds", "interval", "workers"]
 Scale = Literal["linear", "log"]

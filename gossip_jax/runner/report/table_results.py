@@ -15,7 +15,7 @@ from rich.console import Console
 
 from gossip_jax.runner.report import comparison, lines
 from gossip_jax.runner.report.results import Results, RowRuns, is_number
-from gossip_jax.runner.util.spelling import in_python
+from gossip_jax.runner.util.flag_names import in_python
 
 if TYPE_CHECKING:
     import matplotlib.figure

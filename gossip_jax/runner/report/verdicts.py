@@ -7,7 +7,7 @@ import numpy as np
 from gossip_jax.runner.report import comparison, labels
 from gossip_jax.runner.report.results import SCORES, RowRuns, plotted_volume
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.grids import percent
+from gossip_jax.runner.util.text_tables import percent
 
 _MOST_NAMED = 3
 

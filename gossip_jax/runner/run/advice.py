@@ -10,14 +10,14 @@ from gossip_jax.runner.config import optimizers
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
 from gossip_jax.runner.storage import changes
-from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.tasks.user.adapter import OWN
+from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.programs import statistics
 from gossip_jax.runner.trainer.progress.state import Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.update import optimizer_needs
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
 
 _MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
@@ -283,7 +283,7 @@ def _wasted_bytes(setup: Setup) -> str | None:
         return None
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None
-    rounds = plan.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
+    rounds = drawn_rounds.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
     counted = traffic.point_to_point(rounds, np.zeros(1))
     if (sent := counted.bytes_sent.sum()) <= 2 * (needed := counted.bytes_needed.sum()):
         return None

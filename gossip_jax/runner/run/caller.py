@@ -11,13 +11,13 @@ from typing import IO, Any, cast
 import jax
 from rich.console import Console
 
-from gossip_jax.runner.config import own
+from gossip_jax.runner.config import user_objects
 from gossip_jax.runner.run.display import Cell
-from gossip_jax.runner.tasks import loading
-from gossip_jax.runner.tasks.loading import is_library
+from gossip_jax.runner.tasks.user import loading
+from gossip_jax.runner.tasks.user.loading import is_library
 from gossip_jax.runner.util import memory, retracing
+from gossip_jax.runner.util.flag_names import in_python
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
-from gossip_jax.runner.util.spelling import in_python
 
 _CELL_WIDTH = 100  # characters
 _FROZEN_BY_PYTHON = 10_000  # objects, at most
@@ -43,7 +43,7 @@ class _Console(Console):
 def call(quiet: bool) -> Iterator[Console]:
     """Yields the console of a call. Do the work in a function, whose variables can then be freed."""
     loading.forget_edited()
-    own.forget_graphs()
+    user_objects.forget_graphs()
     retracing.begin_call()
     if freezes := gc.get_freeze_count() < _FROZEN_BY_PYTHON:  # else the caller has done so
         gc.freeze()  # the collector then scans only what the call makes

@@ -17,14 +17,14 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from gossip_jax.runner.config import Resolved, outer
-from gossip_jax.runner.config.own_protocol import OwnSpec
-from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.config.user_protocol import OwnSpec
 from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.trainer.progress.results import Result
 from gossip_jax.runner.trainer.progress.state import Epoch
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.util import awake
-from gossip_jax.runner.util.grids import Grid, megabytes, percent
+from gossip_jax.runner.util import awake_clock
+from gossip_jax.runner.util.text_tables import Grid, megabytes, percent
 
 _SECONDS_BETWEEN_LINES = 2.0
 _SECONDS_BETWEEN_FRAMES = 0.2
@@ -176,7 +176,7 @@ class EpochProgress:
         self._last_line = -_SECONDS_BETWEEN_LINES
         self._loss = self._score = self._phase = ""
         self._scored_at = 0
-        self._began = self._entered = awake.seconds()
+        self._began = self._entered = awake_clock.seconds()
         self._timed_from = self._began, done  # a time, and the steps done by then
         self._is_settled = False  # whether an epoch has ended, after which everything is compiled
         self._cell = cell_of(console)
@@ -216,7 +216,7 @@ class EpochProgress:
         """Shows the current phase: "compiling", "training", "scoring", "saving"."""
         if phase == self._phase:
             return
-        now = awake.seconds()
+        now = awake_clock.seconds()
         if self._phase == "compiling":
             self._timed_from = now, self._step
         self._phase, self._entered = phase, now
@@ -243,7 +243,7 @@ class EpochProgress:
                 score += f" ({len(validations) - len(scores)} diverged)"
             self._score, self._scored_at = f", validation {metric.label} {score}", metrics.updates
         self._reach(self._setup.steps_after(progress.epoch))
-        now = awake.seconds()
+        now = awake_clock.seconds()
         if not self._is_settled:
             self._is_settled, self._timed_from = True, (now, self._step)
         since_line, apart = now - self._last_line, _TIME_BETWEEN_LINES * (now - self._began)
@@ -260,10 +260,10 @@ class EpochProgress:
     def _reach(self, step: int) -> None:
         since, first = self._timed_from
         self._step = step
-        if step > first and (seconds := awake.seconds() - since):
+        if step > first and (seconds := awake_clock.seconds() - since):
             rate = (step - first) / seconds  # this includes evaluations and checkpoints
             left = (self._setup.steps_after(self._epochs) - step) / rate
-            self._seconds = self._first / rate + awake.seconds() - self._began + left, left
+            self._seconds = self._first / rate + awake_clock.seconds() - self._began + left, left
             age = f" at step {self._scored_at}" * (0 < self._scored_at < step)
             self._status = (
                 f"{f'step {step}, ' * (self._unit == 'epoch')}{self._loss}{format_rate(rate)} steps/s"
@@ -273,12 +273,12 @@ class EpochProgress:
     def _remind(self) -> None:
         """Prints the bar's text whenever a log has been silent for long."""
         while not self._has_ended.wait(_LONGEST_SILENCE / 10):
-            now = awake.seconds()
+            now = awake_clock.seconds()
             if now - self._printed >= max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)):
                 self._print(self._line())
 
     def _now(self) -> Status:
-        seconds = datetime.timedelta(seconds=round(awake.seconds() - self._entered))
+        seconds = datetime.timedelta(seconds=round(awake_clock.seconds() - self._entered))
         is_shown = self._phase and not (self._phase == "training" and self._status)
         phase = f"{self._phase} {seconds}" if is_shown else ""
         text = ", ".join(filter(None, (self._status, phase)))
@@ -292,7 +292,7 @@ class EpochProgress:
         return self._step / self._setup.steps_after(1) if self._unit == "epoch" else self._step
 
     def _print(self, line: str) -> None:
-        self._printed = awake.seconds()
+        self._printed = awake_clock.seconds()
         self._console.print(f"{self._label}, {line}", soft_wrap=True)
 
 

@@ -6,7 +6,7 @@ import jax
 from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import registry
-from gossip_jax.runner.trainer import mean_replica, plan
+from gossip_jax.runner.trainer import drawn_rounds, mean_replica
 from gossip_jax.runner.trainer.devices.capacity import memory_of, num_bytes
 from gossip_jax.runner.trainer.progress.state import MEAN_SHARE, bytes_of_mean
 from gossip_jax.runner.trainer.setup import Setup, traffic_of
@@ -53,7 +53,7 @@ def _traffic(setup: Setup) -> str:
         return "network: as the controller decides"
     is_steady = not (config.varies("p") or config.has_own_peers)
     counted = min(steps, max(_MAX_COUNTED_STEPS, config.sync_period)) if is_steady else steps
-    sent = traffic_of(setup, plan.draw(setup, 1, counted))
+    sent = traffic_of(setup, drawn_rounds.draw(setup, 1, counted))
     protocol = float(sent.bytes_sent.mean()) * steps / counted
     if math.isnan(protocol):
         return "network: unknown in advance, since the protocol has no Spec that counts its traffic"

@@ -25,7 +25,7 @@ from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
-from gossip_jax.runner.storage.recovery.source import with_origin
+from gossip_jax.runner.storage.recovery.parent_run import with_origin
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import evaluation
@@ -37,12 +37,13 @@ from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import cache, children, strict_json
-from gossip_jax.runner.util.cli import DoesNotFitError, make_cpu_devices, new_path
+from gossip_jax.runner.util.cli import make_cpu_devices, new_path
+from gossip_jax.runner.util.errors import DoesNotFitError
 from gossip_jax.runner.util.files import LOCK, lock_directory, make_directory
-from gossip_jax.runner.util.grids import UNKNOWN, percent
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.text_tables import UNKNOWN, percent
 
 CountWorkers = Callable[[Config], tuple[int, ...]]
 """Returns the number of workers of each process."""

@@ -13,13 +13,15 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Config, Resolved, own, resolve
+from gossip_jax.runner.config import Config, Resolved, resolve, user_objects
 from gossip_jax.runner.storage import changes, leaves
 from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks import custom, data, hashing, registry
+from gossip_jax.runner.tasks import data, registry
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.fingerprints import hashing
 from gossip_jax.runner.tasks.task import Stream, Task
+from gossip_jax.runner.tasks.user import adapter
 from gossip_jax.runner.trainer import score_checks
 from gossip_jax.runner.trainer.checks import inspection, used_columns
 from gossip_jax.runner.trainer.checks.identity import Identity
@@ -28,8 +30,8 @@ from gossip_jax.runner.trainer.programs.program import Program, Programs
 from gossip_jax.runner.trainer.programs.scoring import Model
 from gossip_jax.runner.trainer.update.step import FROZEN
 from gossip_jax.runner.util.errors import prefixed
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 Split = Literal["test", "validation"]
 _Scores = dict[str, float]
@@ -111,10 +113,12 @@ def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: I
             raise ValueError(f"{refusal}: that run had none. Leave it out, {remedy}")
         return
     is_for_scoring = task.optimizer is None and task.wrapper is None and task.eval_params is None
-    if model.has_same_source or (is_for_scoring and model.config["optimizer"] == custom.OWN):
+    if model.has_same_source or (is_for_scoring and model.config["optimizer"] == adapter.OWN):
         return
     as_trained = Resolved.unchecked(model.with_present_task())
-    if own.is_own(as_trained["protocol"]) or as_trained.has_own_compressor:  # they are not imported
+    if (
+        user_objects.is_own(as_trained["protocol"]) or as_trained.has_own_compressor
+    ):  # they are not imported
         as_trained = Resolved.unchecked(as_trained, protocol="no_communication", protocol_info=None)
     now = Identity(as_trained, dataset, identity.frozen)
     for stored in model.provenance.get("identity", ())[:1]:

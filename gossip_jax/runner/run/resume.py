@@ -14,16 +14,16 @@ from gossip_jax.runner.config import (
     names_of,
     names_that_may_change,
     outer,
-    own,
     portable,
     resolve,
+    user_objects,
 )
 from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.recovery.extension import how_to_branch
-from gossip_jax.runner.storage.recovery.source import is_origin_of
+from gossip_jax.runner.storage.recovery.parent_run import is_origin_of
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks.custom import TaskInfo
-from gossip_jax.runner.util.spelling import either, flag
+from gossip_jax.runner.tasks.user.adapter import TaskInfo
+from gossip_jax.runner.util.flag_names import either, flag
 
 _KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "eval_every", "validate_every", "origin")
 """Their defaults depend on the release, length, devices or source with which a run began."""
@@ -178,7 +178,7 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
     why_fixed = ""
     if name := stored.scaled_to_length:
         why_fixed = f"with {flag(name, stored[name])}"
-    elif shares := [name for name in own.RATES if "%" in str(config[name])]:
+    elif shares := [name for name in user_objects.RATES if "%" in str(config[name])]:
         why_fixed = f"since {flag(shares[0], config[shares[0]])} counts in shares of the run,"
     elif config["byte_budget"] is not None:
         why_fixed = f"since {flag('byte_budget')} is spread over the whole run,"
@@ -215,6 +215,10 @@ def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
         command += [f"--{name.replace('_', '-')}", *(value if isinstance(value, tuple) else [value])]
     first = "config=" if config.data.task_object is None else "task, "
     named = ", ".join(flag(name, value) for name, value in settings.items())
-    objects = "".join(f", {name}=..." for name in own.SETTINGS if isinstance(config[name], own.Given))
+    objects = "".join(
+        f", {name}=..."
+        for name in user_objects.SETTINGS
+        if isinstance(config[name], user_objects.Given)
+    )
     line = f"{shlex.join(map(str, command))} {flags}".strip()
     return f"resume with: {either(line, f'train({first}Config({named}{objects}))')}"

@@ -18,7 +18,7 @@ from gossip_jax.runner.storage.recovery import nonfinite, restore, snapshots
 from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
+from gossip_jax.runner.tasks.user.indexed import ReadingStopped, stoppable
 from gossip_jax.runner.trainer import evaluation, loop, mean_replica, run_groups, score_checks
 from gossip_jax.runner.trainer.loop import Hooks
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
@@ -26,10 +26,10 @@ from gossip_jax.runner.trainer.progress.state import Epoch, Progress
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import require_renames
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.interrupts import Interrupts, Stopped
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import flag
 
 OnPhase = Callable[[str], object]
 """Called with the name of each phase: "compiling", "training", "scoring", "saving"."""

@@ -11,15 +11,16 @@ import jax
 import msgspec
 import numpy as np
 
-from gossip_jax.runner.config import Resolved, own
+from gossip_jax.runner.config import Resolved, user_objects
 from gossip_jax.runner.storage import provenance, rounding
 from gossip_jax.runner.storage.migrations import runs as earlier
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.rounding import Computed
-from gossip_jax.runner.tasks import registry, sketches
+from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.digests import Floats, floats_of
-from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.tasks.fingerprints import sketches
+from gossip_jax.runner.tasks.fingerprints.digests import Floats, floats_of
+from gossip_jax.runner.tasks.fingerprints.sketches import Sketch
 from gossip_jax.runner.trainer.checks import finish_samples
 from gossip_jax.runner.trainer.checks.data_identity import IN_MEMORY
 from gossip_jax.runner.trainer.checks.identity import EXACT, Identity, Parts
@@ -27,8 +28,8 @@ from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.read_digests import Reading
 from gossip_jax.runner.trainer.tracing.lowering import INCOMPLETE
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 Start = Mapping[str, Any]
 """An entry of a run's provenance."""
@@ -330,7 +331,9 @@ _REPLAYS: dict[str, _Replay] = {
 
 def answers(starts: Sequence[Start], now: Identity) -> list[list[float]]:
     """Returns what a user's controller now answers to a run's measurements. Raises ValueError."""
-    if not (own.is_own(now.config["controller"]) and (decisions := starts[-1].get("decisions"))):
+    if not (
+        user_objects.is_own(now.config["controller"]) and (decisions := starts[-1].get("decisions"))
+    ):
         return []
     control = Control(now.config, now.data.batches.num_steps)
     control.restore(decisions)

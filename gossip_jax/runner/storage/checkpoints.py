@@ -34,9 +34,9 @@ from gossip_jax.runner.util.files import (
     reason,
     sync,
 )
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import flag
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
 BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training

@@ -22,9 +22,9 @@ from rich import filesize
 import gossip_jax
 from gossip_jax.runner.config import Resolved, public
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks import custom
-from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.tasks.user import adapter
+from gossip_jax.runner.tasks.user.loading import Source
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import keywords, ownership, strict_json
 from gossip_jax.runner.util.files import (
@@ -37,9 +37,9 @@ from gossip_jax.runner.util.files import (
     sync,
     utf8_path,
 )
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.interrupts import handling, stop_signals
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 SUFFIX = ".safetensors"
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
@@ -193,7 +193,7 @@ def write_folder(
     offered |= {name: value for name, value in given.items() if value is not None}
     with staged_beside(path) as staged:
         staged.mkdir()
-        custom.call_of(task, variables.get("frozen"), "export", variables["params"], staged, **offered)
+        adapter.call_of(task, variables.get("frozen"), "export", variables["params"], staged, **offered)
         for file in staged.rglob(f"*{SUFFIX}"):
             _set_usual_mode(file)
 

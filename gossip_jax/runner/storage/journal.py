@@ -20,8 +20,8 @@ from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.data import number_of
-from gossip_jax.runner.tasks.loading import digest_of
 from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.user.loading import digest_of
 from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
 from gossip_jax.runner.trainer.progress.exchange_state import ExchangeState
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result

@@ -15,8 +15,8 @@ from gossip_jax.runner.trainer.progress.results import OF_PROCESSES, EpochMetric
 from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 Write = Callable[[int, dict[str, float]], object]
 """Logs scalars, by name, at a step."""

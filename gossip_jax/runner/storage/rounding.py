@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.tasks import outlines, sketches
-from gossip_jax.runner.tasks.digests import Floats
+from gossip_jax.runner.tasks.fingerprints import outlines, sketches
+from gossip_jax.runner.tasks.fingerprints.digests import Floats
 
 _TOLERANCES = {"cpu": 2e-4, "gpu": 4e-3, "tpu": 2e-2}
 """The relative error of an array, by platform. It allows for a few products in TF32 or bfloat16."""

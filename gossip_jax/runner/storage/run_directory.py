@@ -26,7 +26,7 @@ from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import files, ownership, strict_json
 from gossip_jax.runner.util.errors import os_errors_prefixed
 from gossip_jax.runner.util.files import LOCK, exists, make_directory, reason, write_atomically
-from gossip_jax.runner.util.spelling import either, flag
+from gossip_jax.runner.util.flag_names import either, flag
 
 if TYPE_CHECKING:
     from gossip_jax.runner.storage.journal import Journal

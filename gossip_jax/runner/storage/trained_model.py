@@ -19,16 +19,17 @@ from gossip_jax.runner.storage.journal import Ranking
 from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks import custom, registry
-from gossip_jax.runner.tasks.loading import Source, digest_of
+from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.tasks.user import adapter
+from gossip_jax.runner.tasks.user.loading import Source, digest_of
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import flag
 
 _MOST_STACKED = 2**23  # values of all workers together, beyond which `replicas` does not stack them
 _TRAINED = ".opt_state.params"  # the trained parameters, if `eval_params` makes the model from them
@@ -380,7 +381,7 @@ class TrainedModel:
                 f"with {flag('frozen', False)}"
             )
         with jax.enable_x64(self.has_x64):
-            frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())
+            frozen = jax.tree.map(_as_trained, adapter.spec(self._source, None).frozen())
             if not has_frozen(self.provenance, frozen):
                 self._require_unchanged(Changes(("frozen parameters",)))
         return registry.frozen_for_export(self.config.data.task, frozen)
@@ -423,7 +424,7 @@ class TrainedModel:
             return trees["params"], trees.get("state", {})
 
         def init(key: jax.Array, frozen: Any) -> WorkerState:
-            params, state = custom.spec(source, None).make(None, frozen=frozen).init(key)
+            params, state = adapter.spec(source, None).make(None, frozen=frozen).init(key)
             return WorkerState(params, (), state)
 
         with jax.enable_x64(self.has_x64):

@@ -11,7 +11,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
-from gossip_jax.runner.storage.recovery.source import with_origin
+from gossip_jax.runner.storage.recovery.parent_run import with_origin
 from gossip_jax.runner.sweep import claims, table_file
 from gossip_jax.runner.sweep.claims import Claims
 from gossip_jax.runner.sweep.outlook import RESUME_HINT, Entry, Failure, Note, Report, is_bad_input

@@ -26,7 +26,7 @@ import psutil
 
 from gossip_jax.runner.storage.migrations.runs import upgrade_claim
 from gossip_jax.runner.sweep.table import digest
-from gossip_jax.runner.util import awake
+from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.files import past_stale_handles, reason
 from gossip_jax.runner.util.messages import progress
 
@@ -57,7 +57,7 @@ class Claim:
     """Work that this process may do, until it calls `release`, `fail` or `finish`."""
 
     def __init__(self, file: Path, holder: Holder):
-        self._file, self._holder, self._beaten_at = file, holder, awake.seconds()
+        self._file, self._holder, self._beaten_at = file, holder, awake_clock.seconds()
         self._lock, self._has_ended = threading.Lock(), threading.Event()
         threading.Thread(target=self._beat, name="claim", daemon=True).start()
 
@@ -68,7 +68,7 @@ class Claim:
             with self._lock:
                 return _insist(self._is_last)
         except OSError:
-            return awake.seconds() - self._beaten_at < _TIMEOUT
+            return awake_clock.seconds() - self._beaten_at < _TIMEOUT
 
     def require_held(self) -> None:
         """Raises ClaimLost unless it `is_held`."""
@@ -102,9 +102,9 @@ class Claim:
                 with self._lock:
                     if not self._has_ended.is_set():
                         self._write(heartbeats=self._holder.heartbeats + 1)
-                self._beaten_at = awake.seconds()
+                self._beaten_at = awake_clock.seconds()
             except OSError as error:
-                if not has_warned and awake.seconds() - self._beaten_at > _TIMEOUT / 2:
+                if not has_warned and awake_clock.seconds() - self._beaten_at > _TIMEOUT / 2:
                     has_warned = True
                     progress.warning(f"another process may take this one's work over: {reason(error)}")
 
@@ -208,7 +208,7 @@ class Claims:
             return False
         if holder is not None and holder.machine == _machine() and not _is_running(holder.pid):
             return False
-        now = awake.seconds()
+        now = awake_clock.seconds()
         if folder not in self._heartbeats or self._heartbeats[folder][0] != heartbeat:
             self._heartbeats[folder] = heartbeat, now
         return now - self._heartbeats[folder][1] < _TIMEOUT

@@ -31,9 +31,9 @@ from gossip_jax.runner.sweep.pool import Job, Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util import children
 from gossip_jax.runner.util.cli import make_console
+from gossip_jax.runner.util.flag_names import either, flag
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts, exit_code
 from gossip_jax.runner.util.messages import log, progress, redirected
-from gossip_jax.runner.util.spelling import either, flag
 
 
 def train(

@@ -15,7 +15,7 @@ from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 EQUAL_DATA = 1.01
 """The ratio of two runs' examples that still counts as equal data, since batches are whole."""

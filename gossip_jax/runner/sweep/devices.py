@@ -16,7 +16,7 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util import memory, xla
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _MEMORY_OF_A_JOB = 2**32  # bytes on the host, which `auto` allows for at least
 _PROCESS = 2**30  # bytes of the interpreter, the libraries and the compiler

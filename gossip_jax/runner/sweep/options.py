@@ -13,16 +13,16 @@ import tyro
 from gossip_jax._base import checks
 from gossip_jax._training.workers import Backend
 from gossip_jax.runner.config import LogName, OnNan, Resolved, resolve
-from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.origin import split_step
+from gossip_jax.runner.config.sections import StepsPerLaunch
 from gossip_jax.runner.config.validation import check_steps_per_launch
 from gossip_jax.runner.storage import logs
-from gossip_jax.runner.storage.recovery.source import held_for_table
+from gossip_jax.runner.storage.recovery.parent_run import held_for_table
 from gossip_jax.runner.sweep.planned_run import PlannedRun, model_path
 from gossip_jax.runner.sweep.table import TUNING_SEED, Row, Table, best_choice
 from gossip_jax.runner.util import cache, escaping
 from gossip_jax.runner.util.cli import make_cpu_devices, require_devices
-from gossip_jax.runner.util.spelling import either, flag
+from gossip_jax.runner.util.flag_names import either, flag
 
 MAX_SEEDS = 1_000
 MAX_JOBS = 256

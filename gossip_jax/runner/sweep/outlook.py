@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossip_jax.runner.run.display import Status
-from gossip_jax.runner.util.cli import DoesNotFitError, explain_out_of_memory
+from gossip_jax.runner.util.cli import explain_out_of_memory
+from gossip_jax.runner.util.errors import DoesNotFitError
 from gossip_jax.runner.util.files import brief, exists_on_server
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.xla import is_out_of_memory, is_runtime_failure

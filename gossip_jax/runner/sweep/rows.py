@@ -20,8 +20,8 @@ from gossip_jax.runner.config import (
     resolve,
     typed,
 )
-from gossip_jax.runner.config.own import Given, is_own
-from gossip_jax.runner.config.own_protocol import ANY_ARGUMENT, Source
+from gossip_jax.runner.config.user_objects import Given, is_own
+from gossip_jax.runner.config.user_protocol import ANY_ARGUMENT, Source
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.storage.migrations.settings import (
@@ -42,7 +42,7 @@ from gossip_jax.runner.sweep.table import (
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import errors, escaping, keywords
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 Settings = Mapping[str, Any]
 """As a table's file has them."""

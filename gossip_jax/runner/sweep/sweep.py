@@ -36,12 +36,12 @@ from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import keywords, ownership
-from gossip_jax.runner.util.awake import Stopwatch
-from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.awake_clock import Stopwatch
+from gossip_jax.runner.util.errors import DoesNotFitError
 from gossip_jax.runner.util.files import copy_contents, exists_on_server, require_writable
+from gossip_jax.runner.util.flag_names import either, flag
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import either, flag
 from gossip_jax.runner.util.xla import is_out_of_memory
 
 

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import OnNan, Resolved, own, resolve
+from gossip_jax.runner.config import OnNan, Resolved, resolve, user_objects
 from gossip_jax.runner.config.optimizers import SPANS
 from gossip_jax.runner.config.origin import split_step
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _IN_EVERY_NAME = ("protocol", "workers", "p", "period", "alpha")
 _MAX_FOLDER_BYTES = 255
@@ -242,7 +242,7 @@ class Row:
     def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
         parts = [config.spec.name, f"W{config.training.workers}"]
-        if own.is_own(config.communication.protocol):  # another file may use the same name
+        if user_objects.is_own(config.communication.protocol):  # another file may use the same name
             parts += [digest(config.communication.protocol)]
         if config.spec.needs_schedule:
             parts += [f"p{_in_name('p', config['p'])}"]
@@ -406,5 +406,12 @@ def _in_name(setting: str, value: Any) -> str:
     if setting == "init_from":
         return slug(" ".join(value))
     text = value.name if isinstance(value, Path) else str(value)
-    is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *SPANS, *own.SETTINGS)
+    is_free_text = setting in (
+        "dataset",
+        "task",
+        "task_args",
+        "protocol_args",
+        *SPANS,
+        *user_objects.SETTINGS,
+    )
     return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

@@ -13,7 +13,7 @@ from typing import Any
 import tomli_w
 
 from gossip_jax.runner.config import DEFAULTS, KINDS, typed
-from gossip_jax.runner.config.own import is_from_python, is_own
+from gossip_jax.runner.config.user_objects import is_from_python, is_own
 from gossip_jax.runner.config.validation import LIMITS
 from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.sweep import rows

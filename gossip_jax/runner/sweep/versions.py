@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Resolved, own, resolve, typed
+from gossip_jax.runner.config import Resolved, resolve, typed, user_objects
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults, upgrade
-from gossip_jax.runner.storage.recovery.source import Source
+from gossip_jax.runner.storage.recovery.parent_run import Source
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
@@ -31,8 +31,8 @@ from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, di
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.programs.program import Programs
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
 _OF_EACH_RUN = ("seed", "epochs", "steps", "total_examples", "eval_every")  # a row's runs may differ
@@ -148,7 +148,9 @@ class Matcher:
         """Returns a name from the row's identity, which processes with other code will not choose."""
         config = self._options.placed(row.config)
         is_ours = registry.is_published(config.data.task, config.data.dataset, config.data.text_file)
-        if is_ours and not (taken or any(own.is_own(config[name]) for name in own.SETTINGS)):
+        if is_ours and not (
+            taken or any(user_objects.is_own(config[name]) for name in user_objects.SETTINGS)
+        ):
             return ""
         parts = None
         if now := self._traced(config):

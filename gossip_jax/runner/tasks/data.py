@@ -13,8 +13,8 @@ from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
 from gossip_jax._base.keys import Purpose
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.shuffling import permutations
-from gossip_jax.runner.util.spelling import flag
 
 _PART_BYTES, _PART_EXAMPLES = 2**24, 2**14  # of a source that is read from end to end, at once
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import arguments, draws
+from gossip_jax.runner.tasks import arguments, shared_randomness
 from gossip_jax.runner.util import keywords, retracing
 
 _MODES = ("deterministic", "use_running_average")  # the attributes that `Module.eval` sets
@@ -129,7 +129,7 @@ def parts(
         traced, like = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
         leaves = jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key)
         frozen = {*range(len(jax.tree.leaves(like[:2])), len(leaves))}
-        if related := draws.related(traced.jaxpr, frozen):
+        if related := shared_randomness.related(traced.jaxpr, frozen):
             first = jax.tree.leaves(initial(first_model()))
             leaves = [first[index] if index in related else one for index, one in enumerate(leaves)]
         return jax.tree.unflatten(jax.tree.structure(like), leaves)[:2]

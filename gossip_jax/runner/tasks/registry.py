@@ -10,7 +10,7 @@ from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
 from gossip_jax.runner.tasks.spec import TaskSpec
 from gossip_jax.runner.tasks.text import language
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 TASKS: dict[str, TaskSpec] = {
     task.name: task for task in (*classification.TASKS, quadratic.TASK, *language.TASKS)

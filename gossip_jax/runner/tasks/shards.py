@@ -10,7 +10,7 @@ from jaxtyping import PyTree
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 Shards = Literal["iid", "dirichlet", "by_label", "two_pieces", "dirichlet_unequal", "by_group"]
 """How the examples are partitioned."""

@@ -15,7 +15,7 @@ from typing import Any
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import brief, checksum, exists
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 NAME = re.compile(r"[a-zA-Z]\w*(/\w[\w.+-]*)?(:\d+\.\d+\.\d+)?")
 """The form of a dataset's name: NAME[/CONFIG][:VERSION]."""

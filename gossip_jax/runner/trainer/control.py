@@ -12,11 +12,11 @@ from jax import Array
 from jaxtyping import Float32, PyTree
 
 from gossip_jax._base import checks, keys
-from gossip_jax.runner.config import Resolved, own, schedules
-from gossip_jax.runner.tasks.loading import UserCodeError, user_code
+from gossip_jax.runner.config import Resolved, schedules, user_objects
+from gossip_jax.runner.tasks.user.loading import UserCodeError, user_code
 from gossip_jax.runner.util import retracing
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one bucket
 
@@ -120,12 +120,14 @@ class Control:
     def __init__(self, config: Resolved, num_steps: int):
         """Imports the user's schedules and controller. Raises ValueError if a value is out of range."""
         self._config, self._num_steps, self.decisions = config, num_steps, list[Decision]()
-        names = [name for name in own.RATES if isinstance(config[name], str) and config.varies(name)]
+        names = [
+            name for name in user_objects.RATES if isinstance(config[name], str) and config.varies(name)
+        ]
         self._schedules = {name: self._schedule(name) for name in names}
         self._controller: Controller | None = None
         self._has_warned = False
         if (reference := config.communication.controller) is not None:
-            self._controller = own.function("controller", reference, config.data.task_dir)
+            self._controller = user_objects.function("controller", reference, config.data.task_dir)
         elif (target := config.communication.target_distance) is not None:
             budget = config.communication.byte_budget
             self._controller = functools.partial(consensus_control, target=target, budget=budget)
@@ -257,7 +259,7 @@ class Control:
         name = "target_distance" if self._config.communication.controller is None else "controller"
         with user_code(what := flag(name, self._config[name])):
             found = controller(now)
-        allowed = [rate for rate in own.RATES if self._config.varies(rate)]
+        allowed = [rate for rate in user_objects.RATES if self._config.varies(rate)]
         if not (isinstance(found, Mapping) and found.keys() <= {*allowed}):
             raise ValueError(
                 f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
@@ -290,8 +292,8 @@ class Control:
         return number
 
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
-        if own.is_own(text := self._config[name]):
-            function = own.function(name, text, self._config.data.task_dir)
+        if user_objects.is_own(text := self._config[name]):
+            function = user_objects.function(name, text, self._config.data.task_dir)
             return jax.jit(jax.vmap(retracing.anew()(function)))
         return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))
 

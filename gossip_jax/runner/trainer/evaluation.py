@@ -14,9 +14,9 @@ import numpy as np
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import own
+from gossip_jax.runner.config import user_objects
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks.sources import ReadingStopped
+from gossip_jax.runner.tasks.user.indexed import ReadingStopped
 from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result, Speed
@@ -128,7 +128,7 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
             values = np.array([value for of_process in every for value in of_process[name]], float)
             values = layout.for_each_worker(values, len(setup.workers))
             found[name] = float(values[setup.rows(progress.workers)].mean())
-    for name in own.RATES:
+    for name in user_objects.RATES:
         if (rate := setup.control.at(name, np.array([setup.steps_done(progress)]))) is not None:
             found.setdefault(f"protocol_{name}", rate.item())
     if setup.config.training.layer_metrics and has_mean:

@@ -15,10 +15,11 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import data, sources
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import number_of
-from gossip_jax.runner.tasks.loading import UserCodeError
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.tasks.user import indexed
+from gossip_jax.runner.tasks.user.loading import UserCodeError
+from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.data.read_ahead import PieceKey, ReadAhead
 from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
 from gossip_jax.runner.trainer.devices import capacity, layout, resident
@@ -32,7 +33,7 @@ from gossip_jax.runner.trainer.steps.interface import Block, BlockLayout, Carry,
 from gossip_jax.runner.trainer.update import optimizer
 from gossip_jax.runner.trainer.update.step import FROZEN, WORKERS, Shared, Traced
 from gossip_jax.runner.util import xla
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _BLOCKS_AHEAD = 3  # blocks for which a source or a stream is read, including the present one
 _FIRST_STEPS = 8  # steps in the first block of a source or a stream
@@ -51,7 +52,7 @@ class Feed:
     def __init__(self, setups: Sequence[Setup]):
         self._setups, self._setup = setups, setups[0]
         setup, program, common = setups[0], setups[0].program, Traced()
-        self.plans, self.batch = list[plan.Plan](), setup.batches.batch
+        self.plans, self.batch = list[drawn_rounds.Plan](), setup.batches.batch
         self._batches = [*dict.fromkeys(one.batches for one in setups)]  # runs may share arrays
         self._source_of_run = [self._batches.index(one.batches) for one in setups]
         is_read = not setup.batches.is_in_memory
@@ -76,7 +77,7 @@ class Feed:
         own = stack([(one.step_key, optimizer.as_arguments(one.config.traced)) for one in setups])
         self._constants = program.stepping.share((*own, common))
 
-    def seek(self, plans: Sequence[plan.Plan], runs: Sequence[Progress]) -> None:
+    def seek(self, plans: Sequence[drawn_rounds.Plan], runs: Sequence[Progress]) -> None:
         """Moves to the runs' next step after a pause, and shuffles or reads the data for that step.
 
         Raises:
@@ -166,7 +167,7 @@ class Feed:
 
     def _steps_done(self, step: int, shares: Shares | None) -> dict[int, int]:
         """Returns how many of the run's first steps each local worker takes: fewer, with --balance."""
-        (done,) = plan.own_steps(self._setup, shares, np.array([step]))[:, self._local].tolist()
+        (done,) = drawn_rounds.own_steps(self._setup, shares, np.array([step]))[:, self._local].tolist()
         return dict(zip(self._setup.local_workers, done, strict=True))
 
     def _read_ahead(self, step: int, shares: Shares | None) -> None:
@@ -178,7 +179,7 @@ class Feed:
         """Yields the pieces that the steps from `start` to `stop` read, in the order of those steps."""
         setup, workers = self._setup, self._setup.local_workers
         steps = np.arange(start, min(stop, setup.batches.num_steps) + 1)
-        own = plan.own_steps(setup, shares, steps)[:, self._local]
+        own = drawn_rounds.own_steps(setup, shares, steps)[:, self._local]
         reads = np.diff(own, axis=0) > 0
         if self._is_sampled:
             reads &= sampled(setup.config, setup.workers, steps[1:])[:, [*workers]]
@@ -195,7 +196,7 @@ class Feed:
         """Returns the block that begins after a number of steps."""
         steps, part = range(step, self._end(step)), slice(1 + step - self.plans[0].first_step, None)
         communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
-        trains = plan.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
+        trains = drawn_rounds.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
         trains, rows = trains.max(axis=0)[:, self._local], np.arange(len(self._local))
         inputs = None if self._is_sampled else self._send(steps, rows, trains)
         return Block(steps, communicates, trains, inputs)
@@ -211,7 +212,7 @@ class Feed:
         if self._is_sampled:  # the next period has other cohorts
             end = min(end, (step // setup.config.sync_period + 1) * setup.config.sync_period)
         # A block ends before a slow worker's next epoch, which shuffles its shard anew.
-        own_steps = plan.own_steps(setup, self._shares, np.arange(step, end + 1))
+        own_steps = drawn_rounds.own_steps(setup, self._shares, np.arange(step, end + 1))
         epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
         return step + int((own_steps[1:] <= epoch_ends).all(axis=1).sum())
 
@@ -228,7 +229,7 @@ class Feed:
             reads[: len(steps)] = trains
             absent = ~reads
         workers = np.array(setup.local_workers, np.int32)[rows]
-        own_steps = plan.own_steps(setup, self._shares, numbers)[:, self._local[rows]]
+        own_steps = drawn_rounds.own_steps(setup, self._shares, numbers)[:, self._local[rows]]
         batches = self._gather(workers, own_steps, reads)
         if self._is_sampled:
             batches = program.cohorts.placement.scatter(batches)
@@ -315,7 +316,7 @@ def _require_like(batch: PyTree, batches: PyTree) -> None:
     expected, found = jax.tree.leaves(batch), jax.tree.leaves(batches)
     if jax.tree.structure(batch) != jax.tree.structure(batches) or not all(
         one.shape == other.shape[1:]
-        and (one.dtype == other.dtype or sources.holds(one.dtype, other.dtype))
+        and (one.dtype == other.dtype or indexed.holds(one.dtype, other.dtype))
         for one, other in zip(expected, found, strict=True)
     ):
         first = ", ".join(f"{one.dtype}{[*one.shape]}" for one in expected)

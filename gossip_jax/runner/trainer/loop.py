@@ -19,8 +19,8 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.tasks.data import number_of
-from gossip_jax.runner.tasks.sources import ReadingStopped, stoppable
-from gossip_jax.runner.trainer import evaluation, plan, run_groups
+from gossip_jax.runner.tasks.user.indexed import ReadingStopped, stoppable
+from gossip_jax.runner.trainer import drawn_rounds, evaluation, run_groups
 from gossip_jax.runner.trainer.compilation.compiler import Arguments, Compiler, stays_on_devices
 from gossip_jax.runner.trainer.compilation.memory_budget import MemoryBudget
 from gossip_jax.runner.trainer.devices import capacity, layout
@@ -44,7 +44,7 @@ from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Carry, Steps
 from gossip_jax.runner.trainer.steps.observed import Observed
 from gossip_jax.runner.trainer.update.step import Column, Tally
-from gossip_jax.runner.util import awake
+from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.position import Position
 
 _SECONDS_BETWEEN_REPORTS = 0.5
@@ -77,7 +77,7 @@ class Watch:
       first_nonfinite: the result, int32 [W]: the step at which each worker became non-finite, or 0.
     """
 
-    muted: plan.Muted | None = None
+    muted: drawn_rounds.Muted | None = None
     first_nonfinite: np.ndarray | None = None
 
 
@@ -250,10 +250,10 @@ class Loop:
         with setup.group.synchronised_epoch(compiled, plans, epoch):
             hooks.on_phase("training")
             setup.timesheet.enter(COMPUTING)
-            began = awake.seconds()
+            began = awake_clock.seconds()
             take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
             carry, stepped, request = self.feed.serve(take_steps, end, stopped, hooks.must_stop)
-            ended = awake.seconds()
+            ended = awake_clock.seconds()
             setup.timesheet.enter(COMPUTING)
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
             own = _local_totals(setup, carry).astype(str).tolist()
@@ -286,7 +286,7 @@ class Loop:
         setup = self._setup
         self._hooks.on_phase("training" if setup.program.steps else "compiling")
         setup.trim()
-        plans = plan.of_next_epoch(self._setups, runs, watch and watch.muted)
+        plans = drawn_rounds.of_next_epoch(self._setups, runs, watch and watch.muted)
         before = setup.timesheet.spent[DATA]
         with setup.timesheet.during(DATA):
             self.feed.seek(plans, runs)
@@ -392,7 +392,7 @@ class Loop:
             carry = steps.close(carry)
         polls.vote(carry.step)
         self._setup.timesheet.enter(DATA)  # until the feed has finished the piece that it is reading
-        return carry, awake.seconds(), request
+        return carry, awake_clock.seconds(), request
 
 
 class _LossReport:
@@ -401,25 +401,25 @@ class _LossReport:
     def __init__(
         self,
         setup: Setup,
-        plans: Sequence[plan.Plan],
+        plans: Sequence[drawn_rounds.Plan],
         carry: Carry,
         on_step: Callable[[int, Sequence[float]], object],
     ):
         self._setup, self._plans, self._on_step = setup, plans, on_step
-        self._step, self._loss, self._sent_at = carry.step, self._total(carry), awake.seconds()
+        self._step, self._loss, self._sent_at = carry.step, self._total(carry), awake_clock.seconds()
 
     def send(self, carry: Carry, after: float = 0.0) -> None:
         """Reports the loss, unless the last report was less than `after` seconds ago."""
-        if awake.seconds() - self._sent_at < after:
+        if awake_clock.seconds() - self._sent_at < after:
             return
         setup, loss = self._setup, self._total(carry)
-        trains = plan.trains(setup, self._plans, carry.shares, self._step, carry.step)
+        trains = drawn_rounds.trains(setup, self._plans, carry.shares, self._step, carry.step)
         counts = trains[..., setup.rows(setup.local_workers)].sum(axis=(1, 2))
         if counts.all():
             with np.errstate(invalid="ignore"):  # a loss may be infinite
                 losses = (loss - self._loss) / counts
             self._on_step(carry.step, losses.tolist())
-        self._step, self._loss, self._sent_at = carry.step, loss, awake.seconds()
+        self._step, self._loss, self._sent_at = carry.step, loss, awake_clock.seconds()
 
     def _total(self, carry: Carry) -> np.ndarray:
         """Returns the sum of each run's losses: float64 [runs]."""
@@ -452,7 +452,7 @@ def _local_totals(setup: Setup, carry: Carry) -> np.ndarray:
 def _progress_of(
     setups: Sequence[Setup],
     runs: Sequence[Progress],
-    plans: Sequence[plan.Plan],
+    plans: Sequence[drawn_rounds.Plan],
     carry: Carry,
     totals: np.ndarray,
     seconds: float,
@@ -461,7 +461,7 @@ def _progress_of(
     program, after = setups[0].program, list[Progress]()
     states = run_groups.unstacked(setups[0], program.from_steps(carry.state), len(runs))
     start = setups[0].steps_done(runs[0])
-    taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
+    taken = drawn_rounds.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
     is_complete = carry.step == setups[0].steps_after(plans[0].epoch)
     for run, (setup, before) in enumerate(zip(setups, runs, strict=True)):
@@ -480,7 +480,7 @@ def _progress_of(
                 loss=loss_of(setup, of_all, earlier.steps + int(taken[run])),
                 exchange=carry.exchange,
                 shares=carry.shares,
-                traffic=before.traffic + plan.sent(setup, plans[run], exchanged),
+                traffic=before.traffic + drawn_rounds.sent(setup, plans[run], exchanged),
                 seconds=before.seconds + work.seconds,
                 examples=None if before.examples is None else before.examples + examples,
                 units=None if before.units is None else before.units + units,

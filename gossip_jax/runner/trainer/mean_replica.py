@@ -20,7 +20,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax import exchange
-from gossip_jax._base import _groups, axis
+from gossip_jax._base import _buckets, axis
 from gossip_jax._base._typing import Values
 from gossip_jax._base.wire import at_least_float32
 from gossip_jax._training import metrics
@@ -144,9 +144,9 @@ def _averaged(
     """Returns the mean of the active workers' parameters, without a model state."""
     leaves, structure = jax.tree.flatten(progress.state.params)
     shapes = jax.tree.leaves(setup.worker_state.params)
-    size = _groups.part_bytes(leaves, _PART_BYTES * len(setup.workers))
+    size = _buckets.part_bytes(leaves, _PART_BYTES * len(setup.workers))
     means, distances, is_coded = dict[int, Array](), list[float](), False
-    for part in map(sorted, _groups.parts(leaves, size)):
+    for part in map(sorted, _buckets.parts(leaves, size)):
         active = select([leaves[index] for index in part], setup.rows(progress.workers))
         sent, found = WorkerState([shapes[index] for index in part], (), ()), None
         if may_code and any(map(_lattice.is_coded, sent.params)):

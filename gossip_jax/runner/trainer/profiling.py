@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 import gossip_jax as gj
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, initial_progress
 from gossip_jax.runner.util.files import utf8_path
@@ -27,8 +27,8 @@ def profile(setup: Setup, directory: Path) -> None:
       setup: the run.
       directory: receives the XProf files and a perfetto_trace.json.gz.
     """
-    rounds = plan.draw(setup, 1, min(_AMONG, setup.steps_after(setup.config.training.epochs)))
-    communicates = plan.communicates(setup, rounds)
+    rounds = drawn_rounds.draw(setup, 1, min(_AMONG, setup.steps_after(setup.config.training.epochs)))
+    communicates = drawn_rounds.communicates(setup, rounds)
     chosen = [np.flatnonzero(communicates == kind)[:_OF_EACH_KIND] for kind in (False, True)]
     loop, start = Loop([setup]), initial_progress(setup)
     (warm,) = loop.train([start], until=1)

@@ -17,7 +17,7 @@ from jaxtyping import PyTree
 from gossip_jax._base import axis
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import evaluation, mean_replica, plan
+from gossip_jax.runner.trainer import drawn_rounds, evaluation, mean_replica
 from gossip_jax.runner.trainer.devices import capacity, resident
 from gossip_jax.runner.trainer.devices.resident import Rows
 from gossip_jax.runner.trainer.evaluation import Evaluated
@@ -44,7 +44,7 @@ def kind_of(setup: Setup) -> Hashable | None:
         return None
     free = _MAY_DIFFER | config.traced.keys()
     settings = {name: value for name, value in config.settings().items() if name not in free}
-    shapes = plan.signature_of_rounds(setup), signature(setup.batches.batch)
+    shapes = drawn_rounds.signature_of_rounds(setup), signature(setup.batches.batch)
     averaged = config.communication.share_statistics and config["period"]  # timed for all runs alike
     sizes = setup.updates_per_epoch, data.number_of(setup.validation)
     program = config.compiled(), setup.program.step.usage._replace(code=())

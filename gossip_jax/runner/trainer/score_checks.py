@@ -6,8 +6,8 @@ from jaxtyping import PyTree
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import data, registry
-from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.tasks.user.loading import UserCodeError
 from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.checks import batch_dependence, inspection
 from gossip_jax.runner.trainer.programs.program import Program
@@ -16,8 +16,8 @@ from gossip_jax.runner.trainer.progress.state import (
     Progress,
 )
 from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 
 def after_validation(setup: Setup, progress: Progress, count: int) -> None:

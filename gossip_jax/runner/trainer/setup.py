@@ -16,8 +16,8 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, outer
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes
-from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
+from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.trainer.checks import inspection, used_columns
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.control import Control
@@ -34,8 +34,8 @@ from gossip_jax.runner.trainer.tracing import worker_keys
 from gossip_jax.runner.trainer.update import measurements, optimizer, optimizer_needs, shared_state
 from gossip_jax.runner.trainer.update.step import FROZEN
 from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
 

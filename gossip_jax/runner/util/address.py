@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import psutil
 
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 ALL_INTERFACES = ""
 

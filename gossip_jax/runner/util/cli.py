@@ -17,6 +17,7 @@ from rich.console import Console
 from tyro.constructors import PrimitiveConstructorSpec
 
 from gossip_jax.runner.util import plugins, xla
+from gossip_jax.runner.util.errors import DoesNotFitError
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.messages import ignoring_broken_pipe, log
@@ -35,10 +36,6 @@ IntOrAuto = Annotated[
 """A setting whose flag also takes the word auto, which the command replaces by a number at once."""
 
 _uses: dict[str, Iterator[int]] = {}  # of each result of `new_path`: threads may ask within one second
-
-
-class DoesNotFitError(ValueError):
-    """A run needs more memory than there is. The message names the remedy, and is always reported."""
 
 
 def make_console(quiet: bool = False) -> Console:

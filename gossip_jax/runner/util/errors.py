@@ -1,7 +1,11 @@
-"""Context managers that say in an error's message where it has happened."""
+"""The runner's own errors, and context managers that say in a message where an error happened."""
 
 import contextlib
 from collections.abc import Iterator
+
+
+class DoesNotFitError(ValueError):
+    """A run needs more memory than there is. The message names the remedy, and is always reported."""
 
 
 @contextlib.contextmanager

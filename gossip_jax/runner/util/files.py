@@ -17,7 +17,7 @@ from typing import Any
 import filelock
 
 from gossip_jax.runner.util.errors import os_errors_prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 LOCK = ".lock"
 """The name of the file that a process locks while it writes to a directory."""

@@ -12,7 +12,7 @@ from types import FrameType
 
 from rich.console import Console
 
-from gossip_jax.runner.util.spelling import either
+from gossip_jax.runner.util.flag_names import either
 
 _REPEAT_WINDOW = 5.0  # seconds in which schedulers, and `timeout`, send one SIGTERM several times
 

@@ -23,8 +23,8 @@ from gossip_jax.runner.run import frontend
 from gossip_jax.runner.trainer.checks import inspection
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.trainer.update.optimizer import make_optimizer
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log, redirected
-from gossip_jax.runner.util.spelling import flag
 from tests.support.table_text import parse_table
 
 W, KEY = 4, keys.run_key(0)

@@ -20,7 +20,7 @@ from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
-from gossip_jax.runner.tasks.loading import Sources, syntax
+from gossip_jax.runner.tasks.user.loading import Sources, syntax
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.trainer.update.optimizer import make_parts
 from gossip_jax.spec import Spec

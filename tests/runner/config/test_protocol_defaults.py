@@ -9,7 +9,7 @@ from gossip_jax.cli import demo
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Config
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.tasks.user.adapter import TaskInfo
 
 QG = "quasi_global_momentum"
 _INFO = TaskInfo((runner.Metric(name="loss"),), (("learning_rate", 0.05), ("momentum", 0.5)))

@@ -17,7 +17,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep.planned_run import model_path
 from gossip_jax.runner.sweep.table import Length
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 from tests.runner.report.conftest import FULL, MNIST, read
 from tests.support.fabricated import write_choices, write_run
 from tests.support.table_text import parse_table

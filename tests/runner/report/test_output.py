@@ -20,7 +20,7 @@ from gossip_jax.runner.report.document import Axis, Document, Figure, Page, Pane
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 from tests.runner.report.conftest import ALPHA, MNIST, PERIOD
 from tests.support.fabricated import rows_of, write_run
 from tests.support.table_text import parse_table

@@ -12,7 +12,7 @@ from gossip_jax.runner.report.build import build
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.text_tables import Grid
 from tests.support.fabricated import PROVENANCE, write_run
 from tests.support.studies import results_of, study, write_descent, write_stop
 from tests.support.table_text import parse_table

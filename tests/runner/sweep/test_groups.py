@@ -18,10 +18,10 @@ from gossip_jax.runner.report import comparison, plots
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.sweep.outlook import Failed
-from gossip_jax.runner.trainer import feed, plan, run_groups
+from gossip_jax.runner.trainer import drawn_rounds, feed, run_groups
 from gossip_jax.runner.trainer.compilation import compiler
 from gossip_jax.runner.trainer.setup import set_up
-from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.errors import DoesNotFitError
 
 INPUTS = np.random.default_rng(0).normal(size=(176, 3)).astype("f")
 EXAMPLES = INPUTS, np.tanh(INPUTS.sum(axis=1))
@@ -187,7 +187,7 @@ def neighbours(key, step):
 def test_a_group_with_many_schedules_compiles_nothing_in_later_epochs(
     settings, options, tmp_path, monkeypatch
 ):
-    epochs, of_next_epoch = [], plan.of_next_epoch
+    epochs, of_next_epoch = [], drawn_rounds.of_next_epoch
     lowered_in = collections.Counter()
 
     def planned(setups, runs, *rest):
@@ -198,7 +198,7 @@ def test_a_group_with_many_schedules_compiles_nothing_in_later_epochs(
         if epochs and event.endswith("jaxpr_to_mlir_module_duration"):
             lowered_in[epochs[-1]] += 1
 
-    monkeypatch.setattr(plan, "of_next_epoch", planned)
+    monkeypatch.setattr(drawn_rounds, "of_next_epoch", planned)
     jax.monitoring.register_event_duration_secs_listener(count)
     try:
         found = train({"row": {}}, tmp_path, settings | {"steps": 32}, **options)

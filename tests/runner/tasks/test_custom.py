@@ -15,7 +15,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.tasks.user.loading import Source
 from tests.runner.test_own_task import LINE, SMALL, X, Y, trained_params
 from tests.support.trainer import set_up as set_up_run
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from gossip_jax.runner.tasks import outlines
+from gossip_jax.runner.tasks.fingerprints import outlines
 
 GPU = 4e-3
 TPU = 2e-2

@@ -4,7 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax.runner.tasks import sketches
+from gossip_jax.runner.tasks.fingerprints import sketches
 
 
 def are_close(one, other):

@@ -16,7 +16,7 @@ import gossip_jax as gj
 from gossip_jax import exchange, runner
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer import control, loop, plan
+from gossip_jax.runner.trainer import control, drawn_rounds, loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.spec import Spec
@@ -273,7 +273,7 @@ def test_a_schedule_may_miss_its_end_by_rounding(value, right):
 def test_a_controlled_plan_ends_at_the_next_decision():
     settings = SETTINGS | {"steps": 10_000, "eval_every": 10_000, "control_every": 5}
     setup = set_up(Config(**settings, target_distance=1.0, task=TASK.name, task_object=TASK))
-    (planned,) = plan.of_next_epoch([setup], [initial_progress(setup)._replace(offset=7)])
+    (planned,) = drawn_rounds.of_next_epoch([setup], [initial_progress(setup)._replace(offset=7)])
     assert (planned.first_step, planned.last_step, len(planned.communicates)) == (7, 10, 6)
 
 
@@ -299,7 +299,7 @@ def test_pairing_keeps_the_routes_of_its_own_p():
     setup = set_up(
         Config(dataset="quadratic", workers=10, batch_size=10, peers="pairing", backend="vmap")
     )
-    assert plan.draw(setup, 1, 1).graph == gj.pairing(10, 1 / 32).graph
+    assert drawn_rounds.draw(setup, 1, 1).graph == gj.pairing(10, 1 / 32).graph
 
 
 @pytest.mark.parametrize(

@@ -6,16 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossip_jax.runner.util import awake, children
+from gossip_jax.runner.util import awake_clock, children
 
 
 @pytest.fixture
 def wall(monkeypatch) -> SimpleNamespace:
     """The time as this thread's clocks see it. That of `awake.seconds` keeps running."""
-    real, here = awake.time, threading.current_thread()
+    real, here = awake_clock.time, threading.current_thread()
     wall = SimpleNamespace(now=100.0, process_time=real.process_time)
     wall.monotonic = lambda: wall.now if threading.current_thread() is here else real.monotonic()
-    monkeypatch.setattr(awake, "time", wall)
+    monkeypatch.setattr(awake_clock, "time", wall)
     return wall
 
 
@@ -25,14 +25,14 @@ def wall(monkeypatch) -> SimpleNamespace:
     ids=["a late tick", "a suspension", "a call that holds the lock", "several busy threads"],
 )
 def test_only_a_long_gap_without_cpu_time_is_left_out(gap, busy, counted, wall):
-    clock = awake.Clock()
+    clock = awake_clock.Clock()
     wall.now += gap
     assert clock.update(4.0, busy) == counted
 
 
 @pytest.mark.parametrize(("timeout", "passes"), [(1, 2.04), (20, 6.04)])
 def test_waiting_for_a_heartbeat_is_no_suspension_even_with_the_shortest_timeout(timeout, passes, wall):
-    clock = awake.Clock()
+    clock = awake_clock.Clock()
     for seconds in (0.51, 0.51, 4.0, 300.0, 0.51, 0.51, 0.0):
         wall.now += seconds
         clock.update(timeout)
@@ -42,10 +42,10 @@ def test_waiting_for_a_heartbeat_is_no_suspension_even_with_the_shortest_timeout
 
 def threads_of_a_child() -> None:
     def names() -> list[str]:
-        awake.seconds()
+        awake_clock.seconds()
         return [thread.name for thread in threading.enumerate()]
 
-    awake.seconds()
+    awake_clock.seconds()
     os._exit(children.ask(names, "the test").count("awake"))
 
 

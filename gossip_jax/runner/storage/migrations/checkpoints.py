@@ -16,7 +16,7 @@ from gossip_jax._training.migration import upgrade_state
 from gossip_jax.protocols.corrected_gossip import is_correction
 from gossip_jax.runner.config.gain import GAIN_TIMES_LAG
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.progress.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup
@@ -90,9 +90,9 @@ def upgrade_progress(setup: Setup, progress: Progress, notes: Mapping[str, Any])
     if delay and cursor["is_pending"]:
         return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
     if delay and step > cursor["exchanged"]:
-        (planned,) = plan.of_next_epoch([setup], [progress])
+        (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
         if planned.communicates_at(step):  # it was counted before it had started
-            total, early = progress.traffic, plan.sent(setup, planned, [step])
+            total, early = progress.traffic, drawn_rounds.sent(setup, planned, [step])
             sent = Traffic(
                 total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
             )

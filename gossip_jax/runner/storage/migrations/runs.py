@@ -18,11 +18,13 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Resolved, own
+from gossip_jax.runner.config import Resolved, user_objects
 from gossip_jax.runner.storage import leaves, rounding
 from gossip_jax.runner.storage.provenance import device, identity
-from gossip_jax.runner.tasks import hashing, loading, registry
-from gossip_jax.runner.tasks.digests import Floats
+from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.tasks.fingerprints import hashing
+from gossip_jax.runner.tasks.fingerprints.digests import Floats
+from gossip_jax.runner.tasks.user import loading
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.errors import prefixed
 
@@ -109,10 +111,12 @@ def _code(name: str, config: Resolved) -> str:
     """Returns the digest of a graph or a source file. That of an object is no longer made."""
     value, directory = config[name], config.data.task_dir
     if name == "graph":
-        return f"{hash(own.graph(value, directory, config['workers'])):08x}"
-    if isinstance(value, own.Given) or (name == "task" and config.data.task_object is not None):
+        return f"{hash(user_objects.graph(value, directory, config['workers'])):08x}"
+    if isinstance(value, user_objects.Given) or (
+        name == "task" and config.data.task_object is not None
+    ):
         return ""
-    own.find(name, value, directory, object)
+    user_objects.find(name, value, directory, object)
     return loading.digest_of(value, directory) or ""
 
 

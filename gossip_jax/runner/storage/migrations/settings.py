@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Resolved, names_of, outer, own, typed
+from gossip_jax.runner.config import Resolved, names_of, outer, typed, user_objects
 from gossip_jax.runner.config.config import FIELDS, as_json
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.stored import STORED
@@ -110,11 +110,11 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         found["wire_dtype"] = None  # it had no effect before 0.11.0
     if "shuffle_intervals" not in stored:
         found |= _implied_before_0_9_0(found)
-    if own.is_own(stored["protocol"]) and found["protocol_info"] is None:
+    if user_objects.is_own(stored["protocol"]) and found["protocol_info"] is None:
         raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
     spec = SPECS.get(stored["protocol"])
     for option in spec.options if spec else ():
-        is_left = option.name in own.SIZES and own.is_own(found["compressor"])
+        is_left = option.name in user_objects.SIZES and user_objects.is_own(found["compressor"])
         is_left |= option.name == "gain"  # the trainer derives it for each step
         if found.get(option.name) is None and not is_left:
             found[option.name] = option.default_for(stored["workers"])

@@ -10,7 +10,7 @@ import xxhash
 from jax.typing import ArrayLike
 
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.tasks.hashing import on_host
+from gossip_jax.runner.tasks.fingerprints.hashing import on_host
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.interrupts import Stopped

@@ -20,13 +20,13 @@ from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.leaves import Arrays
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS
 from gossip_jax.runner.storage.recovery import agreement, optimizer_state
-from gossip_jax.runner.storage.recovery.source import Source
+from gossip_jax.runner.storage.recovery.parent_run import Source
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
 from gossip_jax.runner.trainer.tracing import worker_keys
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 """The stored leaves of a part of the new run's state, by name."""

@@ -8,11 +8,11 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.storage.recovery.history import Part, end_of
-from gossip_jax.runner.tasks.custom import OWN
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.user.adapter import OWN
+from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import retracing
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _SAMPLED_STEPS = 2**16
 

@@ -17,9 +17,9 @@ from gossip_jax.runner.storage.checkpoints import (
     DamagedCheckpointError,
     folder_name,
 )
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.snapshots import SnapshotStore
-from gossip_jax.runner.util.spelling import flag
 
 
 class Mark(NamedTuple):

@@ -21,9 +21,9 @@ from gossip_jax.runner.storage.recovery import restore, snapshots
 from gossip_jax.runner.storage.states import donor_of
 from gossip_jax.runner.trainer import loop, run_groups
 from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.drawn_rounds import Muted
 from gossip_jax.runner.trainer.loop import Watch
 from gossip_jax.runner.trainer.options import corrections
-from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
 from gossip_jax.runner.trainer.setup import Setup, infinite
 from gossip_jax.runner.trainer.update import measurements

@@ -22,9 +22,9 @@ from gossip_jax.runner.trainer.options import corrections
 from gossip_jax.runner.trainer.progress.state import Progress
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.flag_names import either, flag
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.spelling import either, flag
 
 Hint = Callable[[tuple[str, ...]], str]
 """Returns how to resume the run with these values of `--abandon`."""

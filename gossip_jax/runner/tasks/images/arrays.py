@@ -18,8 +18,8 @@ from gossip_jax.runner.tasks import data, paths
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 MAX_BYTES = 2**35
 """The size of a dataset in memory. It is also limited to a quarter of the machine's memory."""

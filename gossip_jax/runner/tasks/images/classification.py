@@ -17,7 +17,7 @@ from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _RESNETS = ("resnet18", "resnet18_narrow", "resnet18_thesis", "resnet18_thesis_narrow", "resnet20")
 FIXED_WIDTH_MODELS = (*_RESNETS, "vgg11")

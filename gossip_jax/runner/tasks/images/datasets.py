@@ -19,8 +19,8 @@ from gossip_jax.runner.tasks.images import arrays, folder, prepared, published, 
 from gossip_jax.runner.tasks.paths import errors_named
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util.files import exists
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 
 class _Constants(NamedTuple):

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from PIL import ExifTags, Image, ImageColor, ImageOps, ImageStat
 
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 MAX_KEPT_SIDE = 128
 """Larger images are scaled down by default, because the built-in models are made for small ones."""

@@ -16,8 +16,8 @@ from gossip_jax.runner.tasks.images import arrays, pixels
 from gossip_jax.runner.tasks.images.pixels import Picture, Shades
 from gossip_jax.runner.tasks.tfds import Prepared
 from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import counted, progress
-from gossip_jax.runner.util.spelling import flag
 
 _SIZES_SAMPLED = 200  # images that decide the size, if sizes vary
 

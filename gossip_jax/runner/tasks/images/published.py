@@ -15,8 +15,8 @@ from rich.filesize import decimal
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.util import ownership
 from gossip_jax.runner.util.files import brief, checksum, make_directory, reason, write_atomically
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import Reporter, progress
-from gossip_jax.runner.util.spelling import flag
 
 _TIMEOUT = 20.0  # seconds without a byte, after which a connection counts as stalled
 _RETRIES = 5  # pooch pauses for 1, 2, ... seconds before them

@@ -4,7 +4,7 @@ import codecs
 import itertools
 from collections.abc import Iterator
 
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _BOMS = {  # UTF-32-LE first: its mark starts with that of UTF-16-LE
     codecs.BOM_UTF32_LE: "utf-32-le",

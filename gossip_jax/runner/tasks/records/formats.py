@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gossip_jax.runner.tasks.records import json_lines, turns
 from gossip_jax.runner.tasks.records.turns import Message
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 TEXT, CHAT, INSTRUCTION, COMPLETION = "text", "chat", "instruction", "prompt and completion"
 

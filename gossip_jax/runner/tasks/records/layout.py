@@ -13,7 +13,7 @@ from typing import NamedTuple
 import yaml
 
 from gossip_jax.runner.util.files import brief
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 TRAIN, VALIDATION, TEST = "train", "validation", "test"
 ANY = "*"

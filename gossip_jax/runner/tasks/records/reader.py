@@ -24,8 +24,8 @@ from gossip_jax.runner.tasks.records.unused import Unused
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import reason
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
-from gossip_jax.runner.util.spelling import flag
 
 _LFS_POINTER = b"version https://git-lfs."
 _COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")

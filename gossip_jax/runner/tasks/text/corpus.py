@@ -20,8 +20,8 @@ from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, err
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import checksum
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import Reporter, progress
-from gossip_jax.runner.util.spelling import flag
 
 RAW = "raw"
 """The value of `--text-encoding` that uses a file's bytes as they are."""

@@ -19,7 +19,7 @@ from gossip_jax.runner.tasks.spec import Learner, Reader, TaskSpec
 from gossip_jax.runner.tasks.text import corpus
 from gossip_jax.runner.tasks.text.corpus import Corpus
 from gossip_jax.runner.util import memory
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 LOSS = Metric(
     name="loss",

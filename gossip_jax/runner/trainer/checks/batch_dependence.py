@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.user.loading import UserCodeError
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.scoring import Model

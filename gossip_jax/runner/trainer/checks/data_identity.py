@@ -11,11 +11,13 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.tasks import custom, data, hashing, outlines, sketches
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Dataset, LazyExamples
-from gossip_jax.runner.tasks.digests import Digest, Floats
-from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.tasks.fingerprints import hashing, outlines, sketches
+from gossip_jax.runner.tasks.fingerprints.digests import Digest, Floats
+from gossip_jax.runner.tasks.fingerprints.sketches import Sketch
 from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.tasks.user import adapter
 from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.data.partition import validation_set
@@ -60,7 +62,7 @@ class DataIdentity:
         self._config, self._dataset, self._frozen, self._known = config, dataset, frozen, known
         self._batches, self._order = batches, (*config.select(OF_THE_ORDER).values(),)
         # A built-in task has its own checksum, and so may a user.
-        self._has_checksum = not isinstance(dataset.about.get("sha256"), custom.Checksum)
+        self._has_checksum = not isinstance(dataset.about.get("sha256"), adapter.Checksum)
         self.has_version = self._has_checksum or "version" in dataset.about
         self.needs_readings = isinstance(dataset.train, Stream | LazyExamples) and not self.has_version
 

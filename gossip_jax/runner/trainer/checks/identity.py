@@ -19,11 +19,13 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax._training.training import draw_rounds
-from gossip_jax.runner.config import Resolved, own
-from gossip_jax.runner.tasks import custom, data, hashing, registry
+from gossip_jax.runner.config import Resolved, user_objects
+from gossip_jax.runner.tasks import data, registry
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.digests import Digest, Floats
+from gossip_jax.runner.tasks.fingerprints import hashing
+from gossip_jax.runner.tasks.fingerprints.digests import Digest, Floats
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.tasks.user import adapter
 from gossip_jax.runner.trainer.checks.data_identity import IN_MEMORY, DataIdentity
 from gossip_jax.runner.trainer.checks.finish_samples import Totals
 from gossip_jax.runner.trainer.data.batches import Batches
@@ -84,7 +86,11 @@ class Identity:
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
         self.totals = Totals()
-        if self.is_own or own.is_own(config.communication.protocol) or config.has_own_compressor:
+        if (
+            self.is_own
+            or user_objects.is_own(config.communication.protocol)
+            or config.has_own_compressor
+        ):
             self._traces = traces_of(config, dataset, self._known)
 
     def parts(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
@@ -111,16 +117,18 @@ class Identity:
     def of_communication(self) -> Parts:
         """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
         config, found = self.config, Parts()
-        names = ["protocol"] if own.is_own(config.communication.protocol) else []
+        names = ["protocol"] if user_objects.is_own(config.communication.protocol) else []
         names += ["compressor"] if config.has_own_compressor else []
         if names:
             key = config.compiled(), *config.select(config.spec.traced).values()
             found[" or ".join(names)] = self._once(self._protocol, names, key=key)
         if config.has_own_graph:
-            graph = own.graph(config.communication.graph, config.data.task_dir, config.training.workers)
+            graph = user_objects.graph(
+                config.communication.graph, config.data.task_dir, config.training.workers
+            )
             found["graph"] = f"{hash(graph):08x}"
-        for name in ("peers", "controller", *own.RATES):
-            if own.is_own(config[name]) and name not in config.unused:
+        for name in ("peers", "controller", *user_objects.RATES):
+            if user_objects.is_own(config[name]) and name not in config.unused:
                 found[_NAMES.get(name, name)] = self._function(name)
         return found
 
@@ -146,7 +154,7 @@ class Identity:
         if name == "controller":
             return "replayed"
         if name != "peers":
-            schedule = own.function(name, self.config[name], self.config.data.task_dir)
+            schedule = user_objects.function(name, self.config[name], self.config.data.task_dir)
             return self._digest(schedule, _COUNT)
         draw = self.config.draw
         drawn = self._digest(lambda key, t: draw(jax.random.wrap_key_data(key), t), _KEY, _COUNT)
@@ -226,9 +234,9 @@ class Identity:
         """Digests the task's optimizer and schedule alone, which fails if they need the loss."""
         config, task, (params, _) = self.config, self._task, self._initial_model
         found: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
-        if task.schedule is not None and config.optimization.schedule == custom.OWN:
+        if task.schedule is not None and config.optimization.schedule == adapter.OWN:
             found.append(self._digest(task.schedule, _COUNT))
-        if config.optimization.optimizer == custom.OWN:
+        if config.optimization.optimizer == adapter.OWN:
             found.append(self._digest(self._update, params, params, _VALUE))
         return _joined(*found)
 
@@ -255,7 +263,7 @@ class Identity:
 
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
         rate = cast(float, self.config.optimization.learning_rate)
-        made = custom.optimizer(self._task, rate, self.config.own_optimizer_args)
+        made = adapter.optimizer(self._task, rate, self.config.own_optimizer_args)
         extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
         return (state := made.init(params)), made.update(grads, as_unknown(state), params, **extra)
 
@@ -275,7 +283,9 @@ class Identity:
         params = jax.tree.map(
             lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._initial_model[0]
         )
-        is_spec = isinstance(own.find(names[0], config[names[0]], config.data.task_dir, object), Spec)
+        is_spec = isinstance(
+            user_objects.find(names[0], config[names[0]], config.data.task_dir, object), Spec
+        )
         return _joined(self._digest(step, params, params, round), self._traffic() if is_spec else "")
 
     def _traffic(self) -> str:

@@ -12,12 +12,12 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Resolved, own
+from gossip_jax.runner.config import Resolved, user_objects
 from gossip_jax.runner.tasks import arguments, data
-from gossip_jax.runner.tasks.custom import OWN
-from gossip_jax.runner.tasks.loading import UserCodeError, user_code
 from gossip_jax.runner.tasks.nnx import LossAsScore
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.tasks.user.adapter import OWN
+from gossip_jax.runner.tasks.user.loading import UserCodeError, user_code
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.tracing import worker_keys
@@ -26,7 +26,7 @@ from gossip_jax.runner.trainer.tracing.traces import Trace, signature
 from gossip_jax.runner.trainer.update import optimizer
 from gossip_jax.runner.trainer.update.accumulation import OnceAStep
 from gossip_jax.runner.util import retracing
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import silent_round
 
 _passed = set[object]()  # the built-in protocols that have taken a step, with options and rounds
@@ -237,7 +237,7 @@ def _as_score(config: Resolved, effects: Effects) -> list[str]:
 def own_flags(config: Resolved) -> str:
     """Returns the flags that put a user's code into the protocol; empty if there are none."""
     return " ".join(
-        flag(one, config[one]) for one in ("protocol", "compressor") if own.is_own(config[one])
+        flag(one, config[one]) for one in ("protocol", "compressor") if user_objects.is_own(config[one])
     )
 
 

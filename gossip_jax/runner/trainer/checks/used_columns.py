@@ -4,7 +4,8 @@ import jax
 from jax.tree_util import KeyPath
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import data, sources
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.user import indexed
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.tracing.traces import Trace
 
@@ -21,7 +22,7 @@ def require_scored(program: Program, examples: PyTree) -> None:
     if isinstance(examples, data.LazyExamples):
         examples.require(columns)
     else:
-        sources.require_32_bits(examples, columns, "the scored set", range(data.number_of(examples)))
+        indexed.require_32_bits(examples, columns, "the scored set", range(data.number_of(examples)))
 
 
 def _scored(program: Program, examples: PyTree) -> set[KeyPath]:

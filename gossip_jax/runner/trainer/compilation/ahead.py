@@ -12,7 +12,7 @@ from typing import Any
 import jax
 
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.data.order import Order
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.setup import Setup
@@ -35,7 +35,7 @@ def _compile(setup: Setup, order: Order, settings: dict[str, Any]) -> None:
         return
     config, program = setup.config, setup.program
     if not (config.has_own_peers or config.varies("p")):
-        plan.draw(setup, first_step=0, num_steps=1)
+        drawn_rounds.draw(setup, first_step=0, num_steps=1)
     if setup.batches.is_in_memory:
         order.shuffle(setup.local_workers, epoch=1)
     for examples in (setup.validation, setup.test):

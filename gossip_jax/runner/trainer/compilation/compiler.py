@@ -23,9 +23,9 @@ from gossip_jax.runner.trainer.steps.workload import Workload
 from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.trainer.update.step import Tally
 from gossip_jax.runner.util import memory
-from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.errors import DoesNotFitError
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 _SHORT = BlockLayout(max_steps=64, max_bytes=2**20)
 _LONG_STEPS, _LONG_BYTES = 1024, 2**25  # of a block, on each device

@@ -7,7 +7,7 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.trainer.devices import capacity, resident
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.errors import DoesNotFitError
 
 _HEADROOM = 0.1  # the share of a device's memory that is left free for fragmentation, if possible
 

@@ -13,11 +13,13 @@ from jaxtyping import PyTree
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.config.origin import Cursor
-from gossip_jax.runner.tasks import data, hashing, sketches, sources
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Dataset, LazyExamples
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.fingerprints import hashing, sketches
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.tasks.user import indexed
+from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.trainer.data.order import Order
 from gossip_jax.runner.trainer.data.partition import as_first_run, missing_validation, partition
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
@@ -85,10 +87,10 @@ class Batches:
             if isinstance(examples := getattr(self._dataset, name), LazyExamples):
                 examples.require(used)
             elif isinstance(examples, Stream):
-                sources.require_32_bits(self._first, used, "the task's stream", range(1, 2), "step")
+                indexed.require_32_bits(self._first, used, "the task's stream", range(1, 2), "step")
             elif examples is not None:
                 indices = range(data.number_of(examples))
-                sources.require_32_bits(examples, used, f"the {name} set", indices)
+                indexed.require_32_bits(examples, used, f"the {name} set", indices)
 
     def read(self, worker: int, steps: np.ndarray) -> PyTree:
         """Returns arrays [steps, B, ...], for ascending steps of one epoch.
@@ -165,7 +167,7 @@ class Batches:
                     f"the task's stream must return arrays [num_steps, batch_size, ...], here "
                     f"{shape}; got {leaf.shape}"
                 )
-        sources.require_32_bits(batches, self._used, "the task's stream", steps, "step")
+        indexed.require_32_bits(batches, self._used, "the task's stream", steps, "step")
         return batches
 
 

@@ -12,7 +12,7 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks import shards as sharding
 from gossip_jax.runner.tasks.data import Dataset, LazyExamples, without_strings
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 MOST_VALIDATED = 4096
 """The largest size of the default validation set."""

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks.sketches import Sketch
-from gossip_jax.runner.tasks.sources import ReadingStopped
+from gossip_jax.runner.tasks.fingerprints.sketches import Sketch
+from gossip_jax.runner.tasks.user.indexed import ReadingStopped
 from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.data.read_digests import Reading, Readings

@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import data, sketches
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import LazyExamples
-from gossip_jax.runner.tasks.sketches import Sketch
+from gossip_jax.runner.tasks.fingerprints import sketches
+from gossip_jax.runner.tasks.fingerprints.sketches import Sketch
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
 

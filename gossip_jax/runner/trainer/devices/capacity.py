@@ -17,8 +17,8 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import memory, xla
-from gossip_jax.runner.util.cli import DoesNotFitError
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.errors import DoesNotFitError
+from gossip_jax.runner.util.flag_names import flag
 
 _FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
 _LARGEST_FRACTION = 0.95  # the driver and NCCL need the rest

@@ -21,7 +21,7 @@ import gossip_jax as gj
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 
 def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:

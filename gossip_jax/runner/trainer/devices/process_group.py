@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
-from gossip_jax.runner.util import awake
+from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
 _CHARACTERS = 1 << 17  # of all processes in one message
@@ -214,7 +214,7 @@ class Polls:
 
     def begin(self, step: int, busy_seconds: float = 0.0) -> None:
         """Starts to measure after a number of steps, with time that no vote has covered yet."""
-        self._since = awake.seconds() - busy_seconds
+        self._since = awake_clock.seconds() - busy_seconds
         self._step, self._waited, self._busy_steps = step, 0.0, 0
         if self._group.size > 1:
             pace = max((one.seconds / one.steps for one in self.timings), default=math.inf)
@@ -229,9 +229,9 @@ class Polls:
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         """Notes time in which this process depends on others."""
-        before = awake.seconds()
+        before = awake_clock.seconds()
         yield
-        self._waited += awake.seconds() - before
+        self._waited += awake_clock.seconds() - before
 
     def poll(self, step: int) -> PauseRequest:
         """Returns what all processes do after a number of steps."""
@@ -247,7 +247,7 @@ class Polls:
     def vote(self, step: int) -> None:
         """Posts this process's vote, unless it has done so at this step."""
         if step > self._step:
-            seconds = awake.seconds() - self._since
+            seconds = awake_clock.seconds() - self._since
             timing = Timing(seconds, step - self._step, seconds - self._waited, self._busy_steps)
             self.read()
             self._open = self._group.post([int(self._pause_request()), *timing], f"step {step}")

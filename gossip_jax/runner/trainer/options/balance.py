@@ -10,8 +10,8 @@ from gossip_jax.runner.trainer.feed import Feed
 from gossip_jax.runner.trainer.progress.state import Shares, full_share
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 _SECONDS_BEFORE_SHARES, _SECONDS_BEFORE_ADVICE = 0.25, 10.0  # for which speeds are measured
 _TOLERANCE = 0.08  # by which a speed may be off, before the shares change

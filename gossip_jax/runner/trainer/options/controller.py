@@ -7,7 +7,7 @@ from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training import metrics
 from gossip_jax._training.absence import restrict_to
-from gossip_jax.runner.trainer import mean_replica, plan
+from gossip_jax.runner.trainer import drawn_rounds, mean_replica
 from gossip_jax.runner.trainer.progress.state import (
     Progress,
 )
@@ -35,7 +35,9 @@ def after_decision(setup: Setup, progress: Progress) -> Progress:
 
     def cost(p: float) -> float:
         end = min(control.next_decision(step), setup.steps_after(setup.config.training.epochs))
-        rounds = plan.draw(setup, step + 1, int(end) - step, p if setup.config.varies("p") else None)
+        rounds = drawn_rounds.draw(
+            setup, step + 1, int(end) - step, p if setup.config.varies("p") else None
+        )
         rounds = rounds if setup.are_all_there else restrict_to(rounds, setup.workers)
         return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
 

@@ -13,9 +13,9 @@ from jaxtyping import PyTree
 from optax import Params
 
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.devices import capacity, layout
-from gossip_jax.runner.trainer.plan import Plan
+from gossip_jax.runner.trainer.drawn_rounds import Plan
 from gossip_jax.runner.trainer.programs.statistics import Averager
 from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
@@ -23,7 +23,7 @@ from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.trainer.update.optimizer import as_arguments
 from gossip_jax.runner.trainer.update.step import SeparateState, Traced
-from gossip_jax.runner.util import awake, xla
+from gossip_jax.runner.util import awake_clock, xla
 
 Waiting = Callable[[], AbstractContextManager[None]]
 """Times what depends on other processes."""
@@ -263,22 +263,22 @@ def ended(setup: Setup, progress: Progress) -> Progress:
     """
     if progress.exchange is None:
         return progress
-    (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
+    (planned,), step = drawn_rounds.of_next_epoch([setup], [progress]), setup.steps_done(progress)
     (replicas, separate), scatter = split(setup, progress.state), setup.program.placement.scatter
     replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, separate.state)))
     copied = separate._replace(state=protocol_state)
     exchanges = Exchanges(setup, planned, replicas, copied, progress.shares)
     setup.group.barrier("the last exchange")
-    began = awake.seconds()
+    began = awake_clock.seconds()
     if isinstance(progress.exchange, InFlight):
         replicas = exchanges.apply(replicas, progress.exchange, step, progress.shares)
     elif planned.communicates_at(step):
         replicas = exchanges.run(replicas, step, progress.shares)
-    seconds = progress.seconds + awake.seconds() - began
+    seconds = progress.seconds + awake_clock.seconds() - began
     progress = progress._replace(mean=None, scores=None, seconds=seconds)
     return progress._replace(
         state=_joined(progress.state, replicas, separate),
-        traffic=progress.traffic + plan.sent(setup, planned, exchanges.ran),
+        traffic=progress.traffic + drawn_rounds.sent(setup, planned, exchanges.ran),
         exchange=None,
         before_end=progress,
     )

@@ -9,7 +9,7 @@ import re
 
 import jax
 
-from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.fingerprints import hashing
 
 _COLLECTIVE = re.compile(
     r"= (\S+|\(.*?\)) "

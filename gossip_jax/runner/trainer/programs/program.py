@@ -14,7 +14,7 @@ import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved, TrainingConfig, own
+from gossip_jax.runner.config import Resolved, TrainingConfig, user_objects
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes, number_of
@@ -179,7 +179,7 @@ class Program:
         )
         # A user's protocol has no complete trace, so its programs are never reused. The cache key
         # leaves out the task object, which would keep its data alive.
-        is_own = own.is_own(compiled.communication.protocol) or compiled.has_own_compressor
+        is_own = user_objects.is_own(compiled.communication.protocol) or compiled.has_own_compressor
         settings = compiled.select(name for name in FIELDS if name != "task_object")
         of_task = usage, values, shared, once_a_step, holds_one_model
         self._code = Unique() if is_own else (repr(settings), updates_per_epoch, *of_task)

@@ -19,7 +19,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.tracing.traces import compiled_once
 from gossip_jax.runner.trainer.update import shared_state
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.trainer.progress.results import ACTIVITIES, COMPUTING, OF_PROCESSES, PEERS, Speed
-from gossip_jax.runner.util.awake import Stopwatch
+from gossip_jax.runner.util.awake_clock import Stopwatch
 
 UNRECORDED = "unrecorded"
 """The phase before the first step, which is mostly compilation."""

@@ -24,7 +24,7 @@ from gossip_jax.runner.trainer.tracing.traces import Cache
 from gossip_jax.runner.trainer.update import one_model
 from gossip_jax.runner.trainer.update.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Step, Tally
-from gossip_jax.runner.util import awake, xla
+from gossip_jax.runner.util import awake_clock, xla
 
 _OVER_INDICES = Indexed(rows=None, indices=0)  # pyright: ignore[reportArgumentType]
 """The `in_axes` of runs that train together on the same resident examples."""
@@ -227,7 +227,7 @@ class Looped(Fused):
         indices = indices[: self.length]
         if not self._placement.has_several_processes:
             indices = indices[: self._affordable]
-        self._running = self._running or (awake.seconds(), len(indices))
+        self._running = self._running or (awake_clock.seconds(), len(indices))
         bounds = self._number(indices.start), self._number(indices.stop)
         state, tally = self._run("steps", state, tally, *inputs, *bounds)
         return state, tally, len(indices)
@@ -238,7 +238,7 @@ class Looped(Fused):
         jax.block_until_ready(carry.tally)
         if self._running is not None:
             (began, count), self._running = self._running, None
-            affordable = count * _SECONDS / max(awake.seconds() - began, 1e-9)
+            affordable = count * _SECONDS / max(awake_clock.seconds() - began, 1e-9)
             self._affordable = max(int(min(affordable, max(_MAX_GROWTH * count, self._affordable))), 1)
 
 

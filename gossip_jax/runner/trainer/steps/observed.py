@@ -23,7 +23,7 @@ from gossip_jax.runner.trainer.progress.results import COMPUTING
 from gossip_jax.runner.trainer.progress.timesheet import Timesheet
 from gossip_jax.runner.trainer.steps.compiled import Compiled, Split
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Wrapper
-from gossip_jax.runner.util import awake
+from gossip_jax.runner.util import awake_clock
 
 
 class Observed(Wrapper):
@@ -79,4 +79,4 @@ def _clocks_after(result: Array) -> tuple[float, float]:
     # A later step may have taken over its buffer. And if a program has failed, the loop raises that.
     with contextlib.suppress(RuntimeError, ValueError):
         jax.block_until_ready(result)
-    return awake.seconds(), time.process_time()
+    return awake_clock.seconds(), time.process_time()

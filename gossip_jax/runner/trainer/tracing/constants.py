@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
-from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.fingerprints import hashing
 
 _DENSE = re.compile(r"(?<=constant dense<)([^>]+)(?=> : tensor<(?:\d+x)*f(32|64)>)")
 _NUMBER = re.compile(r"[^\[\], ]+")

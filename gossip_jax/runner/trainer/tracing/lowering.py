@@ -13,8 +13,8 @@ import jax
 import xxhash
 from jax.extend.core import Jaxpr, JaxprEqn
 
-from gossip_jax.runner.tasks import hashing
-from gossip_jax.runner.tasks.digests import Digest, Floats
+from gossip_jax.runner.tasks.fingerprints import hashing
+from gossip_jax.runner.tasks.fingerprints.digests import Digest, Floats
 from gossip_jax.runner.trainer.tracing.constants import separate
 from gossip_jax.runner.trainer.tracing.traces import (
     Trace,

@@ -21,7 +21,7 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import axis
 from gossip_jax._training.workers import Mapped
-from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.fingerprints import hashing
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.util import retracing, xla
 

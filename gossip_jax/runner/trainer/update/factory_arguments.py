@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.compression import Compressor
-from gossip_jax.runner.config import Resolved, own, resolve, typed
-from gossip_jax.runner.config.own_protocol import OwnSpec, states_dropout
+from gossip_jax.runner.config import Resolved, resolve, typed, user_objects
+from gossip_jax.runner.config.user_protocol import OwnSpec, states_dropout
 from gossip_jax.runner.trainer.update.optimizer import learning_rate, offered
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 
 class _Named(str):
@@ -26,11 +26,13 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
         if config.varies("alpha"):
             options["alpha"] = _Named("each step's α")
         theirs, arguments = spec.arguments(**options)
-        found["protocol"] = own.defaults_of(theirs.make or theirs.factory) | arguments
+        found["protocol"] = user_objects.defaults_of(theirs.make or theirs.factory) | arguments
     if config.has_own_compressor:
         reference = config["compressor"]
-        function, arguments = own.compressor_call(reference, config.data.task_dir, *config.sizes)
-        found["compressor"] = own.defaults_of(function) | arguments
+        function, arguments = user_objects.compressor_call(
+            reference, config.data.task_dir, *config.sizes
+        )
+        found["compressor"] = user_objects.defaults_of(function) | arguments
     return {
         setting: {name: _text(value) for name, value in arguments.items()}
         for setting, arguments in found.items()

@@ -13,8 +13,8 @@ import gossip_jax as gj
 from gossip_jax._base import axis
 from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.tasks import checks
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.user import checks
+from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.update.optimizer import nodes_of
 from gossip_jax.runner.util import xla

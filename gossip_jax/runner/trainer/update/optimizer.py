@@ -15,8 +15,8 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax.runner.config import Resolved, optimizers
-from gossip_jax.runner.tasks import custom
-from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.user import adapter
+from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.trainer.tracing import worker_keys
 from gossip_jax.spec import Protocol, _accumulation
 
@@ -207,7 +207,7 @@ def local_optimizer(
 
     def made(rate: Any) -> Optimizer:
         if name == OWN:
-            own = custom.optimizer(config.task.own(), rate, config.own_optimizer_args)
+            own = adapter.optimizer(config.task.own(), rate, config.own_optimizer_args)
             return _called(optimizers.clipped(own, clip), usage.accepted, inputs)
         stacked = config.task.stacked if settings.layerwise and name in optimizers.LAYERWISE else None
         found = optimizers.make(
@@ -255,7 +255,7 @@ def wrapped(
         def update(updates: PyTree, state: PyTree, params: PyTree = None, **given: Any) -> Any:
             return inner({**inputs, **given}).update(updates, state, params, **extra)
 
-        whole = custom.wrapped(config.task.own(), Optimizer(inner(inputs).init, update), rate)
+        whole = adapter.wrapped(config.task.own(), Optimizer(inner(inputs).init, update), rate)
         return _called(whole, accepted, inputs)
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
@@ -296,7 +296,7 @@ def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -
     if not usage.is_around:
         state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
     if (task := config.task.own()).eval_params is not None:
-        found = custom.eval_params(task, params, state)
+        found = adapter.eval_params(task, params, state)
     else:
         found = functools.reduce(_schedule_free_params, schedule_free_states(state), params)
     return optax.tree.cast_like(found, params)

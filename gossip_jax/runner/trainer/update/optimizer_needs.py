@@ -15,13 +15,13 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.tasks import custom
-from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.user import adapter
+from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.trainer.tracing.traces import Trace, Unique, as_unknown
 from gossip_jax.runner.trainer.update import optimizer, rate_injection, schedule_count
 from gossip_jax.runner.trainer.update.optimizer import Inputs, Usage, nodes_of
 from gossip_jax.runner.util import retracing
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import Round, silent_round
 
 _OFFERED = frozenset({"value", "grad", "value_fn", "grad_fn", "obj_fn"})
@@ -54,7 +54,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
       ValueError: the optimizer, the wrapper or the schedule fails, or does not work with the settings.
     """
     task = config.task.own()
-    custom.check_schedule(task)
+    adapter.check_schedule(task)
     schedule = task.schedule and Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
     marks = jax.tree.flatten([config.task.stacked(params), config.task.outputs_first(params)])
     usage = Usage(rate=config.optimization.learning_rate, code=(schedule, *marks[0], marks[1]))
@@ -257,7 +257,7 @@ def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTre
         return optax.EmptyState()
 
     spy = optax.with_extra_args_support(optax.identity()._replace(init=init))
-    jax.eval_shape(lambda params: custom.wrapped(config.task.own(), spy, rate).init(params), params)
+    jax.eval_shape(lambda params: adapter.wrapped(config.task.own(), spy, rate).init(params), params)
     if not seen:
         raise ValueError("the task's wrapper must use the optimizer that it gets")
     return seen[0]

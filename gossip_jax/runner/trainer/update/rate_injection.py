@@ -17,7 +17,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.tracing.traces import Trace
 from gossip_jax.runner.trainer.update import optimizer
 from gossip_jax.runner.trainer.update.optimizer import Inputs, Usage, like_a_number, local_optimizer
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import silent_round
 
 _RATE = jax.ShapeDtypeStruct((), jnp.float32)

@@ -27,9 +27,9 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.protocols._outer import equal_starts
 from gossip_jax.protocols.corrected_gossip import faded
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.config.own_protocol import OwnSpec
-from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.config.user_protocol import OwnSpec
 from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.trainer.devices.resident import batch_at
 from gossip_jax.runner.trainer.tracing import products
 from gossip_jax.runner.trainer.update import (

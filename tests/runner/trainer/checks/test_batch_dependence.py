@@ -11,7 +11,7 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.sweep.outlook import Failed
-from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.user.loading import UserCodeError
 from gossip_jax.runner.trainer.checks import batch_dependence
 from tests.support.regression import configured, set_up
 

@@ -20,7 +20,7 @@ from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
-from gossip_jax.runner.trainer import loop, plan
+from gossip_jax.runner.trainer import drawn_rounds, loop
 from gossip_jax.runner.trainer.progress.state import Shares
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.runner.trainer import test_control as control
@@ -91,7 +91,7 @@ def test_a_gain_is_checked_and_is_needed_with_own_peers():
 def test_the_default_gain_follows_a_schedule_of_p_and_the_loss_of_peers():
     setup = set_up(configured(p="1,1/4@2,0@4", period=1))
     progress = initial_progress(setup)._replace(isolated={3: 4})
-    (planned,) = plan.of_next_epoch([setup], [progress])
+    (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
     np.testing.assert_allclose(planned.varying["gain"][1:6], [1 / 8, 1 / 8, 1 / 32, 1 / 48, 0], 1e-6)
 
 

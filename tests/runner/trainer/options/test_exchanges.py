@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.trainer.drawn_rounds import Plan
 from gossip_jax.runner.trainer.options.exchanges import Exchanging
-from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.steps.interface import Block, Carry
 
 

@@ -10,7 +10,7 @@ import gossip_jax as gj
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.run import advice
-from gossip_jax.runner.trainer import loop, plan
+from gossip_jax.runner.trainer import drawn_rounds, loop
 from gossip_jax.runner.trainer.devices.process_group import Timing
 from gossip_jax.runner.trainer.options.balance import Balancer, why_waiting
 from gossip_jax.runner.trainer.progress.state import Shares
@@ -42,7 +42,7 @@ TASK = Task(
 def by_hand(setup):
     config = setup.config
     shares = np.array(config["shares"] or [1] * 4)
-    contacts = np.asarray(gj.in_contact(plan.draw(setup, 1, STEPS)))
+    contacts = np.asarray(gj.in_contact(drawn_rounds.draw(setup, 1, STEPS)))
     x, taken, outer, velocity, correction, lands = np.zeros(4), np.zeros(4, int), 0, 0, 0, None
     for step, contact in enumerate(contacts, 1):
         is_active = taken < step * shares / shares.max()

@@ -22,7 +22,7 @@ from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.options.balance import Balancer
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.update.step import SeparateState
-from gossip_jax.runner.util import awake
+from gossip_jax.runner.util import awake_clock
 from tests.support.regression import TASK, configured, set_up, trained
 from tests.support.stored import save
 
@@ -84,7 +84,7 @@ def test_reading_that_outlasts_the_steps_counts_in_the_rate_and_in_the_speed(mon
         self.read()
         votes.append(self.timings[0].busy_seconds)
 
-    monkeypatch.setattr(awake, "seconds", lambda: now[0])
+    monkeypatch.setattr(awake_clock, "seconds", lambda: now[0])
     monkeypatch.setattr(Loop, "_take_steps", take_steps_and_tell)
     monkeypatch.setattr(Polls, "vote", vote_and_tell)
     setup = set_up(streaming(example), **TWO)

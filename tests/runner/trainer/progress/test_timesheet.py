@@ -19,7 +19,7 @@ from gossip_jax.runner.trainer.steps import observed
 from gossip_jax.runner.trainer.steps.compiled import Looped, Split
 from gossip_jax.runner.trainer.steps.interface import Block, Carry
 from gossip_jax.runner.trainer.update.step import Tally
-from gossip_jax.runner.util import awake
+from gossip_jax.runner.util import awake_clock
 
 LOSSES = -np.arange(1, 17, dtype=np.float32).reshape(2, 8)  # of each worker in each step
 LOSSES[1, 1] = 50
@@ -34,7 +34,7 @@ def _in_own_folder(monkeypatch, tmp_path):
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0)
     readings = itertools.count()  # a run's steps must take some time
-    monkeypatch.setattr(awake, "seconds", lambda: clock.now + 1e-10 * next(readings))
+    monkeypatch.setattr(awake_clock, "seconds", lambda: clock.now + 1e-10 * next(readings))
     return clock
 
 

@@ -16,8 +16,8 @@ import numpy as np
 import safetensors
 from flax import traverse_util
 
-from gossip_jax.finetune import hub, llama, nf4
-from gossip_jax.finetune.architecture import Architecture
+from gossip_jax.finetune.models import hub, llama, nf4
+from gossip_jax.finetune.models.architecture import Architecture
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.errors import prefixed

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import tokenizers
 
-from gossip_jax.finetune import hub
-from gossip_jax.finetune.architecture import Architecture
+from gossip_jax.finetune.models import hub
+from gossip_jax.finetune.models.architecture import Architecture
 from gossip_jax.runner.util.files import brief
 
 _CONFIG = "tokenizer_config.json"

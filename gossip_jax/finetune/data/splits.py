@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossip_jax.finetune import passes
-from gossip_jax.finetune.examples import Encoder
-from gossip_jax.finetune.token_cache import HoldOut, Tokens, tokenise, version
+from gossip_jax.finetune.data import stream_sizes
+from gossip_jax.finetune.data.examples import Encoder
+from gossip_jax.finetune.data.token_cache import HoldOut, Tokens, tokenise, version
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.records import hub
 from gossip_jax.runner.tasks.records.layout import ANY, TEST, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Source, errors_named
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import cache
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 ALL = 2**40
 """The `eval_sequences` that scores all held-out data."""
@@ -281,7 +281,7 @@ class TokenStream:
     read: Callable[[np.ndarray], Any]
     num_sequences: int
     may_repeat: bool = False
-    texts: Sequence[passes.Text] = ()
+    texts: Sequence[stream_sizes.Text] = ()
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
@@ -295,7 +295,7 @@ class TokenStream:
         drawn = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
         start = worker * size // num_workers
         if len(self.texts) == num_workers:
-            start = passes.start(self.texts, worker, size)
+            start = stream_sizes.start(self.texts, worker, size)
         places = (drawn + start) % size
         return self.read(shuffle(places, size, seed, drawn // size).reshape(num_steps, batch_size))
 

@@ -24,8 +24,8 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import axis
 from gossip_jax._base.axis import is_on_cpu
-from gossip_jax.finetune import attention, loops, nf4
-from gossip_jax.finetune.architecture import Architecture, LayerType
+from gossip_jax.finetune.models import attention, nf4, skipping_loop
+from gossip_jax.finetune.models.architecture import Architecture, LayerType
 from gossip_jax.runner.util import memory
 from gossip_jax.schedules import traffic
 
@@ -160,7 +160,7 @@ def _widened(
     flat: Any = traverse_util.flatten_dict(layer["params"])
     for block, name, _ in [path for path in flat if path[-1] == "codes"]:
         codes, scales = flat.pop((block, name, "codes")), flat.pop((block, name, "scales"))
-        if loops.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
+        if skipping_loop.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
             codes, scales = lax.with_sharding_constraint((codes, scales), jax.P())
         shape = weight_shapes(architecture)["layers"][block][name]["weight"].shape[1:]
         weight = nf4.widen(codes, scales, shape).astype(dtype)
@@ -204,7 +204,7 @@ def _is_used_in_blocks(embedding: Array) -> bool:
     A product on a CPU may copy its whole matrix into a buffer that the compiler's figure for the memory
     omits. Blocks keep that copy small, and spare the matrix in the compute type too.
     """
-    return embedding.size > BLOCK and is_on_cpu() and not loops.is_partitioned()
+    return embedding.size > BLOCK and is_on_cpu() and not skipping_loop.is_partitioned()
 
 
 def _fold_blocks(

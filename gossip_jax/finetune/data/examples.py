@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.finetune.template import ChatTemplate
-from gossip_jax.finetune.tokenizer import Tokenizer
+from gossip_jax.finetune.data.template import ChatTemplate
+from gossip_jax.finetune.models.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.records import turns, unused
 from gossip_jax.runner.tasks.records.formats import Chat, Completion
 from gossip_jax.runner.tasks.records.turns import REASONING, Message
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _BATCH = 32  # examples encoded in parallel
 _MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits

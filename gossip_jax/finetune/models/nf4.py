@@ -22,7 +22,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 BLOCK = 64
 # fmt: off

@@ -3,11 +3,11 @@
 import re
 from collections.abc import Iterator
 
-from gossip_jax.finetune import examples
+from gossip_jax.finetune.data import examples
+from gossip_jax.finetune.data.splits import Text, Texts
 from gossip_jax.finetune.settings import DROP_ALL
-from gossip_jax.finetune.splits import Text, Texts
 from gossip_jax.runner.tasks.records import turns
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 _DESCRIPTIONS = {examples.THOUGHTS: "reasoning", examples.TOOLS: "tools or tool calls"}
 _REMEDIES = {

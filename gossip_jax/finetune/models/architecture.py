@@ -11,9 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from gossip_jax.finetune import hub, nf4
+from gossip_jax.finetune.models import hub, nf4
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 MAX_LAYERS = 4096
 

@@ -5,8 +5,8 @@ from typing import NamedTuple, Self
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import hashing, outlines, sketches
-from gossip_jax.runner.tasks.outlines import Outline
+from gossip_jax.runner.tasks.fingerprints import hashing, outlines, sketches
+from gossip_jax.runner.tasks.fingerprints.outlines import Outline
 
 
 class Floats(NamedTuple):

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from gossip_jax._base.signatures import parameters_of
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords, numerics
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 
 class Sources(NamedTuple):

@@ -10,10 +10,10 @@ from typing import Any, Self
 import gossip_jax as gj
 from gossip_jax._base.signatures import parameters_of
 from gossip_jax.compression import Compressor
-from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.tasks.user import loading
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 RATES = ("p", "alpha")
 """The settings that are a number, or else a schedule: its spelling, or a user's function."""

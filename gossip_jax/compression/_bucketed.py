@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import Array
 from jax.typing import DTypeLike
 
-from gossip_jax._base._groups import MAX_BYTES, Groups, concatenated, for_each_row, kind_of
+from gossip_jax._base._buckets import MAX_BYTES, Groups, concatenated, for_each_row, kind_of
 from gossip_jax.compression import Compressor, Decode, _TopK
 from gossip_jax.compression._blocks import Blocks, JoinedBlocks, as_stacks
 

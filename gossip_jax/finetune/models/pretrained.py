@@ -6,10 +6,10 @@ import json
 import warnings
 from pathlib import Path
 
-from gossip_jax.finetune import architecture, hub, weights
-from gossip_jax.finetune.tokenizer import Tokenizer
+from gossip_jax.finetune.models import architecture, hub, weights
+from gossip_jax.finetune.models.tokenizer import Tokenizer
 from gossip_jax.runner.util import files
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 
 class Pretrained:

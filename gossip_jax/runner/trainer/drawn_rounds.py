@@ -25,7 +25,7 @@ from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.schedules.traffic import Traffic
 

@@ -14,8 +14,8 @@ from typing import BinaryIO, NamedTuple
 import msgspec
 import numpy as np
 
-from gossip_jax.finetune import packing
-from gossip_jax.finetune.examples import Encoder, Tally
+from gossip_jax.finetune.data import packing
+from gossip_jax.finetune.data.examples import Encoder, Tally
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import reader
 from gossip_jax.runner.tasks.records.formats import Document

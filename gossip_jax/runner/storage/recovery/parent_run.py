@@ -37,8 +37,8 @@ from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, Proc
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.files import brief, exists, sync, write_atomically
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
 
 _HELD = "source.json"  # in a folder that holds a checkpoint: the source's folder and workers
 _ATTEMPTS = 10  # to hold a checkpoint before its run deletes it

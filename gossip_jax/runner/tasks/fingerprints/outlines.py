@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.fingerprints import hashing
 
 Outline = tuple[str, ...]
 """An entry for each array. That of floats is FORM:HASH:SAMPLE:PROBES:MEASURES, any other a hash."""

@@ -17,7 +17,7 @@ from jax import Array, lax
 from jax.ad_checkpoint import checkpoint_name
 
 from gossip_jax._base.axis import is_on_cpu, is_on_gpu
-from gossip_jax.finetune import loops
+from gossip_jax.finetune.models import skipping_loop
 
 BLOCK = 512
 """The largest number of queries, and of keys, whose scores exist at one time."""
@@ -163,7 +163,7 @@ def _forward(
 
     zeros = jnp.zeros_like(query, jnp.float32)
     start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
-    peak, total, weighted = loops.sparse_loop(len(pairs), step, start, is_needed)
+    peak, total, weighted = skipping_loop.sparse_loop(len(pairs), step, start, is_needed)
     output = checkpoint_name((weighted / total).astype(query.dtype), RESULT)
     log_total = checkpoint_name(peak + jnp.log(total), RESULT)
     return output, ((query, key, value, reach, output, log_total), is_needed)
@@ -191,7 +191,7 @@ def _backward(
         )
 
     start = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), (query, key.mT, value.mT))
-    d_query, d_key, d_value = loops.sparse_loop(len(pairs), step, start, is_needed)
+    d_query, d_key, d_value = skipping_loop.sparse_loop(len(pairs), step, start, is_needed)
     return (
         d_query.astype(query.dtype),
         d_key.mT.astype(key.dtype),
@@ -233,7 +233,7 @@ def _cudnn(query: Array, key: Array, value: Array, scale: float, window: int | N
 
 def _can_use_cudnn(query: Array, key: Array, scale: float, window: int | None) -> bool:
     # With FSDP, XLA would have to partition the kernel, which the trial does not cover.
-    if not is_on_gpu() or query.dtype != jnp.bfloat16 or loops.is_partitioned():
+    if not is_on_gpu() or query.dtype != jnp.bfloat16 or skipping_loop.is_partitioned():
         return False
     # In another thread, the trial is not part of the program that this one traces.
     with concurrent.futures.ThreadPoolExecutor(1) as thread:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossip_jax.finetune.examples import Example
+from gossip_jax.finetune.data.examples import Example
 
 DTYPE = np.dtype("<u4")
 """Of a stored token, whose highest bits are flags."""

@@ -16,11 +16,11 @@ from flax import traverse_util
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.finetune import hub, weights
-from gossip_jax.finetune.architecture import Architecture
+from gossip_jax.finetune.models import hub, weights
+from gossip_jax.finetune.models.architecture import Architecture
 from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
 from gossip_jax.runner.util import files
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 

@@ -16,7 +16,6 @@ from jaxtyping import PyTree
 
 from gossip_jax._base.signatures import parameters_of
 from gossip_jax.runner.tasks import arguments as named
-from gossip_jax.runner.tasks import checks, sources
 from gossip_jax.runner.tasks.data import (
     Dataset,
     LazyExamples,
@@ -27,13 +26,14 @@ from gossip_jax.runner.tasks.data import (
     without_strings,
 )
 from gossip_jax.runner.tasks.images.arrays import MAX_CLASSES
-from gossip_jax.runner.tasks.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
+from gossip_jax.runner.tasks.user import checks, indexed
+from gossip_jax.runner.tasks.user.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.util import keywords, memory, numerics, retracing
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 OWN = "task"
 """The value of the settings `optimizer` and `schedule` if the task brings its own."""
@@ -139,11 +139,11 @@ def _load_data(
         splits["validation"] = dataset.validation
     if not isinstance(threads := dataset.read_threads, int) or threads < 1:
         raise ValueError(f"Dataset: read_threads must be 1 or more; got {threads!r}")
-    readers, arrays = sources.Readers(threads), dict[str, PyTree]()
+    readers, arrays = indexed.Readers(threads), dict[str, PyTree]()
     for name, split in splits.items():
         what = f"the {name} set of {source.reference}"
-        if sources.is_source(split):
-            arrays[name] = sources.opened(split, what, readers)
+        if indexed.is_source(split):
+            arrays[name] = indexed.opened(split, what, readers)
         else:
             arrays[name] = _as_arrays(split, what, bool(task.groups or task.labels))
     hashed = jax.tree.leaves(jax.tree.map(_checksummed, arrays))

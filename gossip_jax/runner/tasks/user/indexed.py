@@ -16,9 +16,11 @@ import numpy as np
 from jax.tree_util import KeyPath, keystr
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import data, grain_passes, hashing
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import LazyExamples
-from gossip_jax.runner.tasks.loading import UserCodeError, user_code
+from gossip_jax.runner.tasks.fingerprints import hashing
+from gossip_jax.runner.tasks.user import grain_passes
+from gossip_jax.runner.tasks.user.loading import UserCodeError, user_code
 from gossip_jax.runner.util import memory, numerics
 
 _SAMPLED = 16  # examples that are read twice, to find out whether a source is random

@@ -16,13 +16,13 @@ from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config.origin import Origin
-from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.schedules import GraphName, PeersName, RoutesName
-from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.config.user_protocol import ProtocolInfo
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.tasks.shards import Shards
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util.cli import IntOrAuto, or_own
 
 RESULT = {"of": ("result",)}

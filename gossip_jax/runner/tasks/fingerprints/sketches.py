@@ -18,7 +18,7 @@ import numpy as np
 import xxhash
 from jaxtyping import Int64, PyTree
 
-from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.fingerprints import hashing
 
 _BUCKETS = 31  # a prime, so that the column of a matrix rarely falls into a single bucket
 _SIZE = 2 + _BUCKETS

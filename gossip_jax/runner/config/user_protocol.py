@@ -18,11 +18,11 @@ from gossip_jax.exchange._fold import exchanges_once
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import compression_options
 from gossip_jax.protocols.diloco import compressor_from_options
-from gossip_jax.runner.config import own
-from gossip_jax.runner.tasks.loading import parse_arguments, user_code
+from gossip_jax.runner.config import user_objects
+from gossip_jax.runner.tasks.user.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords, retracing
 from gossip_jax.runner.util.errors import prefixed
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic, point_to_point, unknown
 from gossip_jax.spec import DELAYED, Option, Protocol, Spec
@@ -41,7 +41,7 @@ class Source(NamedTuple):
 
     def load(self) -> tuple[Spec, dict[str, Any]]:
         """Imports the protocol, and returns it with its `protocol_args`. Raises ValueError."""
-        spec = found = own.find("protocol", self.reference, self.directory, Spec)
+        spec = found = user_objects.find("protocol", self.reference, self.directory, Spec)
         if not isinstance(spec, Spec):
             if not (callable(found) or isinstance(found, Protocol)):
                 raise ValueError(
@@ -100,7 +100,7 @@ class ProtocolInfo:
         """Imports a protocol, builds it with these settings, and describes it. Raises ValueError."""
         spec, given = source.load()
         declared = {one.name: one.default for one in spec.options}
-        rate = (own.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
+        rate = (user_objects.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
         needs_rate = spec.follows_learning_rate and rate is None and not _is_built_in(spec)
         lazy = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
         protocol, defaults = lazy.build(**options), dict(spec.defaults)
@@ -248,7 +248,7 @@ class OwnSpec(Spec):
     ) -> object:
         """Calls a function of the user's spec with those of the factory's arguments that it takes."""
         spec, arguments = self.arguments(**options)
-        arguments = own.defaults_of(spec.make or spec.factory) | options | arguments
+        arguments = user_objects.defaults_of(spec.make or spec.factory) | options | arguments
         if any(one.kind is one.VAR_KEYWORD for one in parameters_of(function).values()):
             return function(*first, **arguments)
         return keywords.call(function, *first, **arguments)

@@ -14,12 +14,12 @@ import jinja2.parser
 import jinja2.runtime
 import jinja2.sandbox
 
-from gossip_jax.finetune import hub
-from gossip_jax.finetune.tokenizer import token_text
+from gossip_jax.finetune.models import hub
+from gossip_jax.finetune.models.tokenizer import token_text
 from gossip_jax.runner.tasks.records.json_lines import MAX_RECORD_CHARACTERS
 from gossip_jax.runner.tasks.records.turns import Message
 from gossip_jax.runner.util.files import brief, reason
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.flag_names import flag
 
 FILE = "chat_template.jinja"
 NAMED_FOLDER = "additional_chat_templates"

@@ -1,0 +1,1 @@
+"""Turns records of text and chats into packed sequences of tokens."""

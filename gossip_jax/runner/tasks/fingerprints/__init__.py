@@ -1,0 +1,1 @@
+"""Digests of data and parameters, by which a run tells an edit from a difference in rounding."""
