@@ -187,7 +187,8 @@ def easgd_exchange(
     _check_fraction("alpha", alpha)
     params, center = _checked("params", params), _checked("center", center, like=params)
     active = _checked_array("active", active, "bool", ()) & (_num_workers(axis_name) > 1)
-    active, params = _rows(active, axis_name)[0], _varying(params, axis_name)
+    active = _rows(active, axis_name)[0]
+    params = _varying(params, axis_name)
 
     def exchange() -> tuple[PyTree, PyTree]:
         gaps = jax.tree.map(lambda gap: jnp.where(active, gap, 0), _gaps(params, center))
@@ -199,7 +200,8 @@ def easgd_exchange(
 
 def mean_gradient(grads: PyTree, axis_name: Axis = "workers") -> PyTree:
     """All-reduce SGD: the mean of the workers' gradients. Call it before the optimizer."""
-    grads, size = _checked("grads", grads), _num_workers(axis_name)
+    grads = _checked("grads", grads)
+    size = _num_workers(axis_name)
     if jax.tree.leaves(grads) and lax.axis_size(_equal_along(grads, _axes(axis_name)[0])) > 1:
         raise ValueError("jax.shard_map has summed grads already: give each worker its own parameters")
     return jax.tree.map(lambda g: (_sum(_wide(g), axis_name) / size).astype(g.dtype), grads)
@@ -228,7 +230,8 @@ def _contacts(partner: ArrayLike, active: ArrayLike, axis_name: Axis) -> Array:
 
 def _move_towards(params: PyTree, peers: Array, rate: ArrayLike, axis_name: Axis) -> PyTree:
     """Returns `θ_i + rate Σ_k (θ_k - θ_i)` on worker i, over the k for which `peers[i, k]` is true."""
-    params, rate = _checked("params", params), jnp.asarray(rate, float)
+    params = _checked("params", params)
+    rate = jnp.asarray(rate, float)
     on_devices, in_vmap = _axes(axis_name)
     if on_devices and not in_vmap:
         return _move_by_ppermute(_varying(params, axis_name), peers, rate, on_devices)
@@ -245,9 +248,13 @@ def _move_by_ppermute(params: PyTree, peers: Array, rate: Array, axes: tuple[str
     pair into exactly one. A round runs only those with one of its pairs, and all their workers send.
     """
     # `ppermute` numbers the workers in the order of the mesh's axes, so renumber them in that order.
-    size, names = len(peers), tuple(name for name in _mesh_axes() if name in axes)
-    workers, me = jnp.arange(size), lax.axis_index(names)
-    order = workers.reshape([*map(lax.axis_size, axes)]).transpose([*map(axes.index, names)]).ravel()
+    size = len(peers)
+    names = tuple(name for name in _mesh_axes() if name in axes)
+    workers = jnp.arange(size)
+    me = lax.axis_index(names)
+    order = (
+        workers.reshape(list(map(lax.axis_size, axes))).transpose(list(map(axes.index, names))).ravel()
+    )
     is_peer = peers[order[None], order[(workers[:, None] - workers[None]) % size]]  # [matching, worker]
     matchings = [[(i, (m - i) % size) for i in range(size)] for m in range(size)]
     swaps = [partial(lax.ppermute, axis_name=names, perm=matching) for matching in matchings]
@@ -273,7 +280,8 @@ def _move_by_ppermute(params: PyTree, peers: Array, rate: Array, axes: tuple[str
 @jax.custom_jvp
 def _move_by_gather(params: PyTree, rows: PyTree, peers: Array, rate: Array, me: Array) -> PyTree:
     """Under `jax.vmap` nothing is sent: a worker reads its peers' rows, one at a time."""
-    size, workers = len(peers), jnp.arange(len(peers))
+    size = len(peers)
+    workers = jnp.arange(len(peers))
 
     def add_next_peer(_: ArrayLike, carry: tuple[ArrayLike, PyTree]) -> tuple[Array, PyTree]:
         previous, moved = carry
@@ -395,7 +403,8 @@ def _checked(name: str, tree: PyTree, like: PyTree = None) -> PyTree:
 
 
 def _checked_array(name: str, value: ArrayLike, kind: str, shape: tuple[int, ...]) -> Array:
-    array, kinds = jnp.asarray(value), {"floating": jnp.inexact, "integer": jnp.integer, "bool": bool}
+    array = jnp.asarray(value)
+    kinds = {"floating": jnp.inexact, "integer": jnp.integer, "bool": bool}
     if not jnp.issubdtype(array.dtype, kinds[kind]):
         raise TypeError(f"{name} must hold {kind} values; got {array.dtype}")
     if array.shape != shape:

@@ -29,7 +29,8 @@ def mixing_matrix(round: Round) -> Float[Array, "... W W"]:
              [0. , 0. , 1. ]], dtype=float32)
     """
     weights = graph_weights(round)
-    sources, num_workers = round.graph.sources, round.num_workers
+    sources = round.graph.sources
+    num_workers = round.num_workers
     into = np.broadcast_to(np.arange(num_workers), sources.shape)
     own = jnp.diag(1 - weights.sum(axis=0))
     return own.at[into, sources].add(weights)
@@ -42,7 +43,7 @@ def preserves_sum(round: Round, may_miss: bool) -> bool:
       round: the round, or its shapes.
       may_miss: whether workers may be inactive.
     """
-    is_whole = {*round.num_routes} <= {0, round.graph.num_routes}
+    is_whole = set(round.num_routes) <= {0, round.graph.num_routes}
     return round.peer is not None or measures.keeps_sum(round.graph, is_whole, may_miss)
 
 
@@ -99,7 +100,8 @@ def symmetrise(owner: str, round: Round) -> Round:
         )
     if round.graph.has_only_matchings:
         return round
-    counts, total = round.num_routes, round.graph.num_routes
-    if {*counts} - {0} != {total}:
+    counts = round.num_routes
+    total = round.graph.num_routes
+    if set(counts) - {0} != {total}:
         counts = range(min(counts), min(2 * max(counts), total) + 1)
     return round.replace(routes=round.routes | round.routes[..., inverse], num_routes=counts)

@@ -77,7 +77,8 @@ def assign(
             continue
         group, filled = unfilled.get(kind, (None, 0))
         if group is None or filled + size > limit:
-            group, filled = [], 0
+            group = []
+            filled = 0
             groups.append(group)
         group.append(index)
         unfilled[kind] = group, filled + size
@@ -142,7 +143,7 @@ class Groups:
             return jnp.pad(leaves[index].ravel(), (0, padding)) if padding else leaves[index]
 
         def joined(group: tuple[int, ...]) -> Array:
-            whole = concatenated([*map(padded, group)])
+            whole = concatenated(list(map(padded, group)))
             return whole if self.lengths else whole.reshape(len(group), *self.shapes[group[0]])
 
         return [leaves[group[0]] if len(group) == 1 else joined(group) for group in self.indices]
@@ -239,12 +240,14 @@ def by_group[Result: (Array, np.ndarray)](
     """
     results: dict[int, Result] = {}
     for group in groups:
-        joined, start = function([leaves[index] for index in group]), 0
+        joined = function([leaves[index] for index in group])
+        start = 0
         if len(group) == 1:
             results[group[0]] = joined
             continue
         for index in group:
             shape = leaves[index].shape[1:]
             end = start + math.prod(shape)
-            results[index], start = joined[..., start:end].reshape(*joined.shape[:-1], *shape), end
+            results[index] = joined[..., start:end].reshape(*joined.shape[:-1], *shape)
+            start = end
     return [results[index] for index in range(len(leaves))]

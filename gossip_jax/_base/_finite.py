@@ -69,7 +69,8 @@ def mean_from_scaled_sum(total: Array, count: int) -> Array:
     if divisor == 1:
         return total
     # Rounding can take the mean of several `finfo.min` just past that value, or just short of it.
-    info, mean = jnp.finfo(total.dtype), total / divisor
+    info = jnp.finfo(total.dtype)
+    mean = total / divisor
     error = float(info.eps) * (min(count, 16) if info.bits >= 32 else 1)
     is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - error))
     return lax.select(is_extreme, jnp.sign(total) * float(info.max), mean)

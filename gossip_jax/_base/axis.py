@@ -67,8 +67,8 @@ class Axis(NamedTuple):
             return lax.ppermute(array, self.devices, permutation)
         # JAX numbers them in the order of the mesh's axes, whatever the order of the tuple is.
         names = tuple(name for name in _device_axes() if name in self.devices)
-        numbers = np.arange(self.num_devices).reshape([*map(lax.axis_size, names)])
-        number = numbers.transpose([*map(names.index, self.devices)]).ravel().tolist()
+        numbers = np.arange(self.num_devices).reshape(list(map(lax.axis_size, names)))
+        number = numbers.transpose(list(map(names.index, self.devices))).ravel().tolist()
         return lax.ppermute(array, names, [(number[a], number[b]) for a, b in permutation])
 
 
@@ -76,7 +76,7 @@ def bound(axis_name: AxisName) -> Axis:
     """Looks up the worker axis of this name; ValueError if it is not bound."""
     across = _device_axes()
     if isinstance(axis_name, tuple):
-        if not {*axis_name} <= {*across}:
+        if not set(axis_name) <= set(across):
             raise ValueError(
                 f"axis_name={axis_name}: several axes work only if all are of jax.pmap or "
                 f"jax.shard_map. Under jax.vmap, map all workers at once, under one name"
@@ -126,7 +126,8 @@ def stack_replicas(array: Array, workers: Axis) -> Array:
 def replica_rows(array: Array, workers: Axis) -> Array:
     """`stack_replicas` for reading single rows; ValueError if an Explicit mesh axis shards them."""
     stack = stack_replicas(array, workers)
-    if sharded_over := _mesh.spec_of(stack)[0]:
+    sharded_over = _mesh.spec_of(stack)[0]
+    if sharded_over:
         raise ValueError(
             f"the workers of jax.vmap are sharded over the mesh axis {sharded_over!r}: map them by "
             f"jax.shard_map, or call gossip_jax.stacked(optimizer) outside jax.vmap"
@@ -208,7 +209,8 @@ def per_leaf(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
     It stays a call, which `jax.vmap` also batches only once. Across devices it is inlined, since XLA is
     slow to propagate shardings through many calls.
     """
-    called, inlined = jax.jit(function), jax.jit(function, inline=True)
+    called = jax.jit(function)
+    inlined = jax.jit(function, inline=True)
     return lambda *arguments: (inlined if _device_axes() else called)(*arguments)
 
 

@@ -26,13 +26,15 @@ def round_to(array: Array, dtype: np.dtype | None) -> Array:
     if dtype is None or dtype == array.dtype:
         return array
     # A cast there and back would not do: XLA may remove it (xla_allow_excess_precision).
-    wire, own = jnp.finfo(dtype), jnp.finfo(array.dtype)
+    wire = jnp.finfo(dtype)
+    own = jnp.finfo(array.dtype)
     # The largest value that both dtypes hold: one's maximum may round to infinity in the other.
     largest = (2 - 2.0 ** -min(wire.nmant, own.nmant)) * 2.0 ** (min(wire.maxexp, own.maxexp) - 1)
     clipped = lax.stop_gradient(_finite.clip_if(jnp.isfinite(array), array, largest))
     rounded = lax.reduce_precision(clipped, wire.nexp, wire.nmant)
     if wire.nexp < own.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
-        unit, is_subnormal = float(wire.tiny) * 2.0**-wire.nmant, jnp.abs(clipped) < float(wire.tiny)
+        unit = float(wire.tiny) * 2.0**-wire.nmant
+        is_subnormal = jnp.abs(clipped) < float(wire.tiny)
         rounded = jnp.where(is_subnormal, jnp.round(clipped / unit) * unit, rounded)
     return _straight_through(array, rounded)
 

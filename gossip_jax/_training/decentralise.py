@@ -185,7 +185,8 @@ def decentralise(
 def _draw_round(
     draw: Draw | None, key: Array | None, count: Array, depth: int, axis_name: Any
 ) -> Round:
-    step, num_workers = axis.shared(count, axis_name), axis.bound(axis_name).size
+    step = axis.shared(count, axis_name)
+    num_workers = axis.bound(axis_name).size
     if draw is None:
         return silent_round(num_workers, step)
 
@@ -210,7 +211,8 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
         )
     if not isinstance(optimizer, optax.GradientTransformation):
         raise TypeError(f"decentralise: optimizer must be an optax transformation; got {optimizer!r}")
-    if name := next((name for name, spec in SPECS.items() if protocol is spec.factory), None):
+    name = next((name for name, spec in SPECS.items() if protocol is spec.factory), None)
+    if name:
         raise TypeError(f"decentralise: call {name} to make the protocol: {name}(...), not {name}")
     if isinstance(protocol, Protocol):
         return protocol
@@ -218,7 +220,8 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
         wrapped: Any = protocol
 
         def both(local: Any) -> Any:
-            if isinstance(whole := wrapped(local), Protocol):
+            whole = wrapped(local)
+            if isinstance(whole, Protocol):
                 raise TypeError(
                     "decentralise: the function of the local optimizer must return both together, as "
                     "optax.chain(local, protocol) is; it returned the protocol alone"

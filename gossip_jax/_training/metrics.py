@@ -123,7 +123,7 @@ def consensus_distance(
     """
     if axis_name is not None or _is_in_step(params):
         return _distance_in_step(params, mean, axis_name or "workers")
-    leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
+    leaves = list(filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params))))
     spans_processes = any(map(_buckets.spans_processes, leaves))
     if mean is None:
         return _distance(
@@ -176,7 +176,7 @@ def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
 @jitted("buckets")
 def _distance(leaves: list[Array], buckets: _buckets.Indices) -> Array:
     joined = [_buckets.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
-    return _distance_from(joined, [*map(_mean, joined)])
+    return _distance_from(joined, list(map(_mean, joined)))
 
 
 def _total(squares: list[Array]) -> Array:

@@ -116,7 +116,8 @@ def upgrade_state(stored: Any, like: Any) -> Any:
       >>> state.optimizers[0].trace["kernel"].tolist()
       [2.0]
     """
-    found, expected = dict(_by_path(stored)), _by_path(like)
+    found = dict(_by_path(stored))
+    expected = _by_path(like)
     leading = {np.shape(leaf)[:1] for _, leaf in expected}
     is_stacked = len(leading) == 1 and () not in leading
     for path, node in jax.tree.leaves_with_path(
@@ -137,7 +138,8 @@ def upgrade_state(stored: Any, like: Any) -> Any:
                 f"upgrade_state: {'/'.join(path)} is stored with shape {np.shape(found[path])}, but "
                 f"must have shape {np.shape(leaf)}"
             )
-    if extra := found.keys() - dict(expected).keys():
+    extra = found.keys() - dict(expected).keys()
+    if extra:
         raise ValueError(f"upgrade_state: the stored leaf {'/'.join(min(extra))} is not expected")
     return jax.tree.unflatten(jax.tree.structure(like), [found[path] for path, _ in expected])
 
@@ -195,7 +197,8 @@ def _merge_fragments(found: dict[Path, Any], prefix: Path, like: Any) -> dict[Pa
     merged: dict[Path, Any] = {}
     fields = {path[1:-1] for path in below if len(path) > 1 and path[-1].isdigit()}
     for field in fields:
-        leaves, paths = stored_field(field), [field + param for param in params]
+        leaves = stored_field(field)
+        paths = [field + param for param in params]
         if len(leaves) != len(paths):  # a masked optimizer has state for only some parameters
             paths = [path for path in paths if path in expected]
         if len(leaves) == len(paths):

@@ -79,7 +79,8 @@ def exchange(
                 f"overlap.exchange: weights must have shape ({round.num_workers},); got {weights.shape}"
             )
         extra_args["worker_weights"] = weights / weights.mean()
-    alone, zeros = protocol.join(optax.identity()), optax.tree.zeros_like(snapshot)
+    alone = protocol.join(optax.identity())
+    zeros = optax.tree.zeros_like(snapshot)
     exchanged, (_, state) = apply_gradients(
         alone, zeros, (optax.EmptyState(), state), snapshot, round=round, **extra_args
     )

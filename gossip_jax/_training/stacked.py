@@ -82,7 +82,8 @@ def stacked(
                 f"stacked: the mesh must have an axis {axis_name!r} for the workers; its axes are "
                 f"{found.axis_names}"
             )
-        num_workers, num_devices = leaves[0].shape[0], found.shape[axis_name]
+        num_workers = leaves[0].shape[0]
+        num_devices = found.shape[axis_name]
         if num_workers % num_devices:
             raise ValueError(
                 f"stacked: {num_workers} workers cannot be shared equally by the {num_devices} devices "

@@ -176,7 +176,8 @@ def train_epoch(
                 f"train_epoch: the arrays of a shard must have the same number of examples; got "
                 f"{' and '.join(map(str, lengths))}"
             )
-        num_updates, num_examples = rounds.step.shape[0], lengths[0]
+        num_updates = rounds.step.shape[0]
+        num_examples = lengths[0]
         if num_updates * batch_size > num_examples:
             raise ValueError(
                 f"train_epoch: {num_updates} updates of {batch_size} examples need a shard of "

@@ -56,7 +56,9 @@ class Averager:
 
     def __init__(self, endpoint: Endpoint, signature: messages.Signature, timeout: float):
         self.is_final = False  # the peer has made its last step, and waits for the others' last
-        self._endpoint, self._signature, self._timeout = endpoint, signature, timeout
+        self._endpoint = endpoint
+        self._signature = signature
+        self._timeout = timeout
         self._changed = threading.Condition()
         self._requests: dict[str, Collect] = {}  # that wait for a step boundary, by sender
         self._started: dict[str, str] = {}  # the ID of the last request that was taken up, by sender
@@ -84,7 +86,9 @@ class Averager:
     def serve(self, take: Callable[[], Replica]) -> None:
         """Answers the requests that wait for a step boundary; `take` returns the replica."""
         with self._changed:
-            requests, self._requests, replica = self._requests.values(), {}, None
+            requests = self._requests.values()
+            self._requests = {}
+            replica = None
             for request in requests:
                 if request.is_final and not (self.is_final and self._own):
                     self._reply(request)
@@ -119,7 +123,9 @@ class Averager:
     def _sum(self, request: Collect, own: Replica) -> tuple[list[np.ndarray], dict[str, Reason | None]]:
         """Returns the sum of the replicas, and for each member why it was left out, or None."""
         total: list[np.ndarray] = []
-        name, remaining, reasons = request.sender, {request.sender}, dict[str, Reason | None]()
+        name = request.sender
+        remaining = {request.sender}
+        reasons = dict[str, Reason | None]()
         while remaining := (remaining | self._endpoint.members()) - reasons.keys():
             member = min(remaining)  # in the same order everywhere, so that all round alike
             chunks = _own_chunks(own) if member == name else self._collect(member, request)
@@ -150,9 +156,11 @@ class Averager:
 
     def _poll(self, answer: _Answer, is_done: Callable[[], bool]) -> None:
         """Repeats a request until `is_done`, an abort, or a timeout without any answer."""
-        interval, patience = min(_REPEAT_SECONDS, self._timeout / 4), self._timeout
+        interval = min(_REPEAT_SECONDS, self._timeout / 4)
+        patience = self._timeout
         with self._changed:
-            self._answer, answer.heard_at = answer, time.monotonic()
+            self._answer = answer
+            answer.heard_at = time.monotonic()
             while not (is_done() or answer.reason) and time.monotonic() < answer.heard_at + patience:
                 self._endpoint.post(answer.member, answer.request)
                 self._changed.wait_for(lambda: is_done() or answer.reason, interval)
@@ -169,7 +177,8 @@ class Averager:
             self._reply(request, Reason.INACTIVE)
         else:
             self._requests[request.sender] = request
-            if own := self._own:
+            own = self._own
+            if own:
                 self.serve(lambda: own)
             elif self.is_final:  # it is settling its last exchange
                 self._reply(request)
@@ -187,7 +196,8 @@ class Averager:
             elif replica.measured().has_diverged(request.summary, is_copy=False):
                 self._reply(request, Reason.DIVERGED)
             else:
-                about, snapshot = (self._endpoint.name, request.exchange), replica.snapshot
+                about = (self._endpoint.name, request.exchange)
+                snapshot = replica.snapshot
                 for index, data in enumerate(snapshot.chunks()):
                     chunk = Chunk.of(*about, index, snapshot.num_chunks, data)
                     self._endpoint.send(request.sender, chunk, self._timeout)

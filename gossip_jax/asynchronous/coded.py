@@ -28,7 +28,8 @@ class CodedSnapshot:
 
     def __init__(self, exact: Snapshot, bits: int, exchange: str):
         """Derives the noise that both sides share from the ID of the exchange."""
-        self._bits, self._seed = bits, np.uint32(zlib.crc32(exchange.encode()))
+        self._bits = bits
+        self._seed = np.uint32(zlib.crc32(exchange.encode()))
         self._coded = [i for i, leaf in enumerate(exact.leaves) if _is_coded(leaf)]
         self._plain = [i for i, leaf in enumerate(exact.leaves) if not _is_coded(leaf)]
         self._large, self._small = exact.subset(self._coded), exact.subset(self._plain)
@@ -43,7 +44,8 @@ class CodedSnapshot:
 
     def chunks(self, wait: Callable[[int], Chunks]) -> Iterator[tuple[np.ndarray, ...]]:
         """Yields the bytes of each chunk, once. `wait(n)` returns the partner's, after its first n."""
-        groups, rotated = self._groups(), collections.deque[tuple[Array, Array]]()
+        groups = self._groups()
+        rotated = collections.deque[tuple[Array, Array]]()
         for chunk in self._probe_chunks:
             rotated.extend(_rotate(_on_cpu(next(groups)), self._seed) for _ in chunk)
             yield tuple(np.asarray(rotated[group][1]) for group in chunk)
@@ -60,7 +62,8 @@ class CodedSnapshot:
         plain = {i: chunks.pop(len(self._probe_chunks) + i) for i in range(self._small.num_chunks)}
         small = self._small.correction(plain, alpha)
         codes = (group for i in range(self._first_codes, self.num_chunks) for group in chunks.pop(i))
-        blocks, leaves = self._decoded(codes, alpha), self._large.leaves
+        blocks = self._decoded(codes, alpha)
+        leaves = self._large.leaves
         pieces = (next(blocks)[: one.size - i] for one in leaves for i in range(0, one.size, BLOCK))
         large = layout.assemble(pieces, leaves)
         values = dict(zip(self._plain + self._coded, small.values + large, strict=True))

@@ -175,7 +175,9 @@ class _LocalEndpoint:
     """Passes messages by reference: a chunk is a view of the sender's snapshot."""
 
     def __init__(self, group: LocalGroup, name: str):
-        self.name, self._group, self._inbox = name, group, group._inboxes[name]
+        self.name = name
+        self._group = group
+        self._inbox = group._inboxes[name]
 
     def members(self) -> frozenset[str]:
         return frozenset(self._group._inboxes.copy())

@@ -93,7 +93,8 @@ class Layout:
         if not self._indices:
             selected = "" if mask is None else " that the mask selects"
             raise ValueError(f"params has no floating-point array{selected}")
-        self.wire_dtype, self.wire_bits = wire_dtype, wire_bits
+        self.wire_dtype = wire_dtype
+        self.wire_bits = wire_bits
         self._paths = [jax.tree_util.keystr(with_paths[index][0]) for index in self._indices]
         self._types = [_shape_and_dtype(with_paths[index][1]) for index in self._indices]
         self._variances = frozenset(i for i, path in enumerate(self._paths) if _VARIANCE.search(path))
@@ -121,7 +122,7 @@ class Layout:
                 raise ValueError("a peer cannot be used inside jax.jit: call it between the steps")
             if _shape_and_dtype(leaf) != (shape, dtype):
                 raise ValueError(
-                    f"params{path} is {leaf.dtype}{[*leaf.shape]}, but joined as {dtype}{[*shape]}"
+                    f"params{path} is {leaf.dtype}{list(leaf.shape)}, but joined as {dtype}{list(shape)}"
                 )
         return selected
 
@@ -141,7 +142,9 @@ class Layout:
 
     def turned_negative(self, before: Any, after: Any, correction: Correction) -> list[str]:
         """Returns the paths of the leaves that had no negative entry until `correction` was added."""
-        old, new, leaves = self.select(before), self.select(after), correction.nonnegative
+        old = self.select(before)
+        new = self.select(after)
+        leaves = correction.nonnegative
         values = jax.device_get([new[leaf] for leaf in leaves])
         return [
             self._paths[leaf]
@@ -183,7 +186,9 @@ class Snapshot:
         self, copies: list[Any], magnitudes: Array, leaves: list[Leaf], dtype: np.dtype | None
     ):
         """Takes the copies, in the wire `dtype` if there is one, and describes the original leaves."""
-        self._copies, self._magnitudes, self.leaves = copies, magnitudes, leaves
+        self._copies = copies
+        self._magnitudes = magnitudes
+        self.leaves = leaves
         self._chunks = _chunks(leaves, dtype)
         self.num_chunks = len(self._chunks)
 
@@ -216,7 +221,8 @@ class Snapshot:
 
         def values() -> Iterator[np.ndarray]:
             for piece, data in _pop_pieces(chunks, self._chunks):
-                own, leaf = self._on_host(piece), self.leaves[piece.leaf]
+                own = self._on_host(piece)
+                leaf = self.leaves[piece.leaf]
                 if piece.elements.stop == leaf.size:
                     self._copies[piece.leaf] = None
                 other = data.view(own.dtype)
@@ -243,7 +249,8 @@ class Snapshot:
             yield np.asarray(self._copies.pop(0)).reshape(-1)
 
     def _on_host(self, piece: Piece) -> np.ndarray:
-        if isinstance(leaf := self._copies[piece.leaf], Array):
+        leaf = self._copies[piece.leaf]
+        if isinstance(leaf, Array):
             self._copies[piece.leaf] = np.asarray(leaf).reshape(-1)  # drops the copy on the device
         return self._copies[piece.leaf][piece.elements]
 
@@ -269,7 +276,9 @@ def _chunks(leaves: list[Leaf], wire_dtype: np.dtype | None) -> list[list[Piece]
     chunks: list[list[Piece]] = [[]]
     free = CHUNK_BYTES
     for index, leaf in enumerate(leaves):
-        start, size, itemsize = 0, leaf.size, (wire_dtype or leaf.dtype).itemsize
+        start = 0
+        size = leaf.size
+        itemsize = (wire_dtype or leaf.dtype).itemsize
         while start < size:
             if free < itemsize:
                 chunks.append([])
@@ -295,7 +304,8 @@ def assemble(pieces: Iterator[np.ndarray], leaves: list[Leaf]) -> list[Array]:
     """Joins consecutive pieces into leaves, and moves each to the device as soon as it is complete."""
     arrays = []
     for leaf in leaves:
-        flat, filled = np.empty(leaf.size, leaf.dtype), 0
+        flat = np.empty(leaf.size, leaf.dtype)
+        filled = 0
         while filled < leaf.size:
             piece = next(pieces)
             flat[filled : filled + piece.size] = piece

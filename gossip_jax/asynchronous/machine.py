@@ -21,7 +21,8 @@ logger = logging.getLogger("gossip_jax.asynchronous")
 DEPARTURE_GRACE = 0.1
 """The share of the timeout for which the last chunks of a partner that has left may still arrive."""
 # The time between two step events: at least so many seconds, and this share of the time since joining.
-_STEP_EVENT_SECONDS, _STEP_EVENT_SHARE = 0.1, 0.002
+_STEP_EVENT_SECONDS = 0.1
+_STEP_EVENT_SHARE = 0.002
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
 # if steps are much quicker than messages, all peers always wait for answers and refuse each other.
 _BACKOFF_ROUND_TRIPS = 4
@@ -29,7 +30,9 @@ _RETRIES = 3  # of a contact that a busy peer refused; each costs a snapshot and
 _MAX_DUE_CONTACTS = 3  # that wait until the peer is free
 # An initiator withdraws after this many of its own steps, but waits at least these times for Accept
 # and for Start. Both times grow with the delays that it observes.
-_PATIENCE_STEPS, _ACCEPT_SECONDS, _START_SECONDS = 4, 0.5, 0.02
+_PATIENCE_STEPS = 4
+_ACCEPT_SECONDS = 0.5
+_START_SECONDS = 0.02
 _UNAVAILABLE = Reason.BUSY, Reason.AWAY, Reason.INACTIVE  # an abort for these is a refusal
 _RESERVED_SECONDS = 0.5  # the longest that a donor stays free for a fetch that it had to refuse
 
@@ -116,7 +119,8 @@ class Machine:
             self._warn(self.name, Reason.BUSY, low_rate)
         if self.rng.random() < self.p:
             self._add_contact()
-        if (exchange := self.open) and exchange.phase is Phase.REQUESTED:
+        exchange = self.open
+        if exchange and exchange.phase is Phase.REQUESTED:
             step, time = exchange.patience
             if self.stats.steps >= step and now >= time:
                 if not exchange.is_accepted:  # its process is frozen, or the link is slow
@@ -137,7 +141,8 @@ class Machine:
         self.progress.count_transfer(staleness)
         if exchange.role is Role.FETCH:
             self.stats.fetches += 1
-            self.progress.step, self._missed_donors = exchange.other.step, frozenset()
+            self.progress.step = exchange.other.step
+            self._missed_donors = frozenset()
             self._close(exchange, "fetch")
             return exchange
         self.stats.exchanges += 1
@@ -163,7 +168,8 @@ class Machine:
     def fetch(self, donor: str, magnitudes: Sequence[float]) -> Exchange:
         """Asks a peer for its replica, given those of the own. There must be no open exchange."""
         exchange = self._open(next(self._ids), donor, Role.FETCH, is_initiator=True)
-        exchange.phase, exchange.is_sent = Phase.COPYING, True
+        exchange.phase = Phase.COPYING
+        exchange.is_sent = True
         exchange.snapshot_step = self.stats.steps
         self.copied(exchange, magnitudes)
         return exchange
@@ -202,7 +208,8 @@ class Machine:
     def combined(self, exchange: Exchange, result: Any) -> None:
         """Stores the correction or the fetched replica, to be applied at the next step boundary."""
         if exchange is self.open:
-            exchange.phase, exchange.result = Phase.READY, result
+            exchange.phase = Phase.READY
+            exchange.result = result
 
     def fail(self, exchange: Exchange, reason: Reason) -> None:
         """Gives up an exchange, and tells the partner."""
@@ -237,7 +244,8 @@ class Machine:
 
     def tick(self) -> None:
         """Handles the passage of time: times out the open exchange and pings avoided peers."""
-        now, exchange = self.clock(), self.open
+        now = self.clock()
+        exchange = self.open
         if exchange and now >= exchange.deadline:
             self.fail(exchange, Reason.TIMEOUT)
         for other, next_ping in self._avoided.items():
@@ -307,7 +315,8 @@ class Machine:
         return self.open
 
     def _take_snapshot(self, exchange: Exchange) -> Exchange:
-        exchange.phase, exchange.snapshot_step = Phase.COPYING, self.stats.steps
+        exchange.phase = Phase.COPYING
+        exchange.snapshot_step = self.stats.steps
         exchange.own, exchange.deadline = self.summary(), math.inf  # the copy is local
         self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
         return exchange
@@ -334,7 +343,8 @@ class Machine:
         else:
             role = Role.SERVE if request.is_fetch else Role.SWAP
             exchange = self._open(request.exchange, request.sender, role, is_initiator=False)
-            exchange.other, self._reserved_until = request.summary, -math.inf
+            exchange.other = request.summary
+            self._reserved_until = -math.inf
             self.post(request.sender, Accept(self.name, request.exchange))
             return
         self.post(request.sender, Refuse(self.name, request.exchange, reason, self.signature))
@@ -356,7 +366,9 @@ class Machine:
 
     def _screen(self, exchange: Exchange, other: Summary) -> None:
         """Starts the transfer if the replicas may be mixed or copied. The partner decides alike."""
-        own, role, exchange.other = exchange.own, exchange.role, other
+        own = exchange.own
+        role = exchange.role
+        exchange.other = other
         gives = role is Role.SERVE or (role is Role.SWAP and other.is_stale(own))
         takes = role is Role.FETCH or (role is Role.SWAP and own.is_stale(other))
         if role is not Role.FETCH and own.has_diverged(other, is_copy=gives):
@@ -373,7 +385,9 @@ class Machine:
                 self._warn(self.name, Reason.STALE, f"is {state}, and copies {exchange.partner}")
             self._close(exchange, "refusal", Reason.STALE)
         else:
-            exchange.phase, self._donor, self._retries = Phase.TRANSFERRING, None, 0
+            exchange.phase = Phase.TRANSFERRING
+            self._donor = None
+            self._retries = 0
             self._advance(exchange)
 
     def _end(self, exchange: Exchange, message: Refuse | Abort) -> None:
@@ -420,11 +434,14 @@ class Machine:
         self, exchange: Exchange, kind: Kind | None = None, reason: Reason | None = None
     ) -> None:
         self.open = None
-        exchange.phase, exchange.reason, exchange.chunks = Phase.CLOSED, reason, {}
+        exchange.phase = Phase.CLOSED
+        exchange.reason = reason
+        exchange.chunks = {}
         if exchange.role is Role.FETCH and reason not in (Reason.BUSY, Reason.AWAY):
             self._donor = None
         if self._has_refused_fetch:
-            now, self._has_refused_fetch = self.clock(), False
+            now = self.clock()
+            self._has_refused_fetch = False
             self._reserved_until = now + min(now - exchange.opened_at, _RESERVED_SECONDS)
         self.stats.refusals += kind == "refusal"
         self.stats.failures += kind == "failure"

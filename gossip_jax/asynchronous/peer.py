@@ -63,7 +63,10 @@ class Peer:
     ):
         """Starts to answer messages. `Group.join` describes and validates the arguments."""
         self.name = endpoint.name
-        self._endpoint, self._layout, self._alpha, self._timeout = endpoint, layout, alpha, timeout
+        self._endpoint = endpoint
+        self._layout = layout
+        self._alpha = alpha
+        self._timeout = timeout
         self._log = log
         self._changed = threading.Condition()  # guards the machine
         self._is_closed = False
@@ -219,7 +222,8 @@ class Peer:
 
     def _wait_for_device(self, params: PyTree) -> None:
         """JAX queues steps without waiting, and a snapshot is ready only after all that were queued."""
-        arrays, stats = jax.tree.leaves(params), self._machine.stats
+        arrays = jax.tree.leaves(params)
+        stats = self._machine.stats
         pending = next((one for one in arrays if hasattr(one, "is_ready") and not one.is_ready()), None)
         if pending is not None and stats.steps > _RUN_AHEAD_STEPS_PER_EXCHANGE * (stats.exchanges + 1):
             pending, self._previous_step = self._previous_step, _marker(pending)
@@ -243,7 +247,7 @@ class Peer:
 
     def _correct[Params](self, params: Params, correction: Correction) -> Params:
         corrected = self._layout.add(params, correction, self._alpha)
-        for path in {*self._layout.turned_negative(params, corrected, correction)} - self._negative:
+        for path in set(self._layout.turned_negative(params, corrected, correction)) - self._negative:
             self._negative.add(path)
             logger.warning(
                 "peer %s: an exchange made params%s negative. If it is a variance, name it 'var' or "
@@ -267,10 +271,12 @@ class Peer:
 
     def _await_replica(self, magnitudes: Sequence[float]) -> Exchange | None:
         """Asks the training peers in turn, the quickest first, until a replica has arrived."""
-        machine, failed = self._machine, dict[str, Reason | None]()
+        machine = self._machine
+        failed = dict[str, Reason | None]()
         machine.set_members(self._endpoint.members())
         machine.ping_all()
-        asked, deadline = machine.others, time.monotonic() + self._timeout
+        asked = machine.others
+        deadline = time.monotonic() + self._timeout
         while time.monotonic() < deadline:
             donors = [name for name, trains in machine.pongs.items() if trains and name not in failed]
             if not donors and machine.pongs.keys() >= asked & machine.others:
@@ -330,11 +336,13 @@ class Peer:
         """Runs one exchange from the snapshot to the correction."""
         self._notify(self._machine.copied, exchange, snapshot.magnitudes())
         self._send(exchange, snapshot)
-        if chunks := self._await_chunks(exchange):
+        chunks = self._await_chunks(exchange)
+        if chunks:
             self._notify(self._machine.combined, exchange, snapshot.correction(chunks, self._alpha))
 
     def _assemble(self, exchange: Exchange, leaves: list[Leaf]) -> None:
-        if chunks := self._await_chunks(exchange):
+        chunks = self._await_chunks(exchange)
+        if chunks:
             self._notify(self._machine.combined, exchange, assemble(unpack(chunks, leaves), leaves))
 
     def _await_chunks(self, exchange: Exchange) -> Chunks:

@@ -141,7 +141,9 @@ class _RayEndpoint:
     def __init__(self, namespace: str, name: str):
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-        self.name, self._namespace, self._ray = name, namespace, import_ray()
+        self.name = name
+        self._namespace = namespace
+        self._ray = import_ray()
         here = NodeAffinitySchedulingStrategy(self._ray.get_runtime_context().get_node_id(), soft=False)
         mailbox = _mailbox_class().options(name=name, namespace=namespace, scheduling_strategy=here)
         try:

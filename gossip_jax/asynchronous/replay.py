@@ -58,13 +58,17 @@ def replay(
         if by_peer[name][0].kind != "join":
             raise ValueError(f"replay: the log of {name} does not start with its join")
         params = init(name)
-        layout, steps, own = Layout(params, mask, wire_dtype, wire_bits), 0, None
+        layout = Layout(params, mask, wire_dtype, wire_bits)
+        steps = 0
+        own = None
         for number, event in enumerate(by_peer[name]):
             if event.kind == "join" and number:  # the name was used again
-                params, steps = init(name), 0
+                params = init(name)
+                steps = 0
             for index in range(steps, event.step):
                 params = step(name, index, params)
-            steps, key = event.step, (event.exchange, name)
+            steps = event.step
+            key = (event.exchange, name)
             if event.kind == "serve" and event.exchange in completed:
                 exact = layout.snapshot(params, is_exact=True)
                 arrived[event.exchange, event.partner] = dict(enumerate(exact.chunks()))
@@ -103,7 +107,8 @@ def replay(
 def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, Chunks]:
     """Returns the chunks that each of two peers receives from the other."""
     (first, of_first), (second, of_second) = snapshots.items()
-    to_first, to_second = Chunks(), Chunks()
+    to_first = Chunks()
+    to_second = Chunks()
     both = zip(of_first.chunks(lambda _: to_first), of_second.chunks(lambda _: to_second), strict=True)
     for index, pair in enumerate(both):
         to_second[index], to_first[index] = pair

@@ -12,7 +12,9 @@ _DIVERGENCE = 1e4
 _SCALE_OF_ZEROS = 100.0
 _MAX_LAG = 200  # steps
 # The usual duration of a step is the mean of the latest, without the longest: those may be pauses.
-_TIMED_STEPS, _MIN_TIMED_STEPS, _PAUSES = 16, 5, 2
+_TIMED_STEPS = 16
+_MIN_TIMED_STEPS = 5
+_PAUSES = 2
 _GAPS = 5
 # The lag that slowness explains is allowed so many times, because news takes several exchanges to
 # spread through a group.
@@ -69,8 +71,11 @@ class Progress:
 
     def __init__(self, step: int, max_lag: float | None, timeout: float, now: float):
         """Starts at the time `now`, with the arguments of `Group.join`."""
-        self.step, self._max_lag, self._timeout = step, max_lag, timeout
-        self._last_step_at, self._gap = now, 0
+        self.step = step
+        self._max_lag = max_lag
+        self._timeout = timeout
+        self._last_step_at = now
+        self._gap = 0
         self._durations = collections.deque[float](maxlen=_TIMED_STEPS)
         self._gaps = collections.deque[int]([2], maxlen=_GAPS)
 

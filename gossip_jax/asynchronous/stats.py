@@ -3,7 +3,8 @@
 import dataclasses
 
 # A rate is low if a peer makes fewer than the first number of exchanges while p implies the second.
-_FEW, _IMPLIED = 8, 64
+_FEW = 8
+_IMPLIED = 64
 
 
 @dataclasses.dataclass
@@ -45,15 +46,18 @@ class RateCheck:
     """Compares a peer's exchanges with those that its communication probability implies."""
 
     def __init__(self) -> None:
-        self._implied, self._before = 0.0, Stats()
+        self._implied = 0.0
+        self._before = Stats()
 
     def count_step(self, stats: Stats, p: float) -> str | None:
         """Notes a step in which the peer had partners. Describes the rate if it has been low."""
         self._implied += 2 * p  # it contacts others, and is contacted
         if self._implied < _IMPLIED:
             return None
-        exchanges, steps = stats.exchanges - self._before.exchanges, stats.steps - self._before.steps
-        self._implied, self._before = 0.0, dataclasses.replace(stats)
+        exchanges = stats.exchanges - self._before.exchanges
+        steps = stats.steps - self._before.steps
+        self._implied = 0.0
+        self._before = dataclasses.replace(stats)
         if exchanges >= _FEW:
             return None
         return (

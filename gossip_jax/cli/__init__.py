@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     gc.freeze()
     gc.enable()
     atexit.register(gc.freeze)  # which skips the collection at exit
-    own = {*itertools.takewhile("--".__ne__, flags)}  # `launch` passes the others on
+    own = set(itertools.takewhile("--".__ne__, flags))  # `launch` passes the others on
     try:
         if own & {"-h", "--help"}:
             from gossip_jax.cli import _help

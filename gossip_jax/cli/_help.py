@@ -70,7 +70,8 @@ class Group(NamedTuple):
 def show(command: str, options: type, is_short: bool) -> None:
     """Prints the help of a command whose flags are the fields of the dataclass `options`."""
     own, *groups = groups_of(options)
-    program, end = f"gossip-jax {command}", None
+    program = f"gossip-jax {command}"
+    end = None
     flags = {one.name: one for group in (own, *groups) for one in group.flags}
     own.flags.append(Flag("help", "-h, --help", "", "Show this help."))
     common = [flags[name] for name in _COMMON.get(command, "").split()]
@@ -79,7 +80,7 @@ def show(command: str, options: type, is_short: bool) -> None:
         for group in (own._replace(text="Options"), *groups)
     ]
     if is_short and common:
-        groups = [Group("Common options", [*map(_brief, common)])]
+        groups = [Group("Common options", list(map(_brief, common)))]
         end = f"{program} --help lists all flags and explains the protocols."
     elif "protocol" in flags:
         end = "Protocols:" + "".join(f"\n  {one.name:<24}{one.summary}" for one in SPECS.values())
@@ -94,7 +95,8 @@ def show(command: str, options: type, is_short: bool) -> None:
     for group in groups:
         section = parser.add_argument_group(group.text.partition(".")[0])
         for one in group.flags:
-            names, text = (one.spelling or one.name).split(", "), one.text.replace("%", "%%")
+            names = (one.spelling or one.name).split(", ")
+            text = one.text.replace("%", "%%")
             if one.takes:
                 section.add_argument(*names, metavar=one.takes, help=text)
             else:
@@ -113,7 +115,8 @@ def _brief(flag: Flag) -> Flag:
 def groups_of(options: type) -> Iterator[Group]:
     """Yields the flags of a dataclass, and then those of each dataclass within it."""
     hints = get_type_hints(options, include_extras=True)
-    flags, inner = list[Flag](), list[Group]()
+    flags = list[Flag]()
+    inner = list[Group]()
     for field in dataclasses.fields(options):
         hint = hints[field.name]
         kind, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
@@ -132,7 +135,8 @@ def groups_of(options: type) -> Iterator[Group]:
 def _flag(field: dataclasses.Field[object], kind: object, marks: list[object], text: str) -> Flag:
     if tyro.conf.DisallowNone in marks:
         (kind,) = (one for one in get_args(kind) if one is not NoneType)
-    if (default := _shown(field.default)) and not _STATES_DEFAULT.search(text):
+    default = _shown(field.default)
+    if default and not _STATES_DEFAULT.search(text):
         text += f" Default: {default}."
     name = _marked(marks, "name") or field.name
     if kind is bool:
@@ -147,7 +151,8 @@ def _marked(marks: list[object], attribute: str) -> str:
 
 
 def _placeholder(kind: object) -> str:
-    origin, parts = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    parts = get_args(kind)
     if origin in (Union, UnionType):
         return "|".join(_placeholder(one) for one in parts if one is not NoneType)
     if origin is tuple:

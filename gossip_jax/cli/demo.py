@@ -112,9 +112,9 @@ def _accuracy(result: Result) -> float:
 
 def conclusion(results: Mapping[str, Result]) -> str:
     """Returns a sentence with the range of the protocols' results, and the two baselines."""
-    shown = [one for name, one in results.items() if name not in _BASELINES] or [*results.values()]
+    shown = [one for name, one in results.items() if name not in _BASELINES] or list(results.values())
     sent = _span(percent, [one.share_of_all_reduce_bytes for one in shown])
-    reached = _span("{:.3f}".format, [*map(_accuracy, shown)])
+    reached = _span("{:.3f}".format, list(map(_accuracy, shown)))
     baselines = [
         f"{_accuracy(results[name]):.3f} {text}" for name, text in _BASELINES.items() if name in results
     ]
@@ -128,7 +128,8 @@ def _span(to_text: Callable[[float], str], values: Sequence[float]) -> str:
 
 def plot(results: Mapping[str, Result]) -> Figure:
     """Plots each protocol's accuracy against its bytes. One that sends nothing is a line."""
-    series, styles = [], zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
+    series = []
+    styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
     for (name, result), (color, marker) in zip(results.items(), styles, strict=False):
         sent = result.bytes_sent_per_worker / 1e6
         x, dash, marker = ([sent], "", marker) if sent else ([], "--", "")

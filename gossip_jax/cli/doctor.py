@@ -122,7 +122,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _check(options: Options) -> None:
     for name, (least, most) in _RANGES.items():
-        if (value := getattr(options, name)) is not None and not least <= value <= most:
+        value = getattr(options, name)
+        if value is not None and not least <= value <= most:
             raise ValueError(f"{flag(name)} must be {least:g} to {most:g}; got {value}")
     for name in ("coordinator", "num_processes", "process_id") if options.link_mbit else ():
         if getattr(options, name) is not None:
@@ -230,7 +231,8 @@ def _show_launches(num_workers: int) -> None:
 
 def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) -> None:
     """Times each machine, and an exchange between its devices or between one of each process."""
-    speeds, by_rank = timing.speeds(group), layout.devices_by_rank(group)
+    speeds = timing.speeds(group)
+    by_rank = layout.devices_by_rank(group)
     for process, (own, speed) in enumerate(zip(by_rank, speeds, strict=True)):
         announce(
             f"process {process}: {layout.name_devices(own, group)}, {speed / 1e9:,.1f} GFLOP/s a "
@@ -247,9 +249,11 @@ def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) 
     if num_processes == 1:
         return
     _show_link("link", measured, options.parameters)
-    direct, cpus = None, [own[0] for own in layout.devices_by_rank(group, "cpu")]
+    direct = None
+    cpus = [own[0] for own in layout.devices_by_rank(group, "cpu")]
     if cpus != devices:
-        direct, measured = measured, timing.measure_beside(cpus, group)
+        direct = measured
+        measured = timing.measure_beside(cpus, group)
         _show_link("link of --overlap, through the hosts", measured, options.parameters)
     line = advice.flags(options.workload, measured, [len(own) for own in by_rank], speeds, direct)
     data = "IID" if options.iid else "non-IID"

@@ -54,7 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             extras.require(module, "finetune", _PROGRAM)
         from gossip_jax.finetune import prepare  # which needs those
 
-        if (path := options.output.resume) is None:
+        path = options.output.resume
+        if path is None:
             config = prepare.new_run(options, cluster if options.processes.is_distributed else None)
         else:  # parsed again, so that flags that were not given keep their stored values
             stored = prepare.stored_run(path)

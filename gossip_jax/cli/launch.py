@@ -60,7 +60,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     make_console()  # messages may hold any path
     words = sys.argv[1:] if arguments is None else list(arguments)
     at = words.index("--") if "--" in words else len(words)
-    own, train_arguments = words[:at], words[at + 1 :]
+    own = words[:at]
+    train_arguments = words[at + 1 :]
     options = tyro.cli(Options, prog="gossip-jax launch", args=own)
     with reported(ValueError, OSError):
         if options.coordinator_only is not None:
@@ -71,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for number in WARNING_SIGNALS:  # the processes still need it to save their run
                 signal.signal(number, signal.SIG_IGN)
             addresses = _standalone_addresses(options.coordinator_only, options.trust_network)
-            serve([*map(listen, addresses)], shared_secret(), trust_network=options.trust_network)
+            serve(list(map(listen, addresses)), shared_secret(), trust_network=options.trust_network)
             return
         check_slowdown("launch", options.straggler)
         commands = _commands(options.processes, train_arguments)
@@ -92,7 +93,7 @@ def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[lis
     for name in ("--coordinator", "--num-processes", "--process-id"):
         if any(argument.split("=")[0] == name for argument in train_arguments):
             raise ValueError(f"launch: {name} is set for each process; leave it out after --")
-    subcommand = [] if {"train", "finetune"} & {*train_arguments[:1]} else ["train"]
+    subcommand = [] if {"train", "finetune"} & set(train_arguments[:1]) else ["train"]
     train = launcher.module_command("gossip_jax", *subcommand, *train_arguments)
     train += ["--coordinator", f"localhost:{free_port()}", "--num-processes", str(count)]
     return [[*train, "--process-id", str(process)] for process in range(count)]
@@ -100,7 +101,8 @@ def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[lis
 
 def _environment(count: int) -> dict[str, str]:
     """Lets the processes divide the GPUs, as on any host. With too few of them, all use the CPU."""
-    environment, num_gpus = dict(os.environ), hardware.visible_pool().size
+    environment = dict(os.environ)
+    num_gpus = hardware.visible_pool().size
     if count > 1:  # they would all take the same ones
         environment.pop(hardware.LOCAL_DEVICES_VARIABLE, None)
     if 0 < num_gpus < count and "JAX_PLATFORMS" not in environment:  # NCCL cannot share a GPU

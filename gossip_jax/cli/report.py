@@ -43,7 +43,8 @@ class Options:
     def check(self) -> None:
         """Raises ValueError if a path is a URL, or if the flags contradict each other."""
         for name in ("results", "html", "export"):
-            if (path := getattr(self, name)) is not None:
+            path = getattr(self, name)
+            if path is not None:
                 require_local(path, f"--{name}")
         if self.runs == ():
             raise ValueError("--runs needs a directory; leave it out for a report of --results")
@@ -72,7 +73,7 @@ def run(
         else:
             given = [*known_tables(), *map(table_file.read, options.tables)]
             tables = {(table.group, table.name): table for table in given}
-            results = Results.of_folder(options.results, [*tables.values()])
+            results = Results.of_folder(options.results, list(tables.values()))
         path = output.write_report(results, options.html, options.export, build_report)
     if not options.runs and path.parent != options.results:
         console.print(f"another report is in {options.results}, and was kept", soft_wrap=True)

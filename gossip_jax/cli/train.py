@@ -72,7 +72,8 @@ def parse(arguments: Sequence[str]) -> Options:
 def count_workers(processes: ProcessOptions, given: Config, may_wait: bool = True) -> tuple[int, ...]:
     """Returns the workers of each process, by its devices. Unless this one `may_wait`, each has one."""
     devices_per_worker = max(given.training.devices_per_worker, 1)
-    if (num_processes := processes.num_processes or 1) > 1:
+    num_processes = processes.num_processes or 1
+    if num_processes > 1:
         return division.by_devices(processes, devices_per_worker) if may_wait else (1,) * num_processes
     return (frontend.workers_for(*hardware.probe(), devices_per_worker),)
 
@@ -91,7 +92,8 @@ def run(
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
-        console, may_use_jax = make_console(bool(processes.process_id)), not processes.is_distributed
+        console = make_console(bool(processes.process_id))
+        may_use_jax = not processes.is_distributed
         count = functools.partial(count_workers, processes)
         divide = functools.partial(workers_per_process, processes=processes)
         with redirected(log, console):
@@ -135,9 +137,11 @@ def run(
         flags = processes.continuation(survivors, has_coordinator=False)
         return resume.hint(directory(proposal), config, flags)
 
-    settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
+    settings = _shared_settings(config, processes)
+    overlaps = config.communication.overlap > 0
     has_pairs = config.spec.needs_schedule or user_objects.is_own(config["protocol"])
-    rescue, is_branch = Rescue(save, hint), bool(config["init_from"])
+    rescue = Rescue(save, hint)
+    is_branch = bool(config["init_from"])
     finished = supervise(train, processes, settings, out, rescue, overlaps, has_pairs, is_branch)
     if finished:  # the processes have parted, so a failure or a delay affects no other
         _export(config, Path(finished), is_alone=True)
@@ -153,7 +157,9 @@ def _export(config: Resolved, out: Path, is_alone: bool = False) -> None:
 
 def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:
     """Returns the numbers that are given or stored, or else divides the workers."""
-    settings, count, path = config.training, processes.num_processes or 1, config.output.resume
+    settings = config.training
+    count = processes.num_processes or 1
+    path = config.output.resume
     given = settings.workers_per_process
     if len(given) == count and min(given) > 0 and sum(given) == settings.workers:
         return given

@@ -49,7 +49,9 @@ _PROCESSES = Grid(
 )
 # A run may have stopped if it has written nothing for this long, and for this many intervals between
 # validations. Before its first validation, it may still be reading or compiling.
-_STALLED_SECONDS, _STALLED_INTERVALS, _STARTING_SECONDS = 20.0, 3, 600.0
+_STALLED_SECONDS = 20.0
+_STALLED_INTERVALS = 3
+_STARTING_SECONDS = 600.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -97,7 +99,7 @@ def watch(options: Options, console: Console) -> None:
         raise ValueError(f"--every must be a positive number of seconds; got {options.every}")
     with Live(console=console, auto_refresh=False, transient=True) as live:
         while True:
-            statuses = [*map(_status, _find_runs(options.directories))]
+            statuses = list(map(_status, _find_runs(options.directories)))
             # The newest come first, because a terminal may be too short for all.
             running = [status for status in reversed(statuses) if not status.is_over]
             if not running or not console.is_interactive:
@@ -156,7 +158,9 @@ def _read_status(run: RunDirectory) -> Status:
     last = lines[-1] or lines[-2:][0]  # the last line may be incomplete
     if last is None or not (last.epoch >= 1 and 0 < last.seconds < 1e9):
         raise ValueError(f"{written} is damaged")
-    metric, name, recent = config.task.metric, one_line(str(run.path)), [*filter(None, lines)]
+    metric = config.task.metric
+    name = one_line(str(run.path))
+    recent = list(filter(None, lines))
     extremes = ("min", "max") if metric.is_higher_better else ("max", "min")
     try:
         mean, worst, best = (
@@ -194,11 +198,12 @@ def _steps_per_second(recent: Sequence[EpochMetrics]) -> float:
 
 def _training(recent: Sequence[EpochMetrics]) -> Iterator[tuple[str, ...]]:
     """Yields the cells of a run's throughput and losses, if it has recorded them."""
-    last, speed = recent[-1], recent[-1].speed or {}
+    last = recent[-1]
+    speed = recent[-1].speed or {}
     if last.worker_training_loss is None:
         return
     rates = (speed.get(f"{name}_per_second") for name in ("examples", "units"))
-    means = [*filter(math.isfinite, last.worker_training_loss)] or [math.nan]
+    means = list(filter(math.isfinite, last.worker_training_loss)) or [math.nan]
     peak = max(filter(None, map(_peak, recent)), default=None)
     yield (
         *("" if rate is None else f"{rate:,.{int(rate < 100)}f}" for rate in rates),
@@ -210,9 +215,11 @@ def _training(recent: Sequence[EpochMetrics]) -> Iterator[tuple[str, ...]]:
 def _peak(metrics: EpochMetrics) -> tuple[float, tuple[str, ...]] | None:
     """Returns by how much a validation's largest loss exceeds the other workers', and its cells."""
     losses = enumerate(metrics.worker_largest_loss or ())
-    if not (ranked := sorted((loss, worker) for worker, loss in losses if math.isfinite(loss))):
+    ranked = sorted((loss, worker) for worker, loss in losses if math.isfinite(loss))
+    if not ranked:
         return None
-    (largest, worker), others = ranked[-1], [loss for loss, _ in ranked[-2:-1]]
+    (largest, worker) = ranked[-1]
+    others = [loss for loss, _ in ranked[-2:-1]]
     cells = f"{largest:.4g}", str(worker), str(metrics.updates), f"{others[0]:.4g}" if others else ""
     return largest - (others[0] if others else metrics.training_loss), cells
 
@@ -222,7 +229,8 @@ def _processes(config: Resolved, last: EpochMetrics) -> Iterator[tuple[str, ...]
     columns = ((last.speed or {}).get(OF_PROCESSES + activity, ()) for activity in ACTIVITIES)
     for number, seconds in enumerate(zip(*columns, strict=False)):
         name = f"worker {number}" if config.asynchrony.asynchronous else str(number)
-        if (total := sum(seconds)) > 0:
+        total = sum(seconds)
+        if total > 0:
             yield name, f"{total:,.1f}", *(f"{one / total:.0%}" for one in seconds)
         else:
             yield name, "absent", *[""] * len(seconds)
@@ -236,7 +244,8 @@ def _progress(config: Resolved, epoch: int, step: int) -> str:
 
 
 def _running_state(config: Resolved, recent: Sequence[EpochMetrics], idle: float) -> str:
-    training, last = config.training, recent[-1]
+    training = config.training
+    last = recent[-1]
     # The later half follows a change of speed, and leaves out the first validation, which compiles.
     speeds = [one.speed or {} for one in recent[len(recent) // 2 :]]
     paces = [one["wall_seconds_per_update"] for one in speeds if "wall_seconds_per_update" in one]

@@ -38,14 +38,16 @@ def shared_secret() -> bytes:
     Raises:
       OSError: the file cannot be created or read.
     """
-    if given := os.environ.get(SECRET_VARIABLE):
+    given = os.environ.get(SECRET_VARIABLE)
+    if given:
         return os.fsencode(given)  # the same bytes in any locale
     path = user_cache() / "secret"
     try:
         cache.private_root()
         if not path.exists():
             _create_secret(path)
-        if not (secret := path.read_bytes()):  # anybody could guess an empty one
+        secret = path.read_bytes()
+        if not secret:  # anybody could guess an empty one
             raise OSError(errno.ENODATA, "it is empty")
         return secret
     except OSError as error:
@@ -80,7 +82,8 @@ class Authenticator:
     def __init__(self, listeners: Sequence[socket.socket], secret: bytes):
         for listener in listeners:
             listener.setblocking(False)
-        self._listeners, self._secret = listeners, secret
+        self._listeners = listeners
+        self._secret = secret
         self._pending: dict[Connection, _Pending] = {}
 
     @property
@@ -90,7 +93,8 @@ class Authenticator:
 
     def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello | Report]]:
         """Advances the handshakes, given the result of `select`, and returns those that completed."""
-        now, completed = time.monotonic(), []
+        now = time.monotonic()
+        completed = []
         for listener in self._listeners:
             if listener in readable:
                 with contextlib.suppress(OSError):
@@ -118,7 +122,8 @@ class Authenticator:
 
     def _accept(self, listener: socket.socket, now: float) -> None:
         stream, _ = listener.accept()
-        connection, nonce = Connection(stream, _HANDSHAKE_TIMEOUT), secrets.token_hex(16)
+        connection = Connection(stream, _HANDSHAKE_TIMEOUT)
+        nonce = secrets.token_hex(16)
         self._pending[connection] = _Pending(nonce, now + _HANDSHAKE_TIMEOUT)
         if len(self._pending) > _MAX_PENDING:
             self._drop(next(iter(self._pending)))

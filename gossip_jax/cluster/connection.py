@@ -19,7 +19,9 @@ class Connection:
         stream.settimeout(timeout)
         if stream.family != socket.AF_UNIX:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket, self._partial_line, self._send_lock = stream, b"", threading.Lock()
+        self._socket = stream
+        self._partial_line = b""
+        self._send_lock = threading.Lock()
         self.timeout = timeout
 
     def fileno(self) -> int:
@@ -32,7 +34,8 @@ class Connection:
 
         The two ends may then still differ: Debian resolves the machine's own name to 127.0.1.1.
         """
-        local, remote = plain(self._socket.getsockname()[0]), plain(self._socket.getpeername()[0])
+        local = plain(self._socket.getsockname()[0])
+        remote = plain(self._socket.getpeername()[0])
         return None if local == remote or ip_address(local).is_loopback else Route(local, remote)
 
     def send(self, message: Message) -> None:

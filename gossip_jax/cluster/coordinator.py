@@ -126,7 +126,9 @@ class _Coordinator:
     """The state machine behind `serve`."""
 
     def __init__(self, authenticator: Authenticator, trust_network: bool, parent: int | None):
-        self._authenticator, self._trust_network, self._parent = authenticator, trust_network, parent
+        self._authenticator = authenticator
+        self._trust_network = trust_network
+        self._parent = parent
         self._state = _State.GATHERING
         self._members: dict[int, _Member] = {}
         self._generation = _Generation()
@@ -199,10 +201,12 @@ class _Coordinator:
     # Membership
 
     def _send_inventory(self, connection: Connection, route: Route | None, report: Report) -> None:
-        if refusal := self._exposure(f"process {report.process}", [*(route or ())], is_trusting=True):
+        refusal = self._exposure(f"process {report.process}", list(route or ()), is_trusting=True)
+        if refusal:
             connection.try_send(Refused(refusal))
         else:
-            now, settings = self._clock.now, self._reference.settings if self._reference else None
+            now = self._clock.now
+            settings = self._reference.settings if self._reference else None
             recent = [one for one, expiry in self._reports.values() if now < expiry]
             self._reports[report.topic, report.process] = report, now + _REPORT_LIFETIME
             connection.try_send(messages.Inventory(recent, settings))
@@ -217,7 +221,8 @@ class _Coordinator:
             (name, hosts),
             *((one.hello.name, _hosts(one.hello, one.route)) for one in members),
         ]:
-            if public := first_public(own):
+            public = first_public(own)
+            if public:
                 command = "every process, and to a standalone coordinator,"
                 return str(UntrustedNetworkError(f"the connection of {owner}", public, command))
         return None
@@ -247,7 +252,9 @@ class _Coordinator:
             self._end(Refused(refusal))
 
     def _poll_member(self, process: int, is_readable: bool, is_heartbeat_due: bool) -> None:
-        member, timeout, now = self._members[process], self._options.peer_timeout, self._clock.now
+        member = self._members[process]
+        timeout = self._options.peer_timeout
+        now = self._clock.now
         try:
             if is_readable:
                 member.last_heard = now
@@ -268,7 +275,8 @@ class _Coordinator:
             case messages.Heartbeat():
                 pass
             case messages.Ready():
-                member.ready, member.is_training = message, False
+                member.ready = message
+                member.is_training = False
             case messages.Leaving():
                 self._note_signal(member)
             case messages.AtBarrier():
@@ -326,11 +334,13 @@ class _Coordinator:
 
     def _serve_leaving(self) -> None:
         """Has the trainers stop for processes that leave, or dismisses those that have no new work."""
-        leaving, generation = self._leaving(), self._generation
+        leaving = self._leaving()
+        generation = self._generation
         if not leaving or self._state is _State.ENDING or generation.is_finishing:
             return
         training = self._training() if self._state is _State.TRAINING and generation.has_begun else []
-        if idle := [process for process in leaving if process not in training]:
+        idle = [process for process in leaving if process not in training]
+        if idle:
             self._let_leave(idle)
             return
         is_due = self._clock.now > min(self._window_end, min(leaving.values()) + _MAX_LEAVE_DELAY)
@@ -342,7 +352,8 @@ class _Coordinator:
 
     def _let_leave(self, processes: Sequence[int]) -> None:
         """Continues without some processes, or ends the run if it cannot do without them."""
-        name, ends_with_parent = self._members[processes[0]].hello.name, self._ends_with(processes)
+        name = self._members[processes[0]].hello.name
+        ends_with_parent = self._ends_with(processes)
         for process in processes:
             self._dismiss(process, "has left after SIGTERM")
         holders = [one for one in self._members.values() if one.generation and not one.is_on_probation]
@@ -355,7 +366,7 @@ class _Coordinator:
 
     def _continues_after_stop(self, signals: dict[int, int]) -> bool:
         """Lets processes leave a run that has been saved and stopped. False if the whole run ends."""
-        if self._options.on_lost == "stop" or {*signals.values()} - {0} != {signal.SIGTERM}:
+        if self._options.on_lost == "stop" or set(signals.values()) - {0} != {signal.SIGTERM}:
             return False
         for process in filter(signals.get, signals):  # a scheduler may signal the trainers themselves
             self._note_signal(self._members[process])
@@ -387,7 +398,8 @@ class _Coordinator:
 
     def _end(self, message: Abort | Refused) -> None:
         if self._state is not _State.ENDING:
-            self._state, self._end_reason = _State.ENDING, message.reason
+            self._state = _State.ENDING
+            self._end_reason = message.reason
             self._exit_deadline = self._clock.now + _EXIT_TIMEOUT
             self._broadcast(message)
 
@@ -395,7 +407,9 @@ class _Coordinator:
 
     def _try_to_start(self) -> None:
         """Starts a generation, if enough processes are connected. All of them are ready."""
-        options, generation, reason = self._options, self._generation, None
+        options = self._options
+        generation = self._generation
+        reason = None
         waited = self._clock.now - self._last_arrival
         missing = [str(process) for process in options.expected if process not in self._members]
         has_quorum = len(self._members) >= options.min_processes and waited > options.peer_timeout
@@ -452,7 +466,8 @@ class _Coordinator:
         return set(reached), min(reached.values(), default=Position())
 
     def _start(self, reason: str | None) -> None:
-        processes, latest = sorted(self._members), self._latest_generation()
+        processes = sorted(self._members)
+        latest = self._latest_generation()
         holders, position = self._progress()
         current = [process for process in processes if self._members[process].generation == latest]
         arrived = ", ".join(str(process) for process in processes if process not in current)
@@ -460,11 +475,14 @@ class _Coordinator:
             self._proposal = self._members[current[0]].hello.proposal
         first = self._members[processes[0]]
         assert first.ready is not None
-        port, names = first.ready.port, [self._members[process].hello.name for process in processes]
+        port = first.ready.port
+        names = [self._members[process].hello.name for process in processes]
         hosts = _addresses([self._members[process] for process in processes])
         with_coordinator = tuple(one for one in processes if not self._members[one].hello.route)
         for process, member in self._members.items():
-            member.ready, member.is_training, member.generation = None, True, latest + 1
+            member.ready = None
+            member.is_training = True
+            member.generation = latest + 1
             member.is_on_probation = self._has_trained and bool(holders) and process not in holders
             pool = sorted(one for one, key in self._gpu_pools.items() if key == member.hello.gpu_pool)
             start = messages.Start(
@@ -501,7 +519,9 @@ class _Coordinator:
 
     def _pass_barriers(self) -> None:
         """Releases the barriers that all trainers have reached, unless the members change there."""
-        generation, training, now = self._generation, self._training(), self._clock.now
+        generation = self._generation
+        training = self._training()
+        now = self._clock.now
         for number, barrier in list(generation.barriers.items()):
             if barrier.mismatch:
                 self._resolve_mismatch(barrier.mismatch)
@@ -517,19 +537,23 @@ class _Coordinator:
                 if len(training) < len(self._members) and not generation.defers_joins:
                     self._halt()  # to let the waiting processes join: all have a fresh snapshot
                     return
-                self._has_trained, generation.has_begun, generation.defers_joins = True, True, False
+                self._has_trained = True
+                generation.has_begun = True
+                generation.defers_joins = False
                 for member in self._members.values():
                     member.is_on_probation = False
             del generation.barriers[number]
             generation.last_barrier = barrier.first.name
-            generation.last_progress, generation.timeout = now, barrier.first.next_timeout
+            generation.last_progress = now
+            generation.timeout = barrier.first.next_timeout
             self._broadcast(
                 messages.Released(number, [barrier.values[process] for process in training])
             )
 
     def _resolve_mismatch(self, mismatch: str) -> None:
         """Ends the run, unless a newcomer may be why the trainers are at different barriers."""
-        if newcomers := [one for one, member in self._members.items() if member.is_on_probation]:
+        newcomers = [one for one, member in self._members.items() if member.is_on_probation]
+        if newcomers:
             self._dismiss(newcomers[0], f"cannot join: {mismatch}")
         else:
             self._end(Abort(mismatch))
@@ -540,7 +564,9 @@ class _Coordinator:
 
     def _check_progress(self) -> None:
         """Fails the generation if a trainer is late for a barrier, or if none reaches one."""
-        generation, training, now = self._generation, self._training(), self._clock.now
+        generation = self._generation
+        training = self._training()
+        now = self._clock.now
         if not training:
             self._end(Refused("the run finished before this process could join"))
             return
@@ -556,7 +582,8 @@ class _Coordinator:
                 )
                 self._fail(_Failure(Cause.HUNG, late[0], reason))
                 return
-        if (timeout := generation.timeout) and now - generation.last_progress > timeout.seconds:
+        timeout = generation.timeout
+        if timeout and now - generation.last_progress > timeout.seconds:
             reason = (
                 f"no process has made progress for {timeout.seconds:g} s after "
                 f"{generation.last_barrier}: they hang, or need a longer {timeout.flag}"
@@ -597,6 +624,7 @@ def _mismatch(hellos: list[Hello]) -> str | None:
                 f"{hello.name} was started with --num-processes {hello.num_processes}, and {reference} "
                 f"with {first.num_processes}"
             )
-        if differences := strict_json.differences(hello.settings, first.settings, f"in {reference}"):
+        differences = strict_json.differences(hello.settings, first.settings, f"in {reference}")
+        if differences:
             return f"{hello.name} has different settings: {'; '.join(differences)}"
     return None

@@ -133,7 +133,7 @@ def _agree(timeout: float, uses_gpu: bool) -> _Cluster:
         for other in range(state.num_processes)
     ]
     hosts, names, ports = zip(*map(json.loads, rows), strict=True)
-    coordinator = Address(names[0] if len({*names}) > 1 else "127.0.0.1", ports[0])
+    coordinator = Address(names[0] if len(set(names)) > 1 else "127.0.0.1", ports[0])
     chosen = jax.config.values["jax_cuda_visible_devices"]
     gpus = chosen if hosts.count(host) > 1 and chosen != "all" and uses_gpu else None
     cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)

@@ -30,7 +30,7 @@ def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: in
     units = by_devices(options, devices_per_worker) if num_workers > num_processes else ()
     if units and num_workers % sum(units) == 0:
         return tuple(one * num_workers // sum(units) for one in units)
-    unequal = f", or of {sum(units)} to use all devices" if len({*units}) > 1 else ""
+    unequal = f", or of {sum(units)} to use all devices" if len(set(units)) > 1 else ""
     raise ValueError(
         f"without --workers-per-process, --workers must be a multiple of --num-processes"
         f"{unequal}; got {num_workers} for {num_processes} processes"
@@ -46,10 +46,12 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
       ValueError: the coordinator or a process did not answer within --join-timeout.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    (platform, count), pool = hardware.probe(), None
+    (platform, count) = hardware.probe()
+    pool = None
     if platform == "gpu":
         pool = hardware.pool_to_divide()
-        if chosen := os.environ.get(hardware.LOCAL_DEVICES_VARIABLE):
+        chosen = os.environ.get(hardware.LOCAL_DEVICES_VARIABLE)
+        if chosen:
             count = len(chosen.split(","))
     known, settings = rendezvous.survey(options, "devices", own := Devices(count, pool and pool.key))
     if settings and SETTING in settings:
@@ -59,7 +61,8 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
 
 def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: int) -> tuple[int, ...]:
     """Returns how many workers fill each process's devices. An unknown one counts as the smallest."""
-    pools, counts = [one.gpu_pool for one in known.values()], {}
+    pools = [one.gpu_pool for one in known.values()]
+    counts = {}
     for process, one in known.items():
         sharing = pools.count(one.gpu_pool) if one.gpu_pool else 1
         counts[process] = max(one.number // sharing // devices_per_worker, 1)

@@ -30,7 +30,7 @@ def visible_pool() -> Pool:
     selected = os.environ.get("CUDA_VISIBLE_DEVICES")
     size = len(installed)
     if selected is not None:  # CUDA ignores everything from the first invalid entry on, such as -1
-        size = len([*itertools.takewhile(lambda one: one not in ("", "-1"), selected.split(","))])
+        size = len(list(itertools.takewhile(lambda one: one not in ("", "-1"), selected.split(","))))
     identity = ascii((socket.gethostname(), installed, selected))
     return Pool(hashlib.sha256(identity.encode()).hexdigest()[:16], size)
 
@@ -79,4 +79,4 @@ def uses_gpu() -> bool:
     """Returns whether JAX will take GPUs, or try to. Without a plugin for them, it answers at once."""
     if (jax.config.values["jax_platforms"] or "").startswith("cpu"):
         return False
-    return bool({*plugins.installed()} - {"libtpu"}) and probe().platform in ("gpu", None)
+    return bool(set(plugins.installed()) - {"libtpu"}) and probe().platform in ("gpu", None)

@@ -38,9 +38,11 @@ class HeartbeatClient:
     """
 
     def __init__(self, supervisor: Connection):
-        self._supervisor, self._has_left = supervisor, threading.Event()
+        self._supervisor = supervisor
+        self._has_left = threading.Event()
         self._released: dict[int, list[Any]] = {}  # the gathered values, by barrier
-        self._on_release, self._num_barriers = threading.Condition(), 0
+        self._on_release = threading.Condition()
+        self._num_barriers = 0
         self._on_stop: Callable[[], object] = lambda: None
         self.seconds_waited = 0.0
         threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
@@ -81,7 +83,9 @@ class HeartbeatClient:
         return values
 
     def _run(self) -> None:
-        supervisor, clock, last_heard = self._supervisor, Clock(), 0.0
+        supervisor = self._supervisor
+        clock = Clock()
+        last_heard = 0.0
         transfers = TransferMonitor()
         try:
             while not self._has_left.is_set():
@@ -109,13 +113,17 @@ class TransferMonitor:
     """Tells a slow transfer from a hang, by the kernel's byte counts of this process. Linux only."""
 
     def __init__(self) -> None:
-        self._sampled_at, self._counts = time.monotonic(), _byte_counts()
+        self._sampled_at = time.monotonic()
+        self._counts = _byte_counts()
 
     def has_moved(self) -> bool:
         """Returns whether data has moved since the last sample; False until another sample is due."""
-        if (now := time.monotonic()) - self._sampled_at < _SAMPLE_INTERVAL:
+        now = time.monotonic()
+        if now - self._sampled_at < _SAMPLE_INTERVAL:
             return False
-        before, self._counts, self._sampled_at = self._counts, _byte_counts(), now
+        before = self._counts
+        self._counts = _byte_counts()
+        self._sampled_at = now
         return any(count - before.get(file, 0) >= _MIN_BYTES for file, count in self._counts.items())
 
 
@@ -127,7 +135,8 @@ def _byte_counts() -> dict[int, int]:
     getsockopt = ctypes.PyDLL(None).getsockopt
     counts = {}
     for file in map(int, os.listdir("/proc/self/fd")):
-        info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
+        info = ctypes.create_string_buffer(_TCP_INFO.size)
+        size = ctypes.c_uint(_TCP_INFO.size)
         if getsockopt(file, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)) == 0:
             counts[file] = sum(_TCP_INFO.unpack(info.raw))
     return counts

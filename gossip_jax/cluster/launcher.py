@@ -58,7 +58,8 @@ def run(
       failed first, or 128 + n if signal n ended it.
     """
     environment = os.environ if environment is None else environment
-    children, received = list[_Child](), list[int]()
+    children = list[_Child]()
+    received = list[int]()
     with noting_signals(received), contextlib.ExitStack() as on_exit:
         for number, command in enumerate(commands):
             children.append(_Child(command, environment, str(number)))
@@ -84,8 +85,10 @@ class _Child:
     """A process whose output is forwarded line by line, with its name in front."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], name: str):
-        self._name, self._has_printed_error = name, False
-        out, errors = Output(), Output()
+        self._name = name
+        self._has_printed_error = False
+        out = Output()
+        errors = Output()
         self._targets = {out: sys.stdout, errors: sys.stderr}
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT] * (_BOOTSTRAP in command))
         try:
@@ -131,7 +134,8 @@ class _Child:
     def describe_exit(self) -> str:
         """Waits for the rest of its output, and returns a sentence on how it ended."""
         self.kill()
-        if (code := self.process.returncode) < 0 or not self._has_printed_error:
+        code = self.process.returncode
+        if code < 0 or not self._has_printed_error:
             return f"process {self._name} {how_it_ended(code)}"
         outcome = "was stopped" if code - 128 in stop_signals() else "failed"
         return f"process {self._name} {outcome}; see its message above"
@@ -150,7 +154,7 @@ def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child 
         for child, code in zip(children, codes, strict=True):
             if 0 < code < 128 and code not in (PEER_LOST, LEFT_BEHIND):
                 return child
-        if {0, PEER_LOST} & {*codes}:
+        if {0, PEER_LOST} & set(codes):
             deadline = min(deadline, time.monotonic() + _GRACE_PERIOD)
         if -1 not in codes or time.monotonic() >= deadline:
             break
@@ -177,7 +181,8 @@ def _forward(children: Sequence[_Child], signals: list[int]) -> None:
 @contextlib.contextmanager
 def _slowed(process: int, factor: float) -> Iterator[None]:
     """Simulates a straggler: suspends a process and its children for part of the time. Linux only."""
-    is_over, children = threading.Event(), Path(f"/proc/{process}/task/{process}/children")
+    is_over = threading.Event()
+    children = Path(f"/proc/{process}/task/{process}/children")
 
     def throttle() -> None:
         with contextlib.suppress(OSError):  # it has ended

@@ -128,7 +128,7 @@ class ProcessOptions:
                 f"--process-id must be 0 to {count - 1}, since there are {count} processes; got "
                 f"{self.process_id}"
             )
-        if not {*self.without} <= {*range(count)} - {self.process_id}:
+        if not set(self.without) <= set(range(count)) - {self.process_id}:
             raise ValueError(
                 f"--without takes the IDs of other processes, from 0 to {count - 1}; got "
                 f"{' '.join(map(str, self.without))} in process {self.process_id}"
@@ -187,7 +187,8 @@ class ProcessOptions:
             changed = dataclasses.replace(changed, coordinator=str(Address(hosts[min(hosts)], port)))
         words = []
         for field in dataclasses.fields(changed):
-            if (value := getattr(changed, field.name)) != field.default:
+            value = getattr(changed, field.name)
+            if value != field.default:
                 values = value if isinstance(value, tuple) else () if value is True else (value,)
                 words += [
                     flag(field.name),

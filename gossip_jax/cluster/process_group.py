@@ -31,17 +31,23 @@ class DistributedGroup(ProcessGroup):
     def __init__(
         self, start: Start, options: ProcessOptions, client: HeartbeatClient, snapshots: SnapshotStore
     ):
-        self._start, self._options, self._client = start, options, client
+        self._start = start
+        self._options = options
+        self._client = client
         self._progress_timeout = Timeout(options.progress_timeout, "--progress-timeout")
         self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
         self._longest = 0.0  # that of the current program
         self._rank_by_jax_index: dict[int, int] = {}
-        self.num_processes, self.size = options.num_processes or 1, len(start.processes)
+        self.num_processes = options.num_processes or 1
+        self.size = len(start.processes)
         self.rank = start.processes.index(options.process_id or 0)
         self.hosts = dict(zip(start.processes, start.hosts, strict=True))
-        self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
-        self.processes, self.snapshots = start.processes, snapshots
-        self.has_snapshots, self.is_branch = len(start.joining) < self.size, start.is_branch
+        self.has_restarted = start.generation > 1
+        self.has_trained = start.has_trained
+        self.processes = start.processes
+        self.snapshots = snapshots
+        self.has_snapshots = len(start.joining) < self.size
+        self.is_branch = start.is_branch
         self.newcomers = start.joining if self.has_trained and self.has_snapshots else ()
         if self.has_restarted:  # less than the others wait
             self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)
@@ -74,7 +80,8 @@ class DistributedGroup(ProcessGroup):
     def send(
         self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
     ) -> tuple[dict[str, np.ndarray] | None, int]:
-        name, given = f"a transfer to process {self.processes[target]}", arrays or {}
+        name = f"a transfer to process {self.processes[target]}"
+        given = arrays or {}
         layout = self.gather(packing.layout(given), packing.Layout, name)[source]
         size = packing.size(layout)
         devices = self.sort_devices([jax.local_devices(index)[0] for index in range(self.size)])
@@ -91,9 +98,8 @@ class DistributedGroup(ProcessGroup):
         digests = self._client.post(
             name, digest, self._barrier_timeout(), self._epoch_timeout(), is_epoch_start=True
         )()
-        if others := [
-            who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]
-        ]:
+        others = [who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]]
+        if others:
             raise DisagreementError(
                 f"{', '.join(others)} drew different rounds than process {self.processes[0]} for {name}"
             )
@@ -135,7 +141,8 @@ def _send_bytes(
     JAX's `multihost_utils` would fail if the processes have different numbers of devices.
     """
     is_target = devices[target].process_index == jax.process_index()
-    received, spec = np.empty(size if is_target else 0, np.uint8), PartitionSpec(_AXIS)
+    received = np.empty(size if is_target else 0, np.uint8)
+    spec = PartitionSpec(_AXIS)
     mesh = Mesh(np.array(devices), (_AXIS,), axis_types=(AxisType.Auto,))
     permute = functools.partial(jax.lax.ppermute, axis_name=_AXIS, perm=[(source, target)])
     move = jax.jit(jax.shard_map(permute, mesh=mesh, in_specs=spec, out_specs=spec))

@@ -26,10 +26,12 @@ class Reachability:
     """The checks of one trainer. Each is a barrier, and only one process reports a failure."""
 
     def __init__(self, start: Start, options: ProcessOptions, group: ProcessGroup):
-        self._start, self._options, self._group = start, options, group
+        self._start = start
+        self._options = options
+        self._group = group
         self._rank = start.processes.index(options.process_id or 0)
         self._is_joining = [process in start.joining for process in start.processes]
-        self._hosts = [*map(ip_address, start.hosts)]
+        self._hosts = list(map(ip_address, start.hosts))
 
     def require_service(self, address: Address) -> None:
         """Checks that all processes will reach JAX's coordination service, which the first one runs.
@@ -85,9 +87,12 @@ class Reachability:
             self._require_connections(targets)
 
     def _require_one_family(self) -> None:
-        names, first = self._start.names, self._hosts[0]
-        if others := [rank for rank, host in enumerate(self._hosts) if host.version != first.version]:
-            rank, other = others[0], self._hosts[others[0]]
+        names = self._start.names
+        first = self._hosts[0]
+        others = [rank for rank, host in enumerate(self._hosts) if host.version != first.version]
+        if others:
+            rank = others[0]
+            other = self._hosts[others[0]]
             self._fail(
                 self._culprit(rank, 0),
                 f"{names[rank]} reaches port {Address.parse(self._options.coordinator or '').port} of "

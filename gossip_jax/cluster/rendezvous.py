@@ -45,7 +45,9 @@ class Rendezvous:
     def __init__(self, options: ProcessOptions, secret: bytes, snapshots: SnapshotStore | None = None):
         """`snapshots` are the supervisor's; a forked coordinator must not keep them alive."""
         self.address = Address.parse(options.coordinator or "")
-        self._options, self._secret, self._snapshots = options, secret, snapshots
+        self._options = options
+        self._secret = secret
+        self._snapshots = snapshots
         self._may_serve = options.process_id == options.expected[0]  # until it finds a coordinator
 
     def connect(self) -> Connection:
@@ -56,8 +58,10 @@ class Rendezvous:
             either end has a public address that is not trusted.
           OSError: this process should start the coordinator, but the port is in use.
         """
-        options, address = self._options, _served.get(self.address, self.address)
-        began, has_announced = time.monotonic(), False
+        options = self._options
+        address = _served.get(self.address, self.address)
+        began = time.monotonic()
+        has_announced = False
         # A coordinator on another host may be about to start. But the name of a service may also lead
         # back to this host, so process 0 does not wait for long.
         is_remote = not (self.address in _served or is_local(address.host))
@@ -74,7 +78,8 @@ class Rendezvous:
                     continue
                 # A machine that runs no coordinator yet refuses; a firewall usually stays silent.
                 question = "Is process 0 running there?"
-                if is_blocked := not isinstance(error, ConnectionError):
+                is_blocked = not isinstance(error, ConnectionError)
+                if is_blocked:
                     question = (
                         f"Is that the right address, and does its firewall admit port {address.port}?"
                     )
@@ -115,7 +120,7 @@ class Rendezvous:
         """Starts the coordinator as a daemon, which outlives this process."""
         options = self._options
         bound = listening_addresses(self.address, options.trust_network)
-        listeners = [*map(listen, bound)]
+        listeners = list(map(listen, bound))
         if os.fork():
             for listener in listeners:
                 listener.close()
@@ -150,15 +155,18 @@ def survey[Value](
         process has the same ID.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    rendezvous, last_arrival = Rendezvous(options, shared_secret()), time.monotonic()
+    rendezvous = Rendezvous(options, shared_secret())
+    last_arrival = time.monotonic()
     report = Report(process := options.process_id or 0, topic, own, secrets.token_hex(8))
-    known, has_reported = dict[int, Value](), False
+    known = dict[int, Value]()
+    has_reported = False
     while (inventory := _ask(rendezvous, report)).settings is None:
         reports = {one.process: one for one in inventory.reports if one.topic == topic}
         if has_reported and reports.get(process, report).sender != report.sender:
             raise ValueError(f"two processes have --process-id {process}")
         # The first answer may still hold the report of an earlier process with this ID.
-        has_reported, reports[process] = bool(inventory.reports), report
+        has_reported = bool(inventory.reports)
+        reports[process] = report
         arrived = reports.keys() - known.keys()
         known |= {one: msgspec.convert(found.value, type(own)) for one, found in reports.items()}
         missing = ", ".join(str(one) for one in options.expected if one not in known)

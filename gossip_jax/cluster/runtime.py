@@ -94,7 +94,9 @@ def _run_trainer(
     assignment: Assignment,
 ) -> int:
     """Runs one trainer, tells the supervisor how it ended, and returns its exit code."""
-    client, code, result = assignment.client, 0, None
+    client = assignment.client
+    code = 0
+    result = None
     group = DistributedGroup(assignment.start, options, client, assignment.snapshots)
     try:
         try:
@@ -133,7 +135,8 @@ def _join_network(
 ) -> None:
     """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
     start = assignment.start
-    host, service = start.hosts[group.rank], Address(start.hosts[0], start.port)
+    host = start.hosts[group.rank]
+    service = Address(start.hosts[0], start.port)
     transport.configure_gloo(host)
     is_nccl_at_host = transport.configure_nccl(host)
     # XLA compiles for its number of threads. With jaxlib 0.12, the collectives of programs that
@@ -164,14 +167,15 @@ def _join_network(
 
 
 def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Address) -> None:
-    start, pool = assignment.start, assignment.gpu_pool
+    start = assignment.start
+    pool = assignment.gpu_pool
     gpus = equal_parts(pool.size, start.pool_size)[start.pool_rank] if pool else ()
     on_terminate = signal.getsignal(signal.SIGTERM)
     jax.distributed.initialize(
         str(service),
         len(start.processes),
         start.processes.index(options.process_id or 0),
-        local_device_ids=[*gpus] if gpus and start.pool_size > 1 else None,
+        local_device_ids=list(gpus) if gpus and start.pool_size > 1 else None,
         cluster_detection_method="deactivate",
         coordinator_bind_address=str(service),
         initialization_timeout=int(options.join_timeout),
@@ -199,4 +203,4 @@ def is_compilation_cache_safe(platform: str, device_kinds: Collection[str]) -> b
         return True
     # An entry's key names only the first GPU's model. And with sharded autotuning, a process that
     # compiles waits for all others to compile too.
-    return len({*device_kinds}) == 1 and f"--{_SHARD_AUTOTUNING}=false" in xla.flags().split()
+    return len(set(device_kinds)) == 1 and f"--{_SHARD_AUTOTUNING}=false" in xla.flags().split()

@@ -58,7 +58,9 @@ class _Trainer:
     """The child process, as its supervisor sees it."""
 
     def __init__(self, pid: int, connection: Connection, now: float):
-        self.pid, self.connection, self.last_heard = pid, connection, now
+        self.pid = pid
+        self.connection = connection
+        self.last_heard = now
         self.outcome: Finished | Failed | Crashed | None = None  # as it announced before exiting
         self.is_interruptible = False
         self.is_starting = True  # until it reaches its first epoch
@@ -131,8 +133,11 @@ class Supervisor:
         """
         assert options.process_id is not None
         assert options.num_processes is not None
-        self._train, self._options, self._rescue = train, options, rescue
-        self._snapshots, self._gpu_pool = SnapshotStore(), hardware.pool_to_divide()
+        self._train = train
+        self._options = options
+        self._rescue = rescue
+        self._snapshots = SnapshotStore()
+        self._gpu_pool = hardware.pool_to_divide()
         self._rendezvous = Rendezvous(options, secret, self._snapshots)
         self._hello = messages.Hello(
             process=options.process_id,
@@ -188,7 +193,8 @@ class Supervisor:
             self._snapshots.close()
 
     def _poll(self) -> None:
-        trainer, timeout = self._trainer, self._options.peer_timeout
+        trainer = self._trainer
+        timeout = self._options.peer_timeout
         sockets = [self._coordinator, *([trainer.connection] if trainer else [])]
         readable, _, _ = select.select(sockets, [], [], messages.HEARTBEAT_INTERVAL)
         now = self._clock.update(timeout)
@@ -205,7 +211,8 @@ class Supervisor:
         if time.monotonic() - self._last_heartbeat >= messages.HEARTBEAT_INTERVAL:
             self._last_heartbeat = time.monotonic()
             # Heartbeats that a blocked trainer does not read would fill the socket's buffer.
-            if (trainer := self._trainer) and trainer.awaits_heartbeat:
+            trainer = self._trainer
+            if trainer and trainer.awaits_heartbeat:
                 trainer.awaits_heartbeat = False
                 trainer.connection.try_send(messages.Heartbeat())
             self._coordinator.send(messages.Leaving() if self._is_leaving else messages.Heartbeat())
@@ -221,7 +228,8 @@ class Supervisor:
 
     def _connect(self) -> None:
         self._coordinator = self._rendezvous.connect()
-        route, ready = self._coordinator.route, self._ready()
+        route = self._coordinator.route
+        ready = self._ready()
         self._coordinator.send(msgspec.structs.replace(self._hello, route=route, ready=ready))
         self._last_heard = self._clock.now
 
@@ -304,7 +312,8 @@ class Supervisor:
         flush_output()
         # A signal must reach the supervisor's handler here, and the original one in the child.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._handlers)
-        if not (pid := os.fork()):
+        pid = os.fork()
+        if not pid:
             parent_end.close()
             self._run_trainer(start, child_end, mask)
         child_end.close()
@@ -349,7 +358,8 @@ class Supervisor:
         except OSError:
             self._reap(trainer)
             return
-        trainer.last_heard, trainer.awaits_heartbeat = self._clock.now, True
+        trainer.last_heard = self._clock.now
+        trainer.awaits_heartbeat = True
         for message in received:
             match message:
                 case messages.AtBarrier():
@@ -364,7 +374,8 @@ class Supervisor:
                 case messages.Transferring():
                     self._coordinator.send(message)
                 case Finished(code, result):
-                    trainer.outcome, self.result = message, result
+                    trainer.outcome = message
+                    self.result = result
                     self._coordinator.send(Finished(code))
                 case Failed():
                     trainer.outcome = message
@@ -372,14 +383,16 @@ class Supervisor:
                 case Crashed():  # forwarded once the trainer has exited
                     trainer.outcome = message
                 case messages.Interruptible(resume_hint):
-                    self._resume_hint, trainer.is_interruptible = resume_hint, True
+                    self._resume_hint = resume_hint
+                    trainer.is_interruptible = True
                     # It came early, or the last trainer did not act on it.
                     if self._stop_request.signal and not self._is_leaving:
                         trainer.signal(self._stop_request.signal)
 
     def _reap(self, trainer: _Trainer) -> None:
         """Handles the trainer's exit. This process exits too, unless the trainer crashed."""
-        code, self._trainer = trainer.wait(), None
+        code = trainer.wait()
+        self._trainer = None
         if trainer.is_done:
             self._exit_like_trainer(exit_code(code))
         if self._is_leaving and exit_code(code) == 128 + signal.SIGTERM:  # the signal reached it too
@@ -405,12 +418,15 @@ class Supervisor:
 
     def _wait_for_snapshot(self) -> None:
         """Lets the trainer finish a snapshot that it is writing, unless it has died or hangs."""
-        if not (trainer := self._trainer) or not trainer.has_begun_snapshot:
+        trainer = self._trainer
+        if not trainer or not trainer.has_begun_snapshot:
             return
-        timeout, deadline = self._options.peer_timeout, self._clock.now + self._options.join_timeout
+        timeout = self._options.peer_timeout
+        deadline = self._clock.now + self._options.join_timeout
         with contextlib.suppress(OSError):  # it has died
             while self._snapshots.position is None:
-                if (now := self._clock.update(timeout)) > min(deadline, trainer.last_heard + timeout):
+                now = self._clock.update(timeout)
+                if now > min(deadline, trainer.last_heard + timeout):
                     break
                 self._coordinator.try_send(messages.Heartbeat())
                 if select.select([trainer.connection], [], [], 0)[0]:
@@ -421,7 +437,8 @@ class Supervisor:
 
     def _kill_trainer(self) -> None:
         self._wait_for_snapshot()
-        trainer, self._trainer = self._trainer, None
+        trainer = self._trainer
+        self._trainer = None
         if trainer:
             trainer.kill()
 
@@ -463,7 +480,8 @@ class Supervisor:
 
         If this process is leaving, the coordinator decides when the trainer stops.
         """
-        trainer, is_first = self._trainer, self._stop_request.signal is None
+        trainer = self._trainer
+        is_first = self._stop_request.signal is None
         is_urgent = self._stop_request.add(number)
         is_unsaved = self._snapshots.position is not None and not self._is_rescued
         is_waiting = is_unsaved and not (trainer and trainer.is_interruptible)

@@ -62,13 +62,15 @@ def cache_programs_in_every_process() -> None:
     members, while all wait. JAX has no option, so its private writer is told that this is process 0.
     """
     private: Any = importlib.import_module("jax._src.compiler")
-    write, as_first = private._cache_write, SimpleNamespace(global_state=SimpleNamespace(process_id=0))
+    write = private._cache_write
+    as_first = SimpleNamespace(global_state=SimpleNamespace(process_id=0))
     private._cache_write = FunctionType(write.__code__, write.__globals__ | {"distributed": as_first})
 
 
 def configure_nccl(host: str) -> bool:
     """Makes NCCL use this address's interface, unless the user chose one. Returns whether it does."""
-    address, chosen = ip_address(host), _nccl_variables()
+    address = ip_address(host)
+    chosen = _nccl_variables()
     interface = interface_of(_LOOPBACK if address.is_loopback else host)
     if _NCCL_INTERFACE in chosen or not interface:
         return False
@@ -80,7 +82,7 @@ def configure_nccl(host: str) -> bool:
 
 def _nccl_variables() -> set[str]:
     """Returns the names that are set in the environment, or in the files that NCCL reads."""
-    names = {*os.environ}
+    names = set(os.environ)
     for path in (
         os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"),
         "/etc/nccl.conf",

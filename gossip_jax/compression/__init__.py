@@ -107,7 +107,8 @@ def top_k(
       2318
     """
     fraction = checks.in_range("top_k", "fraction", fraction, "(0, 1]")
-    chunk, tile = _block_side("chunk", chunk, _MAX_BLOCK), _block_side("tile", tile, 256)
+    chunk = _block_side("chunk", chunk, _MAX_BLOCK)
+    tile = _block_side("tile", tile, 256)
     if chunk and tile:
         raise ValueError(f"top_k: give chunk or tile, not both; got chunk={chunk} and tile={tile}")
     if not isinstance(values, Compressor | None):

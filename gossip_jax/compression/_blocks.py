@@ -37,7 +37,8 @@ class Blocks:
 
         A side that `tile` does not divide is cut evenly, so that there is next to no padding.
         """
-        rows, columns = math.prod(shape[:-1]), math.prod(shape[-1:])
+        rows = math.prod(shape[:-1])
+        columns = math.prod(shape[-1:])
         return cls(rows, columns, _even_part(rows, tile), _even_part(columns, tile))
 
     @property
@@ -79,8 +80,10 @@ class Blocks:
 
         Those of padding are past its end.
         """
-        block, indices = lax.broadcasted_iota(jnp.uint32, indices.shape, 0), indices.astype(jnp.uint32)
-        across, width = np.uint32(self._grid[1]), np.uint32(self.width)
+        block = lax.broadcasted_iota(jnp.uint32, indices.shape, 0)
+        indices = indices.astype(jnp.uint32)
+        across = np.uint32(self._grid[1])
+        width = np.uint32(self.width)
         row = lax.div(block, across) * self.height + lax.div(indices, width)
         column = lax.rem(block, across) * width + lax.rem(indices, width)
         return jnp.where(column < self.columns, row * self.columns + column, self.entries)
@@ -118,7 +121,9 @@ class JoinedBlocks:
 
     def positions(self, indices: Array) -> Array:
         """As `Blocks.positions`."""
-        found, start, end = [], 0, sum(number * one.entries for number, one in self.stacks)
+        found = []
+        start = 0
+        end = sum(number * one.entries for number, one in self.stacks)
         for one, rows in self._by_stack(indices):
             within = jax.vmap(one.positions)(rows)
             starts = start + one.entries * lax.broadcasted_iota(jnp.uint32, rows.shape, 0)
@@ -133,7 +138,7 @@ class JoinedBlocks:
 
 def as_stacks(array: Array, shapes: Sequence[tuple[int, ...]]) -> list[Array]:
     """Cuts the entries of an array into arrays of these shapes."""
-    return [*map(jnp.reshape, lax.split(array.ravel(), [*map(math.prod, shapes)]), shapes)]
+    return list(map(jnp.reshape, lax.split(array.ravel(), list(map(math.prod, shapes))), shapes))
 
 
 def _even_part(size: int, most: int) -> int:
@@ -147,11 +152,15 @@ def blockwise(function: Callable[..., Any], *arrays: Array) -> Any:
     If a worker is sharded over several devices (FSDP), each takes its share of the rows. Left to
     itself, XLA would gather the whole array on every device for `top_k`.
     """
-    mesh, axes, count = jax.sharding.get_abstract_mesh(), inner_axes(), len(arrays[0])
+    mesh = jax.sharding.get_abstract_mesh()
+    axes = inner_axes()
+    count = len(arrays[0])
     shards = math.prod(mesh.shape[name] for name in axes)
     if not axes or count < shards or mesh.explicit_axes or axis.varying_over(arrays):
         return function(*arrays)
     padded = [jnp.pad(array, ((0, -count % shards), (0, 0))) for array in arrays]
     rows = jax.P(axes)
-    mapped = jax.shard_map(function, in_specs=rows, out_specs=rows, axis_names={*axes}, check_vma=False)
+    mapped = jax.shard_map(
+        function, in_specs=rows, out_specs=rows, axis_names=set(axes), check_vma=False
+    )
     return jax.tree.map(lambda result: result[:count], mapped(*padded))

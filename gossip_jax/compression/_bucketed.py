@@ -34,12 +34,13 @@ def grouped(
         for i, leaf in enumerate(leaves)
     ]
     groups = Groups.vectors(leaves, kinds)
-    indices, compressors = [*groups.indices], [compressor] * len(groups.indices)
+    indices = list(groups.indices)
+    compressors = [compressor] * len(groups.indices)
     for number, group in enumerate(indices):
         if len(group) > 1:
-            indices[number] = (*sorted(group, key=lambda i: (blocks[i].count, leaves[i].shape)),)
+            indices[number] = tuple(sorted(group, key=lambda i: (blocks[i].count, leaves[i].shape)))
             compressors[number] = _by_blocks(sparse, [blocks[i] for i in indices[number]])
-    return dataclasses.replace(groups, indices=(*indices,)), compressors
+    return dataclasses.replace(groups, indices=tuple(indices)), compressors
 
 
 def _stacked(compressor: Compressor) -> Compressor:
@@ -60,9 +61,11 @@ def _stacked(compressor: Compressor) -> Compressor:
 
 def _by_blocks(sparse: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
     """Top-k of several joined arrays. The selected values of each are still compressed alone."""
-    blocks = JoinedBlocks(tuple((len([*run]), one) for one, run in itertools.groupby(members)))
-    size, counts, values = blocks.size, [one.count for one in members], _stacked(sparse.values)
-    stacks = [(len([*run]), count, sparse.kept(size)) for count, run in itertools.groupby(counts)]
+    blocks = JoinedBlocks(tuple((len(list(run)), one) for one, run in itertools.groupby(members)))
+    size = blocks.size
+    counts = [one.count for one in members]
+    values = _stacked(sparse.values)
+    stacks = [(len(list(run)), count, sparse.kept(size)) for count, run in itertools.groupby(counts)]
     # Packed alone, each array's indices would end with unused bits, which are counted as traffic.
     counted = sum(sparse.index_bytes(count, size) for count in counts)
     unused = counted - sparse.index_bytes(blocks.count, size)
@@ -73,7 +76,7 @@ def _by_blocks(sparse: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
 
     def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         sizes = [values.message(jax.ShapeDtypeStruct(stack, dtype)).size for stack in stacks[:-1]]
-        pieces = jnp.split(message[: message.size - unused], [*itertools.accumulate(sizes)])
+        pieces = jnp.split(message[: message.size - unused], list(itertools.accumulate(sizes)))
         decoded = [
             values.decode(piece.reshape(stack[0], -1), stack, dtype, key)
             for piece, stack in zip(pieces, stacks, strict=True)

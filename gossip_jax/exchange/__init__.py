@@ -251,7 +251,7 @@ def all_gather(tree: Any, axis_name: AxisName) -> Any:
     if not leaves:
         return tree
     groups = _messages(leaves, workers)
-    return structure.unflatten(jax.vmap(groups.split)([*map(gather, groups.join(leaves))]))
+    return structure.unflatten(jax.vmap(groups.split)(list(map(gather, groups.join(leaves)))))
 
 
 def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Groups:
@@ -318,7 +318,7 @@ def towards_mean(
 
     leaves, structure = jax.tree.flatten(tree)
     groups = _messages(leaves, workers, is_coded=True)
-    return structure.unflatten(groups.split([*map(moved, groups.join(leaves))]))
+    return structure.unflatten(groups.split(list(map(moved, groups.join(leaves)))))
 
 
 def _averaging(
@@ -346,7 +346,8 @@ def _mean_over_devices(
 ) -> Array:
     if not jnp.issubdtype(leaf.dtype, jnp.floating):
         return lax.pmean(_own_term(leaf, workers, weights), workers.devices)
-    dtype, count = np.dtype(wire_dtype or leaf.dtype), workers.num_devices
+    dtype = np.dtype(wire_dtype or leaf.dtype)
+    count = workers.num_devices
     is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
     # On CPU, XLA would send bfloat16 as float32. With check_vma=True, only a sum is typed as shared.
     is_widened = dtype == jnp.bfloat16 and axis.compiled_for() == "cpu" and not axis.varying_over(leaf)
@@ -441,7 +442,8 @@ def _exact_mean(rows: Array, weights: Array | None) -> Array:
 
 def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
     """The mean over the first axis."""
-    dtype, count = rows.dtype, len(rows)
+    dtype = rows.dtype
+    count = len(rows)
     # In float32 at least, because a bfloat16 sum of many equal values stops growing.
     rows = wire.at_least_float32(rows)
     if weights is not None:

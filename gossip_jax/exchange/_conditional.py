@@ -78,7 +78,7 @@ def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Arra
             if other.jaxpr.outvars == other.jaxpr.invars:
                 return leaves
             others = eval_jaxpr(other.jaxpr, constants[-1], *leaves)  # XLA drops them for a single run
-            return [*map(functools.partial(lax.select, is_due), leaves, others)]
+            return list(map(functools.partial(lax.select, is_due), leaves, others))
 
         is_needed, is_due = _over_runs(predicate)
         return choose(is_needed, run, constants, leaves)
@@ -135,7 +135,9 @@ def for_first(
     def stopping(change: Callable[..., list[Array]], count: Array, items: Array, leaves: Any) -> Any:
         def body(index: Array, leaves: Any) -> Any:
             is_due = _over_runs(index < count)[1]
-            return [*map(functools.partial(lax.select, is_due), change(leaves, items[index]), leaves)]
+            return list(
+                map(functools.partial(lax.select, is_due), change(leaves, items[index]), leaves)
+            )
 
         return lax.fori_loop(0, _over_runs(count)[0], body, leaves)
 
@@ -147,7 +149,8 @@ def for_first(
         evaluate = functools.partial(eval_jaxpr, traced.jaxpr, *constants)
         return loop(lambda leaves, item: evaluate(*leaves, item), *control, leaves)
 
-    plain, fast = functools.partial(run, skipping), functools.partial(run, stopping)
+    plain = functools.partial(run, skipping)
+    fast = functools.partial(run, stopping)
     return _with_derivative_of(plain, fast, (count, items), [traced], leaves)
 
 

@@ -42,8 +42,10 @@ def exchanges_once(step: Callable[[], object], round: Round) -> bool:
     """Traces a step. Returns whether it sends once, over this very round and in no conditional."""
     with _calls.set(calls := []):
         step()
-    offered = [*map(id, jax.tree.leaves(round))], round.graph, get_opaque_trace_state()
-    return [([*map(id, jax.tree.leaves(one))], one.graph, trace) for one, trace in calls] == [offered]
+    offered = list(map(id, jax.tree.leaves(round))), round.graph, get_opaque_trace_state()
+    return [(list(map(id, jax.tree.leaves(one))), one.graph, trace) for one, trace in calls] == [
+        offered
+    ]
 
 
 def note_exchange(round: Round) -> None:
@@ -76,7 +78,8 @@ def fold_received(
     def exchange(into: PyTree) -> PyTree:
         leaves, structure = jax.tree.flatten(varying(tree, axis_name))
         noise = _lattice.shared_noise(round.step) if wire_bits else None
-        totals, workers = varying(structure.flatten_up_to(into), axis_name), axis.bound(axis_name)
+        totals = varying(structure.flatten_up_to(into), axis_name)
+        workers = axis.bound(axis_name)
         plan = plan_exchange(leaves, totals, active, workers, bool(wire_bits), weight_on is not None)
         transport = Transport(round.graph, workers, wire_dtype, plan.checks_vma)
         coder = None
@@ -169,7 +172,7 @@ def plan_exchange(
     def part(indices: list[int]) -> Part:
         sent = [leaves[i] for i in indices]
         lengths = [_lattice.padded_size(leaf) if is_coded(leaf) else leaf.size for leaf in sent]
-        messages = Groups.vectors(sent, [*map(kind_of_message, sent)], lengths)
+        messages = Groups.vectors(sent, list(map(kind_of_message, sent)), lengths)
         joined = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
         coded = [i for i, group in enumerate(messages.indices) if is_coded(sent[group[0]])]
         return Part(indices, messages, joined, coded)
@@ -180,7 +183,7 @@ def plan_exchange(
         loop = "single" if max(round.num_routes) == 1 and crosses_devices else "in_use"
     has_idle_devices = not (round.graph.receives.all() or workers.replicas)
     return Plan(
-        parts=[*map(part, indices)],
+        parts=list(map(part, indices)),
         route_loop=loop,
         loops_once=len(indices) > 1 and not uses_all_routes,  # on a GPU, each loop waits for the host
         checks_vma=bool(axis.varying_over(leaves)),
@@ -215,24 +218,28 @@ class _Exchange:
         if self.plan.loops_once:
             return self._for_routes(self._all_parts_on_route, totals)
         for part in self.plan.parts:
-            swap, joined = self._prepare(part, part.of(self.leaves)), part.totals.join(part.of(totals))
+            swap = self._prepare(part, part.of(self.leaves))
+            joined = part.totals.join(part.of(totals))
             joined = self._for_routes(functools.partial(self._fold, part, swap), joined)
             totals = part.put_back(totals, joined)
         return totals
 
     def _all_parts_on_route(self, totals: list[Array], route: ArrayLike) -> list[Array]:
-        has_barriers, before = not self.plan.checks_vma, []
+        has_barriers = not self.plan.checks_vma
+        before = []
         for part in self.plan.parts:
             if has_barriers and before:  # each part is combined before the next is sent
                 waiting = {i: totals[i] for i in before + part.indices}
                 ready, route = lax.optimization_barrier((waiting, route))
                 totals = [ready.get(i, total) for i, total in enumerate(totals)]
-            sent, due = part.of(self.leaves), route
+            sent = part.of(self.leaves)
+            due = route
             makes_copies = part.coded or len(part.messages.indices) < len(part.indices)
             if has_barriers and makes_copies:  # no copies before the part is due
                 sent, due = lax.optimization_barrier((sent, route))
             joined = self._fold(part, self._prepare(part, sent), part.totals.join(part.of(totals)), due)
-            totals, before = part.put_back(totals, joined), part.indices
+            totals = part.put_back(totals, joined)
+            before = part.indices
         return totals
 
     def _prepare(self, part: Part, sent: list[Array]) -> Swap:
@@ -258,7 +265,8 @@ class _Exchange:
 
     def _for_routes(self, fold: _Fold, totals: list[Array]) -> list[Array]:
         """Applies `totals = fold(totals, route)` for the routes in use."""
-        loop, most = self.plan.route_loop, max(self.round.num_routes)
+        loop = self.plan.route_loop
+        most = max(self.round.num_routes)
         if loop == "unrolled":
             return functools.reduce(fold, range(most), totals)
         if loop == "all":
@@ -268,7 +276,9 @@ class _Exchange:
             needed = lax.psum(in_use, self.runs) > 0
 
             def if_in_use(totals: list[Array], route: Array) -> list[Array]:
-                return [*map(functools.partial(jnp.where, in_use[route]), fold(totals, route), totals)]
+                return list(
+                    map(functools.partial(jnp.where, in_use[route]), fold(totals, route), totals)
+                )
 
             typed = [jnp.where(in_use[0], total, total) for total in totals]
             return for_first(needed.sum(), jnp.argsort(~needed, stable=True), if_in_use, typed)

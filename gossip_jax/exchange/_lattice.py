@@ -193,7 +193,7 @@ class Coder:
     def _swap(
         self, arrays: list[Array], coded: list[int], blocks: list[Array], route: ArrayLike
     ) -> Read:
-        messages = [*arrays]
+        messages = list(arrays)
         for i, own in zip(coded, blocks, strict=True):
             messages[i] = _by_rows(probe(own, self.noise))
         theirs = self._receive_joined(messages, route)  # the other arrays travel with the probes
@@ -202,7 +202,8 @@ class Coder:
         received = self._receive_joined(codes, route)
 
         def read() -> tuple[list[Array], list[Array]]:
-            mine, estimates = [*arrays], [*theirs]
+            mine = list(arrays)
+            estimates = list(theirs)
             for i, own, other, step in zip(coded, codes, received, steps, strict=True):
                 rotated = _by_rows(decode(own, _by_rows(other), step, self.bits))
                 estimates[i] = unrotate(rotated, self.noise, arrays[i].shape)

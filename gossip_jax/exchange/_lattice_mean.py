@@ -38,7 +38,8 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
       axis_name: the worker axis.
     """
     workers = axis.bound(axis_name)
-    count, noise = workers.size, _lattice.shared_noise(jnp.int32(0))
+    count = workers.size
+    noise = _lattice.shared_noise(jnp.int32(0))
 
     def total(array: Array) -> Array:
         return lax.psum(axis.stack_replicas(array, workers).sum(0, array.dtype), workers.devices or ())

@@ -56,7 +56,9 @@ def plan_hops(graph: Graph, num_devices: int) -> HopPlan:
         sent[route, hop, device[sources]] = replica[sources]
         ends = zip(device[sources].tolist(), device[receivers].tolist(), strict=True)
         which[route, hop] = known.setdefault(tuple(sorted(ends)), len(known))
-    return HopPlan(np.where(is_local, replica[graph.sources], replica), hop_of, sent, which, [*known])
+    return HopPlan(
+        np.where(is_local, replica[graph.sources], replica), hop_of, sent, which, list(known)
+    )
 
 
 def _colours(sources: np.ndarray, receivers: np.ndarray, num_devices: int) -> list[int]:
@@ -65,7 +67,7 @@ def _colours(sources: np.ndarray, receivers: np.ndarray, num_devices: int) -> li
     By König's theorem, this needs only as many colours as the busiest device has messages.
     """
     colours: list[int] = []
-    ends = [*zip(sources.tolist(), (num_devices + receivers).tolist(), strict=True)]
+    ends = list(zip(sources.tolist(), (num_devices + receivers).tolist(), strict=True))
     at: list[dict[int, int]] = [{} for _ in range(2 * num_devices)]  # by endpoint: colour -> message
     for message, (one, other) in enumerate(ends):
         mine, theirs = (next(c for c in range(len(ends)) if c not in at[end]) for end in (one, other))
@@ -104,7 +106,8 @@ class Transport:
 
     def __init__(self, graph: Graph, workers: Axis, wire_dtype: np.dtype | None, checks_vma: bool):
         self.wire_dtype = wire_dtype
-        self.graph, self.workers = graph, workers
+        self.graph = graph
+        self.workers = workers
         self.crosses_devices = workers.devices is not None
         # Under `jax.shard_map` with check_vma=True, JAX cannot sum over groups of devices.
         self._swaps_by_sum = self.crosses_devices and uses_gloo() and not checks_vma
@@ -130,7 +133,8 @@ class Transport:
         possible_hops = plan.hop_of[route if isinstance(route, int) else slice(None)]
         if (possible_hops < 0).all():
             return [_row(stack, row) for stack in stacks]
-        send, num_hops = functools.partial(self._send, stacks, route), int(possible_hops.max()) + 1
+        send = functools.partial(self._send, stacks, route)
+        num_hops = int(possible_hops.max()) + 1
         if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
             received = [jnp.stack(hops) for hops in zip(*map(send, range(num_hops)), strict=True)]
         else:
@@ -170,7 +174,8 @@ class Transport:
         """Sends messages between devices: the only point-to-point collective of the protocols."""
         if not permutation:  # padding: another route needs more hops
             return [jnp.zeros_like(message) for message in messages]
-        devices, partner = self.workers.devices, dict(permutation)
+        devices = self.workers.devices
+        partner = dict(permutation)
         is_swap = all(partner.get(partner[one]) == one for one in partner)
         are_bits = all(jnp.issubdtype(message.dtype, jnp.integer) for message in messages)
         with jax.named_scope(_scope_name(permutation)):

@@ -72,12 +72,15 @@ def write_model(
     With `lora`, the `params` are adapters, and are added to `into.load(quantise)`; by default the
     base's. Without it, they are all weights.
     """
-    named, stored, pretrained = _named(params), _stored_type(base, dtype), into or base.checkpoint
+    named = _named(params)
+    stored = _stored_type(base, dtype)
+    pretrained = into or base.checkpoint
     kept, trained = list[float](), list[float]()  # inner products with each projection's change
 
     def tensor(name: str) -> np.ndarray:
         exact = named[name] if lora is None else pretrained.read(name, quantise)
-        exact, module = exact.astype(np.float32, copy=False), name.removesuffix(".weight")
+        exact = exact.astype(np.float32, copy=False)
+        module = name.removesuffix(".weight")
         if lora and f"{module}.lora_A" in named:
             exact += lora.scale * named[f"{module}.lora_B"] @ named[f"{module}.lora_A"]
         result = _narrowed(name, exact, stored)
@@ -122,7 +125,8 @@ def original_of(base: Pretrained, model: str) -> weights.Checkpoint:
             f"--merge-into {model}: {original.name} is stored in 4 bits. Give the name or the folder "
             f"of the model that it was quantised from"
         )
-    ours, theirs = base.checkpoint, original.checkpoint
+    ours = base.checkpoint
+    theirs = original.checkpoint
     if _shapes(ours.tensors) != _shapes(theirs.tensors):
         raise ValueError(
             f"--merge-into {model}: its weights have other shapes than those of {base.name}"
@@ -153,11 +157,13 @@ def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, fold
     sampling = hub.read_json(path := folder / hub.GENERATION_CONFIG, is_optional=True)
     stored = sampling.get("eos_token_id")
     stored = [stored] if isinstance(stored, int) else stored or base.architecture.eos_token_ids
-    if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)])]:
+    ends = list(dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)]))
+    if ends:
         _write_json(path, sampling | {"eos_token_id": ends})
     for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
         found = hub.read_json(path := folder / name, is_optional=True)
-        if (kept := _without_paths(found)) != found:
+        kept = _without_paths(found)
+        if kept != found:
             _write_json(path, kept)
 
 

@@ -36,7 +36,8 @@ def end_tokens(encoder: Encoder) -> list[int]:
 def indistinct(checkpoint: weights.Checkpoint, candidates: list[int]) -> list[int]:
     """Returns the tokens whose row of the output layer is nearly that of another, as if untrained."""
     head = checkpoint.read(weights.HEAD if weights.HEAD in checkpoint.tensors else weights.EMBEDDING)
-    own, twins = head[candidates].astype(np.float32), np.zeros(len(candidates), int)
+    own = head[candidates].astype(np.float32)
+    twins = np.zeros(len(candidates), int)
     limit = _ALIKE**2 * np.median(np.square(head[:_ROWS].astype(np.float32)).sum(axis=1))
     for start in range(0, len(head), _ROWS):
         rows = head[start : start + _ROWS].astype(np.float32)

@@ -34,10 +34,12 @@ def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> A
     targets = jnp.where(batch.counts, tokens, _IGNORED)[:, 1:] if is_packed else tokens[:, 1:]
     chunk = CHUNK
     if not skipping_loop.is_partitioned():  # a batch that is sharded over devices stays so
-        hidden, targets = hidden.reshape(1, targets.size, -1), targets.reshape(1, -1)
+        hidden = hidden.reshape(1, targets.size, -1)
+        targets = targets.reshape(1, -1)
         if is_packed:
             counted_first = jnp.argsort(targets[0] == _IGNORED)
-            hidden, targets = hidden[:, counted_first], targets[:, counted_first]
+            hidden = hidden[:, counted_first]
+            targets = targets[:, counted_first]
             chunk = min(chunk, targets.size // 4)  # only whole chunks are skipped
     rows, length = targets.shape
     count = -(-length // max(chunk // rows, 1))
@@ -47,7 +49,8 @@ def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> A
         x = jnp.pad(x, padding, constant_values=fill).reshape(rows, count, -1, *x.shape[2:])
         return lax.collapse(x.swapaxes(0, 1), 1, 3)
 
-    hidden, targets = chunked(hidden, 0), chunked(targets.astype(jnp.int32), _IGNORED)
+    hidden = chunked(hidden, 0)
+    targets = chunked(targets.astype(jnp.int32), _IGNORED)
     total = _total(hidden, model.output_embedding(variables["params"]), targets, is_packed)
     return jnp.asarray(total) / jnp.maximum(num_counted(batch), 1.0)
 
@@ -67,7 +70,9 @@ def _sum_chunks(
 
     def add(index: Array, carry: tuple[Array, Gradients]) -> tuple[Array, Gradients]:
         total, (d_hidden, d_embedding) = carry
-        states, labels, is_counted = hidden[index], targets[index, :, None], counts[index, :, None]
+        states = hidden[index]
+        labels = targets[index, :, None]
+        is_counted = counts[index, :, None]
         logits = llama.logits(states, embedding)
         peak = logits.max(axis=1, keepdims=True)
         weights = jnp.exp(logits - peak)

@@ -29,7 +29,8 @@ from gossip_jax.runner.util import cache, keywords
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
 
-_OPEN, _CLOSE = "⟦", "⟧"
+_OPEN = "⟦"
+_CLOSE = "⟧"
 _MAX_NAMES = 3
 _MAX_SHOWN = 300  # characters of one counted or uncounted part
 _PLAIN_TOKENS = 64
@@ -46,7 +47,8 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
     request = _as_begun(request, begun) if begun else _as_its_source(request)
     if not request.model or request.text.text_file is None:
         raise ValueError("give a model and a text: gossip-jax finetune MODEL --text-file FILE")
-    text_file, eval_file = request.text.text_file, request.finetuning.eval_file
+    text_file = request.text.text_file
+    eval_file = request.finetuning.eval_file
     for name, path in (("text_file", text_file), ("eval_file", eval_file)):
         if path and not (Path(path).exists() or datasets.parsed_name(Path(path))):
             raise ValueError(f"{flag(name)} {path} does not exist")
@@ -75,11 +77,14 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
             # The coordinator's settings lack the arguments that suit only one machine.
             local = [f"{name}={getattr(request.finetuning, name)}" for name in settings.TRAITS.local]
             begun = {**agreed.begun, "task_args": [*agreed.begun["task_args"], *local]}
-            is_auto, request = request.finetuning.context == "auto", _as_begun(request, begun)
+            is_auto = request.finetuning.context == "auto"
+            request = _as_begun(request, begun)
             announce("reading the data again, with the settings of the run that has begun")
             finetuning, own = _read(request, must_fit=is_auto)
-            texts = texts if len({*texts}) > 1 else [own.text] * len(texts)
-    steps, epochs, batch_size = request.training.steps, request.training.epochs, config["batch_size"]
+            texts = texts if len(set(texts)) > 1 else [own.text] * len(texts)
+    steps = request.training.steps
+    epochs = request.training.epochs
+    batch_size = config["batch_size"]
     if epochs is not None:
         steps = stream_sizes.steps_for(epochs, texts, batch_size)
     elif steps is None:
@@ -103,7 +108,8 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
 
 def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_sizes.Reading]:
     """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
-    own, config = lora.pinned(request.finetuning), request.config(request.training.steps)
+    own = lora.pinned(request.finetuning)
+    config = request.config(request.training.steps)
     finetuning = Finetuning(Pretrained(request.model, own.revision or None), own)
     resolve(config.replace(task="finetune", task_object=finetuning.task()))
     reading = _show_data(finetuning, config, request, must_fit)
@@ -146,7 +152,8 @@ def _stored_settings(output: OutputConfig) -> Mapping[str, Any] | None:
 def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
     """Takes what the flags leave open from the settings of a run that has begun."""
     _, before = settings.from_task_args(begun["task_args"])
-    own, training = request.finetuning, request.training
+    own = request.finetuning
+    training = request.training
     if datasets.is_pinned_as(begun.get("text_file"), request.text.text_file):
         request = request.changed("text", text_file=begun["text_file"])
     if training.steps is None and training.epochs is None:
@@ -189,7 +196,9 @@ def _show_data(
     finetuning: Finetuning, config: Config, request: Request, must_fit: bool = False
 ) -> stream_sizes.Reading:
     """Reads the data and prints what it holds."""
-    data, epochs, batch_size = config.data, request.training.epochs, config.training.batch_size
+    data = config.data
+    epochs = request.training.epochs
+    batch_size = config.training.batch_size
     if epochs is not None and not 0 < epochs <= 1e6:
         raise ValueError(f"--epochs must be above 0 and at most 1e6; got {epochs}")
     if config.output.cache:
@@ -243,8 +252,10 @@ def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
         raise ValueError("give --steps or --epochs, not both")
     if request.text.dry_run or request.training.epochs is not None:
         finetuning = Finetuning(Pretrained(model, own.revision or None), own)
-        text, epochs = _show_data(finetuning, config, request).text, request.training.epochs
-        workers, batch_size = stored.training.workers, stored.training.batch_size
+        text = _show_data(finetuning, config, request).text
+        epochs = request.training.epochs
+        workers = stored.training.workers
+        batch_size = stored.training.batch_size
         texts = stream_sizes.decode(own.worker_texts) or stream_sizes.recorded_texts(
             text, path, workers
         )
@@ -278,8 +289,10 @@ def _as_stored(own: FinetuneConfig) -> FinetuneConfig:
 
 def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     """Returns lines on the files, format, records and tokens, an example, and any warnings."""
-    tokens, context = texts.train.tokens, encoder.context
-    reading, total = tokens.reading, tokens.num_sequences(context)
+    tokens = texts.train.tokens
+    context = encoder.context
+    reading = tokens.reading
+    total = tokens.num_sequences(context)
     held_out = [name for text in texts.held_out for name in text.tokens.reading.files]
     sizes = f"{number_of(dataset.validation)} validation and {number_of(dataset.test)} test sequences"
     kept = f", {tokens.tally.kept:,} used" if tokens.is_packed else ""
@@ -328,7 +341,8 @@ def _data_warnings(text: Text, context: int) -> Iterator[str]:
         )
     if tally.unanswered:
         yield f"{tally.unanswered:,} {of_all} have no answer and are left out"
-    if unwanted := text.tokens.reading.unwanted:
+    unwanted = text.tokens.reading.unwanted
+    if unwanted:
         yield f"{unwanted:,} {of_all} are marked as unwanted and are left out"
     yield from omissions.warnings(text)
 
@@ -339,12 +353,15 @@ def _example(text: Text, encoder: Encoder) -> str:
         example = packing.first_example(first)
     else:
         example = Example(first[:_PLAIN_TOKENS], np.arange(len(first))[:_PLAIN_TOKENS] > 0)
-    shown, done, end = "", "", 0
+    shown = ""
+    done = ""
+    end = 0
     for counts, group in itertools.groupby(example.counts.tolist()):
-        end += len([*group])
+        end += len(list(group))
         # Decoded from the start each time, since a token's text may depend on those before it.
         whole = encoder.tokenizer.decode(example.tokens[:end].tolist(), keep_special=True)
-        part, done = whole[common_length(done, whole) :], whole
+        part = whole[common_length(done, whole) :]
+        done = whole
         if len(part) > _MAX_SHOWN:
             part = f"{part[: _MAX_SHOWN // 2]} … {part[-_MAX_SHOWN // 2 :]}"
         shown += f"{_OPEN}{part}{_CLOSE}" if counts else part

@@ -57,7 +57,8 @@ def finetune(model: str, **settings: keywords.Verbatim) -> Task:
     Raises:
       ValueError: the model is not found or not supported, or a setting is invalid.
     """
-    if unknown := settings.keys() - vars(FinetuneConfig()).keys():
+    unknown = settings.keys() - vars(FinetuneConfig()).keys()
+    if unknown:
         raise ValueError(f"fine-tuning has no setting {min(unknown)}")
     _, config = from_task_args([f"{name}={value}" for name, value in settings.items()])
     return Finetuning(Pretrained(model, config.revision or None), config).task()
@@ -74,11 +75,13 @@ class Finetuning:
         config.check()
         limit = base.architecture.max_position_embeddings
         for name in ("context", "sample_tokens"):
-            if isinstance(length := getattr(config, name), int) and length > limit:
+            length = getattr(config, name)
+            if isinstance(length, int) and length > limit:
                 raise ValueError(
                     f"{flag(name, length)} exceeds the model's max_position_embeddings, {limit}"
                 )
-        self.base, self.config = base, with_template_text(config)
+        self.base = base
+        self.config = with_template_text(config)
         self.lora = lora.configured(config, base.architecture)
         if self.lora is None and (config.base_bits or base.is_quantised):
             remedy = (
@@ -95,7 +98,8 @@ class Finetuning:
         """The tokenizer and the chat template."""
         config, tokenizer = self.config, self.base.tokenizer  # which downloads the template too
         chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
-        if is_literal := config.reader <= Reader.UNREPAIRED:
+        is_literal = config.reader <= Reader.UNREPAIRED
+        if is_literal:
             tokenizer = Tokenizer(self.base.folder, self.base.architecture, is_literal=True)
         longest = min(self.base.architecture.max_position_embeddings, _MEASURING_CONTEXT)
         context = longest if config.context == "auto" else config.context
@@ -108,7 +112,8 @@ class Finetuning:
         return bool(self.config.base_bits) and not described.is_quantised
 
     def _eval_sequences(self, has_held_out: bool) -> int:
-        if (given := self.config.eval_sequences) == "auto":
+        given = self.config.eval_sequences
+        if given == "auto":
             return splits.ALL if has_held_out else _HELD_OUT_SEQUENCES
         return splits.ALL if given == "all" else given
 
@@ -171,7 +176,8 @@ class Finetuning:
             return splits.read(source, eval_file, self.encoder, hold_out)
         limit = self.base.architecture.max_position_embeddings
         if source.path.is_fifo() or (eval_file and eval_file.is_fifo()):
-            context, whose = _PIPED_CONTEXT, f"the default {flag('context')} of a pipe"
+            context = _PIPED_CONTEXT
+            whose = f"the default {flag('context')} of a pipe"
         else:
             context = splits.suitable_context(source, eval_file, self.encoder, hold_out)
             whose = "the model's context"
@@ -184,7 +190,8 @@ class Finetuning:
     def split(self, texts: splits.Texts) -> Dataset:
         """Returns the training stream, the validation set and the test set."""
         omissions.require_named(texts, self.config.drop)
-        config, most = self.config, self._eval_sequences(bool(texts.held_out))
+        config = self.config
+        most = self._eval_sequences(bool(texts.held_out))
         dataset = splits.split(texts, self.encoder.context, most, config.reader)
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
@@ -193,8 +200,10 @@ class Finetuning:
 
     def frozen(self, memory_limit: int | None = None) -> PyTree:
         """Loads the pretrained weights. Raises ValueError if they are damaged or cannot fit."""
-        checkpoint, limit = self.base.checkpoint, memory_limit or memory.host_limit()
-        if (needed := checkpoint.num_bytes(self._quantises)) > limit:
+        checkpoint = self.base.checkpoint
+        limit = memory_limit or memory.host_limit()
+        needed = checkpoint.num_bytes(self._quantises)
+        if needed > limit:
             least = checkpoint.num_bytes(quantise=True)
             is_shared = limit < memory.host_limit()
             whom = " to this one of the machine's processes" * is_shared
@@ -218,7 +227,8 @@ class Finetuning:
 
     def loss(self, params: Any, batch: Array | Packed, frozen: Any) -> Array:
         """The mean loss per counted token of sequences [B, context + 1], in the compute type."""
-        dtype, recomputes = numerics.compute_type(self.config.dtype), self.config.remat
+        dtype = numerics.compute_type(self.config.dtype)
+        recomputes = self.config.remat
         if recomputes is None:
             tokens = batch.tokens if isinstance(batch, Packed) else batch
             stored = llama.activation_bytes(self.base.architecture, tokens.size, dtype)
@@ -233,8 +243,10 @@ class Finetuning:
 
     def sample(self, params: Any, key: Array, frozen: Any) -> str:
         """The prompt and its continuation, up to an end-of-sequence token."""
-        tokenizer, prompt = self.encoder.tokenizer, self._prompt()
-        model, variables = self._model("float32"), self._variables(params, frozen)
+        tokenizer = self.encoder.tokenizer
+        prompt = self._prompt()
+        model = self._model("float32")
+        variables = self._variables(params, frozen)
         tokens = np.array(prompt, np.int32)
         new = generation.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
         ends = {*tokenizer.end, *self.base.architecture.eos_token_ids}
@@ -285,13 +297,16 @@ class Finetuning:
 
     def _prompt(self) -> list[int]:
         """The user's prompt, in the form of the data; or else a held-out one."""
-        tokenizer, text, held_out = self.encoder.tokenizer, self.config.prompt, self._held_out
+        tokenizer = self.encoder.tokenizer
+        text = self.config.prompt
+        held_out = self._held_out
         if text and self.has_chats:
             asked = self.encoder.template.render(
                 [{"role": "user", "content": text}], {}, to_answer=True
             )
             return tokenizer.encode(asked)[-self.encoder.context :]
-        if (given := tokenizer.encode(text)[-self.encoder.context :]) or held_out is None:
+        given = tokenizer.encode(text)[-self.encoder.context :]
+        if given or held_out is None:
             return tokenizer.started(given)
         if not isinstance(held_out, Packed):
             return held_out[:_PROMPT_TOKENS].tolist()

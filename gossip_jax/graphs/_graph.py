@@ -60,7 +60,8 @@ class Graph:
     ):
         """Validates the arrays, and stores read-only copies."""
         self.name = name
-        if len(shape := np.shape(sources)) == 2:
+        shape = np.shape(sources)
+        if len(shape) == 2:
             check_size(name, *shape)
         # int32, like rounds, so that the two can be compared under jax_enable_x64.
         self.sources = read_only(np.array(sources, np.int32))
@@ -181,7 +182,8 @@ class Graph:
         of_turn = self.turns == number
         weights = self.turn_weights[of_turn]
         together = np.zeros(len(weights), int)  # one turn
-        name, taken = f"{self.name}, turn {number}", self.receives[of_turn]
+        name = f"{self.name}, turn {number}"
+        taken = self.receives[of_turn]
         return Graph(name, self.sources[of_turn], weights, together, receives=taken)
 
     def subgraph(self, workers: Sequence[int]) -> Graph:
@@ -216,7 +218,7 @@ class Graph:
 
 @functools.cache
 def _subgraph(graph: Graph, workers: tuple[int, ...]) -> Graph:
-    if not workers or list(workers) != sorted({*range(graph.num_workers)} & {*workers}):
+    if not workers or list(workers) != sorted(set(range(graph.num_workers)) & set(workers)):
         raise ValueError(
             f"Graph: subgraph takes some of the workers 0 to {graph.num_workers - 1}, in ascending "
             f"order; got {list(workers)}"

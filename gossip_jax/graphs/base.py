@@ -105,7 +105,8 @@ def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
 
 def _hypercube(workers: Sequence[int], k: int) -> list[_Turn]:
     """Averages along one side after another. The count must factor into sides of at most k + 1."""
-    sides, rest = [], len(workers)
+    sides = []
+    rest = len(workers)
     while rest > 1:  # greedily from the largest
         sides.append(next(side for side in range(min(k + 1, rest), 1, -1) if rest % side == 0))
         rest //= sides[-1]
@@ -124,7 +125,8 @@ def _routes(turn: _Turn, num_workers: int) -> Iterator[tuple[np.ndarray, np.ndar
     """The sources and weights of the routes in which all members of each group swap pairwise."""
     meetings = [(np.array(group), matchings(len(group)), weight) for group, weight in turn]
     for number in range(max((len(rows) for _, rows, _ in meetings), default=0)):
-        sources, weights = np.arange(num_workers), np.zeros(num_workers)
+        sources = np.arange(num_workers)
+        weights = np.zeros(num_workers)
         for group, rows, weight in meetings:
             if number < len(rows):
                 sources[group] = group[rows[number]]

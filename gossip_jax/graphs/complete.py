@@ -91,7 +91,8 @@ def matchings(num_workers: int) -> Int[np.ndarray, "E W"]:
     if num_workers == 1:
         return read_only(np.zeros((0, 1), int))
     circle = num_workers - 1 if num_workers % 2 == 0 else num_workers
-    rows, workers = np.arange(circle)[:, None], np.arange(circle)
+    rows = np.arange(circle)[:, None]
+    workers = np.arange(circle)
     partner = (2 * rows - workers) % circle  # the mirror image of a worker in row r
     if circle < num_workers:
         middle = np.full((circle, 1), num_workers - 1)

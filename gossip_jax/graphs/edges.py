@@ -51,7 +51,8 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
     graph = _of_edges(f"from_edges({num_workers}, {len(found)} edges)", num_workers, found)
     if arcs is None:
         return graph
-    if len(between := [(int(k), int(i)) for k, i in arcs if k != i]) < 2 * len(found):
+    between = [(int(k), int(i)) for k, i in arcs if k != i]
+    if len(between) < 2 * len(found):
         graph = _of_arcs(num_workers, between)
     return graph if all(one in (None, 1) for one in arcs.values()) else _weighted(graph, arcs)
 
@@ -81,7 +82,7 @@ def _edges_and_arcs(num_workers: int, given: Any) -> tuple[Iterable[object], _Ar
 
 def _arcs_of_networkx(graph: Any) -> _Arcs:
     """Returns the arcs of a networkx graph. The weights of parallel edges are added."""
-    found = [*graph.to_directed().edges(data="weight")]
+    found = list(graph.to_directed().edges(data="weight"))
     is_weighted = any(weight not in (None, 1) for *_, weight in found)
     arcs: _Arcs = {}
     for k, i, weight in found:
@@ -118,12 +119,14 @@ def _weighted(graph: Graph, arcs: _Arcs) -> Graph:
         if not (isinstance(weight, numbers.Real) and float(weight) > 0):
             raise ValueError(f"from_edges: weights must be positive; {arc} has {weight!r}. {remedy}")
         weights[route, worker] = weight
-    if (totals := weights.sum(axis=0)).max() > 1 + 1e-6:
+    totals = weights.sum(axis=0)
+    if totals.max() > 1 + 1e-6:
         raise ValueError(
             f"from_edges: a worker's mixing weights must add up to at most 1; those of worker "
             f"{totals.argmax()} make {totals.max():g}. {remedy}"
         )
-    if loops := {i: weight for (k, i), weight in arcs.items() if k == i and weight is not None}:
+    loops = {i: weight for (k, i), weight in arcs.items() if k == i and weight is not None}
+    if loops:
         for worker, total in enumerate(np.ravel(totals)):
             own = loops.get(worker, 0)
             if not (isinstance(own, numbers.Real) and abs(total + float(own) - 1) <= _ROUNDING):
@@ -213,10 +216,13 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
 
     def flip_path(start: int, first: int, second: int) -> None:
         """Swaps two colours along the alternating path from a worker at which `first` is free."""
-        path, worker, colour = [], start, second
+        path = []
+        worker = start
+        colour = second
         while colour in at[worker]:
             path.append((worker, at[worker][colour], colour))
-            worker, colour = at[worker][colour], first + second - colour
+            worker = at[worker][colour]
+            colour = first + second - colour
         for one, other, colour in path:
             erase(one, other, colour)
         for one, other, colour in path:
@@ -238,7 +244,8 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
             if worker is None:
                 break
             fan.append(worker)
-        mine, last = free(one), free(fan[-1])
+        mine = free(one)
+        last = free(fan[-1])
         if mine != last:
             flip_path(one, mine, last)
         colour_of = {worker: colour for colour, worker in at[one].items()}

@@ -82,11 +82,13 @@ def matcha(graph: Graph, budget: float) -> Matcha:
 def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:
     """The probabilities with the largest second smallest eigenvalue that the ascent finds."""
     at = np.full(len(laplacians), total / len(laplacians))
-    best, highest = at, -np.inf
+    best = at
+    highest = -np.inf
     for step in range(1, _STEPS + 1):
         values, vectors = np.linalg.eigh(np.tensordot(at, laplacians, 1))
         if values[1] > highest:
-            best, highest = at, values[1]
+            best = at
+            highest = values[1]
         # Average over the vectors of coinciding eigenvalues: following one would lower the others.
         low = vectors[:, 1:][:, values[1:] <= values[1] + 1 / step]
         slope = np.einsum("eij,ij->e", laplacians, low @ low.T) / low.shape[1]
@@ -96,7 +98,8 @@ def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:
 
 def _projected(at: np.ndarray, total: float) -> np.ndarray:
     """Projects onto the probabilities that have this sum."""
-    low, high = at.min() - 1, at.max()
+    low = at.min() - 1
+    high = at.max()
     for _ in range(60):
         middle = (low + high) / 2
         low, high = (middle, high) if np.clip(at - middle, 0, 1).sum() > total else (low, middle)
@@ -114,8 +117,10 @@ def _weight(laplacians: np.ndarray, probabilities: np.ndarray) -> tuple[float, f
             np.linalg.norm(centring - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread), 2)
         )
 
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     for _ in range(60):  # ternary search on a convex function
-        first, second = low + (high - low) / 3, high - (high - low) / 3
+        first = low + (high - low) / 3
+        second = high - (high - low) / 3
         low, high = (low, second) if norm(first) <= norm(second) else (first, high)
     return (low + high) / 2, norm((low + high) / 2)

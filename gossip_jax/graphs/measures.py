@@ -135,7 +135,8 @@ def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False
     if spectral_gap(graph, in_turn) < 1e-12:
         return None
     matrices = mixing_matrices(graph, in_turn)
-    disagreement, rounds = np.eye(graph.num_workers) - 1 / graph.num_workers, 0
+    disagreement = np.eye(graph.num_workers) - 1 / graph.num_workers
+    rounds = 0
 
     def is_too_large(after: np.ndarray) -> bool:
         return bool(np.linalg.norm(after - after.mean(axis=0), 2) > share)
@@ -146,7 +147,8 @@ def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False
         powers.append(powers[-1] @ powers[-1])
     for power in reversed(range(len(powers))):
         if is_too_large(after := powers[power] @ disagreement):
-            disagreement, rounds = after, rounds + (len(matrices) << power)
+            disagreement = after
+            rounds = rounds + (len(matrices) << power)
     while is_too_large(disagreement):
         disagreement = matrices[rounds % len(matrices)] @ disagreement
         rounds += 1

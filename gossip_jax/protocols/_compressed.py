@@ -102,19 +102,21 @@ def assembled(compressor: Compressor, messages: Array, like: Array) -> Array:
 
 
 def _sharded(messages: Array) -> Array:
-    if not (axes := inner_axes()):
+    axes = inner_axes()
+    if not axes:
         return messages
     return lax.with_sharding_constraint(messages, jax.P(*[None] * (messages.ndim - 1), axes))
 
 
 def _all_gather(messages: Any, axis_name: Any) -> Any:
     """All workers' messages, [W, n]. Under FSDP each device gathers only its own part of them."""
-    gather, axes = functools.partial(exchange.all_gather, axis_name=axis_name), inner_axes()
+    gather = functools.partial(exchange.all_gather, axis_name=axis_name)
+    axes = inner_axes()
     if not axes or axis.varying_over(messages):
         return gather(messages)
     # Left to itself, XLA would assemble the message on each device first, and send it from all of them.
     by_part = jax.shard_map(
-        gather, in_specs=jax.P(axes), out_specs=jax.P(None, axes), axis_names={*axes}, check_vma=False
+        gather, in_specs=jax.P(axes), out_specs=jax.P(None, axes), axis_names=set(axes), check_vma=False
     )
     return by_part(messages)
 
@@ -145,7 +147,8 @@ def compressed_mean(
 
     def average(tree: PyTree, key: Array, scale: Array | float) -> tuple[PyTree, PyTree]:
         def reduced(compressor: Compressor, messages: Array, leaf: Array) -> tuple[Array, Array]:
-            messages, worker = assembled(compressor, messages, leaf), axis.worker_index(axis_name)
+            messages = assembled(compressor, messages, leaf)
+            worker = axis.worker_index(axis_name)
             total, senders, residual = _sum_decoded(
                 compressor, messages, worker, leaf, key, over_senders
             )
@@ -155,9 +158,9 @@ def compressed_mean(
         leaves, structure = jax.tree.flatten(tree)
         groups, compressors = grouped(compressor, leaves)
         # Without a barrier, a GPU would compute and join the leaves in each kernel that reads them.
-        arrays = [*map(lax.optimization_barrier, groups.join(leaves))]
+        arrays = list(map(lax.optimization_barrier, groups.join(leaves)))
         sent = [encoded(*pair, key) for pair in zip(compressors, arrays, strict=True)]
-        results = [*map(reduced, compressors, _all_gather(sent, axis_name), arrays)]
+        results = list(map(reduced, compressors, _all_gather(sent, axis_name), arrays))
         means, residuals = (groups.split([pair[i] for pair in results]) for i in range(2))
         return structure.unflatten(means), structure.unflatten(residuals)
 
@@ -181,9 +184,11 @@ def _sum_decoded(
       Their sum; the number of senders of each entry, if asked for and if the compressor has a mask; and
       what the worker's own message leaves out of `array`.
     """
-    mask, layout = compressor.mask if counts_senders else None, (array.shape, array.dtype, key)
+    mask = compressor.mask if counts_senders else None
+    layout = (array.shape, array.dtype, key)
+    sparse = _TopK.of(compressor)
     if (
-        (sparse := _TopK.of(compressor))
+        sparse
         and 0 < array.size < 2**31
         and sparse.fraction * len(messages) <= 1  # all entries are held at once
         and not inner_axes()  # scattering into a flattened array would gather its shards
@@ -193,7 +198,7 @@ def _sum_decoded(
 
     def add(sums: list[Array], message: Array) -> tuple[list[Array], None]:
         terms = [read(message, *layout).astype(array.dtype) for read in readers]
-        return [*map(jnp.add, sums, terms)], None
+        return list(map(jnp.add, sums, terms)), None
 
     readers = [compressor.decode] if mask is None else [compressor.decode, mask]
     sums, _ = lax.scan(add, [jnp.zeros_like(array) for _ in readers], messages)

@@ -54,7 +54,8 @@ def partition(owner: str, params: Any, count: int, pattern: Any) -> list[list[Pi
     Raises:
       ValueError: the labels in `pattern` do not fit the parameters or the number of fragments.
     """
-    leaves, pattern = jax.tree.leaves(params), "auto" if pattern is None else pattern
+    leaves = jax.tree.leaves(params)
+    pattern = "auto" if pattern is None else pattern
     if not isinstance(pattern, str):
         labels = _given_labels(owner, params, count, pattern)
     elif pattern == "strided":

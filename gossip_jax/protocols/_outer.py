@@ -85,7 +85,8 @@ def periodic(
             weights = weights / weights.mean()
 
         def exchanged(part: list[int], replica: Replica, state: Any) -> tuple[list[Array], Any]:
-            own, values = _select(state, part), [replica.read(Piece(i)) for i in part]
+            own = _select(state, part)
+            values = [replica.read(Piece(i)) for i in part]
             if has_outer:
                 values = displacement(own.params, values, [replica.like(i) for i in part])
             withheld = []
@@ -186,7 +187,8 @@ class Replica(NamedTuple):
 
     def write(self, piece: Piece, new: Array) -> Replica:
         """Returns the replica with a piece of the parameters set to `new`."""
-        values, old = [*self.values], self.values[piece.leaf]
+        values = list(self.values)
+        old = self.values[piece.leaf]
         if self.base is None:
             new = cast_like(new, old)
         else:
@@ -215,7 +217,8 @@ def _select(state: Any, part: list[int]) -> Any:
 
 def _merge(state: Any, part: list[int], selected: Any) -> Any:
     """Writes the leaves that `_select` took back into the state."""
-    pieces, fields = [Piece(i) for i in part], _leafwise_fields(state)
+    pieces = [Piece(i) for i in part]
+    fields = _leafwise_fields(state)
     merged = {
         name: write_pieces(pieces, tree, getattr(selected, name)) for name, tree in fields.items()
     }
@@ -252,7 +255,8 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
     except ValueError:
         return params
 
-    device, axes = workers.device(), axis.varying_over(workers.worker())
+    device = workers.device()
+    axes = axis.varying_over(workers.worker())
 
     def of_first(leaf: Array) -> Array:
         if axes - axis.varying_over(leaf):  # known to be equal

@@ -62,7 +62,8 @@ def mixing(
         if round.is_silent:
             return updates, state
         needed, all_weights = weights(round)
-        if (masses := extra_args.get("worker_weights")) is not None:
+        masses = extra_args.get("worker_weights")
+        if masses is not None:
             all_weights = _table(all_weights, needed)
             all_weights *= _by_mass(all_weights, masses, needed.graph.sources).astype(all_weights.dtype)
         if order == "atc":
@@ -87,7 +88,8 @@ def _by_mass(weights: Array, masses: Array, sources: np.ndarray) -> Array:
     fast as equal workers do, but a light worker with several peers can overshoot. A round in which that
     would amplify the disagreement takes `min(1, m_k / m_i)`, which is as stable as equal masses.
     """
-    own, theirs = masses[None], masses[sources]
+    own = masses[None]
+    theirs = masses[sources]
     factors = 2 * theirs / (own + theirs)
     if len(masses) <= 2:
         return factors

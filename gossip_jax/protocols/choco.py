@@ -126,12 +126,13 @@ def choco(
             pull, own, decode = total
             return pull + weights[route].astype(pull.dtype) * (decode(theirs, pull) - own), own, decode
 
-        alone, pairs = coder(compressor), zip(compressors, groups.join(changes), strict=True)
+        alone = coder(compressor)
+        pairs = zip(compressors, groups.join(changes), strict=True)
         sent = [(alone if one is compressor else coder(one))(change) for one, change in pairs]
         messages, own, decoders = ([one[i] for one in sent] for i in range(3))
         num_routes = round.graph.num_routes
         all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
-        totals = [*zip(groups.join(jax.tree.leaves(state.pull)), own, decoders, strict=True)]
+        totals = list(zip(groups.join(jax.tree.leaves(state.pull)), own, decoders, strict=True))
         pulls = [pull for pull, *_ in exchange.receive(messages, all_in_use, axis_name, add, totals)]
         public = map(jnp.add, public, groups.split(own))
         return ChocoState(structure.unflatten(public), structure.unflatten(groups.split(pulls)))

@@ -121,7 +121,8 @@ def corrected_gossip(
         return CorrectionState(jax.tree.map(of_leaf, state.correction, pull), weight, state.gain)
 
     def correct(updates: PyTree, state: CorrectionState, step: Array) -> PyTree:
-        rate, state = rate_at(step), faded(state, checks.at_step(gain, step))
+        rate = rate_at(step)
+        state = faded(state, checks.at_step(gain, step))
 
         def of_leaf(update: Array, correction: Array) -> Array:
             dtype = correction.dtype
@@ -146,7 +147,8 @@ def corrected_gossip(
         return cast_like(correct(moves, state, round.step), updates), state
 
     protocol = Protocol(init, update, "after", axis_name)
-    protocol.correcting, protocol.allows_weights = Correcting(gossip, learn, correct), True
+    protocol.correcting = Correcting(gossip, learn, correct)
+    protocol.allows_weights = True
     return protocol
 
 

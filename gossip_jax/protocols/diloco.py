@@ -144,7 +144,8 @@ def outer_mean(
 
     def init(params: Any) -> OuterState | CompressedOuterState:
         start = float32_copy(params)
-        state, error = OuterState(start, outer.init(start)), average.init_error(start)
+        state = OuterState(start, outer.init(start))
+        error = average.init_error(start)
         return state if error is None else CompressedOuterState(*state, error)
 
     def mean_gradient(change: Any, state: Any, round: Round) -> tuple[Any, Any]:
@@ -186,7 +187,9 @@ class OuterMean:
         key: Array | None = None,
     ):
         self._wire_dtype = checks.wire_dtype(owner, wire_dtype)
-        self._axis_name, self._compressor, self._key = axis_name, compressor, key
+        self._axis_name = axis_name
+        self._compressor = compressor
+        self._key = key
         if compressor is not None:
             check_compressor(owner, compressor)
             if wire_dtype is not None:

@@ -96,7 +96,8 @@ def pulling(
     alpha = checks.number_or_schedule(owner, "alpha", alpha, "(0, 1]")
 
     def weights(round: Round) -> tuple[Round, EdgeWeights]:
-        drawn, round = round, symmetrise(owner, round)
+        drawn = round
+        round = symmetrise(owner, round)
         graph = drawn.graph
         _check_matchings(owner, graph, wire_bits)
         # If two matchings are drawn independently, the rounds with both are compiled separately, and
@@ -143,13 +144,15 @@ def check_rate(
 
 def highest_rate(round: Round, is_late: bool = False) -> float:
     """Returns the α from which replicas diverge, if all rounds are like this one; else infinity."""
-    graph, counts = round.graph, {*round.num_routes} - {0}
+    graph = round.graph
+    counts = set(round.num_routes) - {0}
     if round.peer is not None or not counts or graph.inverse is None:
         return math.inf
-    turn_sizes, is_late = np.bincount(graph.turns), is_late and 0 not in round.num_routes
+    turn_sizes = np.bincount(graph.turns)
+    is_late = is_late and 0 not in round.num_routes
     if counts == {graph.num_routes}:
         return _max_rate(graph, is_late=is_late)
-    if counts == {*range(turn_sizes.min(), turn_sizes.max() + 1)}:
+    if counts == set(range(turn_sizes.min(), turn_sizes.max() + 1)):
         return min(_max_rate(graph, number, is_late) for number in range(graph.num_turns))
     return math.inf
 
@@ -174,7 +177,8 @@ def _max_rate(graph: Graph, turn: int | None = None, is_late: bool = False) -> f
 
 
 def _traffic(rounds: Round, params: Any, wire_dtype: Any, wire_bits: int | None = None) -> Traffic:
-    if (bits := checks.wire_bits("elastic_gossip", wire_bits, wire_dtype)) is not None:
+    bits = checks.wire_bits("elastic_gossip", wire_bits, wire_dtype)
+    if bits is not None:
         params = [_lattice.messages(leaf, bits) for leaf in jax.tree.leaves(traffic.as_sent(params))]
     return traffic.point_to_point(symmetrise("elastic_gossip", rounds), params, wire_dtype)
 

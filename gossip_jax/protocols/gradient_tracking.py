@@ -100,11 +100,13 @@ def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") ->
 
     def mixed(updates: Any, point: Any, directions: Any, round: Round) -> tuple[Any, Any]:
         """Returns the updates that also mix `point`, and the mixed directions."""
-        both, sent = (updates, directions), (point, directions)
+        both = (updates, directions)
+        sent = (point, directions)
         return exchange.mix(both, sent, round, edge_weights(round), axis_name)
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round, params = checked(params, round), at_least_float32(params)
+        round = checked(params, round)
+        params = at_least_float32(params)
         own_updates = optax.tree.cast_like(updates, params)
         directions = jax.tree.map(jnp.add, own_updates, state.correction)
         point = jax.tree.map(jnp.add, params, directions)

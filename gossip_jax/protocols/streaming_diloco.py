@@ -387,7 +387,8 @@ def _traffic(
     rounds: Round, params: Any, period: int, fragments: int, pattern: Any = None, **options: Any
 ) -> Traffic:
     mean = mean_from_options(_NAME, **options)
-    shapes, interval = _outer.float32_shapes(params), period // fragments
+    shapes = _outer.float32_shapes(params)
+    interval = period // fragments
     is_due = traffic.is_sync_step(rounds, interval)
     turns = np.asarray(rounds.step) // interval % fragments
     total = traffic.Traffic.zero(rounds.num_workers)

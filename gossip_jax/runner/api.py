@@ -153,14 +153,16 @@ def _train(
     require_devices()
     out = frontend.directory_of(config)
     with contextlib.ExitStack() as held:
-        if (record := frontend.finished(config, console)) is None:
+        record = frontend.finished(config, console)
+        if record is None:
             if config.asynchrony.ray is not None:
                 pool.connect(config, trust_network)
             run = frontend.prepare(config, out, console, held)
             interrupts = held.enter_context(Interrupts(console, resume.hint(out, config), is_call=True))
             record = frontend.train(run, console, interrupts, callback=callback, source=driver.epochs)
             frontend.show_result(config, record, out, console)
-        if (path := config.output.export) is not None and export.is_missing(config):
+        path = config.output.export
+        if path is not None and export.is_missing(config):
             model = TrainedModel(out, task=config.data.task_object)
             log.info(export.write(model, path))
     return FinishedRun(out, record)

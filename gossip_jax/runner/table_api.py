@@ -131,10 +131,12 @@ def _options(arguments: Mapping[str, Any]) -> TableOptions:
         for one in dataclasses.fields(TableOptions)
         if (value := arguments.get(one.name)) is not None
     }
-    if isinstance(seeds := given.get("seeds"), tuple):
+    seeds = given.get("seeds")
+    if isinstance(seeds, tuple):
         given["seeds"] = f"{','.join(map(repr, seeds))},"
-    if (rows := arguments["rows"]) is not None:
-        given["rows"] = (rows,) if isinstance(rows, str) else (*map(str, rows),)
+    rows = arguments["rows"]
+    if rows is not None:
+        given["rows"] = (rows,) if isinstance(rows, str) else tuple(map(str, rows))
     values.require_types(options := TableOptions(**given), "table")
     return options
 
@@ -164,8 +166,9 @@ def train_table(
 
 
 def _plan(source: Source, options: TableOptions) -> Plan:
-    table, matcher = table_file.with_stored_versions(source.table(), options.out), Matcher(options)
-    table = dataclasses.replace(table, seeds=(*sorted({*table.seeds, *options.named_seeds}),))
+    table = table_file.with_stored_versions(source.table(), options.out)
+    matcher = Matcher(options)
+    table = dataclasses.replace(table, seeds=tuple(sorted({*table.seeds, *options.named_seeds})))
     labels = {row.label for row in table.with_sources(table.select(options.rows))}
     table = matcher.matched(table, labels)
     rows = table.with_sources(table.select(options.rows))
@@ -220,20 +223,26 @@ def _source_of(table: TableSource, task: Task | str | None) -> Source:
         raise ValueError(f"table: task must be a Task or 'FILE.py:NAME'; got {type(task).__name__}")
     task_name = slug(task.name if isinstance(task, Task) else (task or "table").rpartition(":")[2])
     if isinstance(table, Mapping):
-        content, directory = dict(table), Path.cwd()
+        content = dict(table)
+        directory = Path.cwd()
         name = slug(str(content.get("title") or content.get("group") or task_name))
     else:
         file = Source.read(Path(os.path.expanduser(table)))
         if task is None:
             return file
-        content, name, directory = file.given, file.name, file.directory
+        content = file.given
+        name = file.name
+        directory = file.directory
         if isinstance(task, str) and task.rpartition(":")[0].endswith(".py"):
             task = os.path.abspath(os.path.expanduser(task))
-    if isinstance(shared := content.get("settings", {}), Config):
+    shared = content.get("settings", {})
+    if isinstance(shared, Config):
         shared = content["settings"] = shared.given()
     if task is not None and isinstance(shared, Mapping):
-        if replaced := {name for name in ("dataset", "task") if shared.get(name, task) != task}:
-            content, name = _for_other_task(content, task_name), f"{name}-{task_name}"
+        replaced = {name for name in ("dataset", "task") if shared.get(name, task) != task}
+        if replaced:
+            content = _for_other_task(content, task_name)
+            name = f"{name}-{task_name}"
         kept = {key: one for key, one in shared.items() if not (replaced and key in _OF_A_TASK)}
         content["settings"] = kept | {"task": task}
     with prefixed(f"table {name}", TypeError, ValueError):
@@ -249,7 +258,8 @@ def _for_other_task(content: dict[str, Any], task: str) -> dict[str, Any]:
         found["group"] = f"{found['group']}-{task.lower().replace('.', '-')}"
     if "title" in found:
         found["title"] = f"{found['title']} (with the task {task})"
-    if isinstance(rows := found.get("rows"), Mapping):
+    rows = found.get("rows")
+    if isinstance(rows, Mapping):
         found["rows"] = {
             label: {**row, "published": None} if isinstance(row, Mapping) else row
             for label, row in rows.items()
@@ -267,11 +277,13 @@ class _Converter:
     def table(self, content: Mapping[str, Any]) -> dict[str, Any]:
         """Raises ValueError for a value without such a form. `Source` checks the others."""
         found = {key: one for key, one in content.items() if one is not None}
-        if isinstance(shared := found.get("settings", {}), Mapping):
+        shared = found.get("settings", {})
+        if isinstance(shared, Mapping):
             shared = found["settings"] = self._settings(shared, "", {})
         if "expand" in found:
             found["expand"] = self._value("expand", found["expand"], "")
-        if isinstance(rows := found.get("rows"), Mapping):
+        rows = found.get("rows")
+        if isinstance(rows, Mapping):
             found["rows"] = {}
             for label, row in rows.items():
                 row = row.given() if isinstance(row, Config) else row
@@ -310,7 +322,8 @@ class _Converter:
             return self._object(name, value, label)
         kind = type(value).__name__
         if name in DEFAULTS:
-            if isinstance(value := values.as_declared(name, str, value), user_objects.Given):
+            value = values.as_declared(name, str, value)
+            if isinstance(value, user_objects.Given):
                 return self._object(name, value.value, label)
         elif isinstance(value, Mapping):  # the published scores
             return {key: values.plain(one) for key, one in value.items()}
@@ -335,11 +348,11 @@ class _Converter:
         """Converts several values of a setting. Schedules, which have one name, get their number."""
         setting, _, entry = str(name).partition(".")
         if entry:
-            return _argument(setting, entry, [*given] if isinstance(given, tuple) else given)
+            return _argument(setting, entry, list(given) if isinstance(given, tuple) else given)
         if not isinstance(given, list | tuple) or any(one is None for one in given):
             return self._value(name, given, label)
         labels = (f"{label}{n + 1}" if name in user_objects.RATES else label for n in range(len(given)))
-        return [*map(functools.partial(self._value, name), given, labels)]
+        return list(map(functools.partial(self._value, name), given, labels))
 
     def _object(self, setting: str, value: object, label: str) -> user_objects.Given:
         """Objects of one name get their row's label too, since runs with equal settings are one run."""
@@ -358,7 +371,7 @@ class _Converter:
 
 
 def _listed(value: object) -> object:
-    return [*map(_listed, value)] if isinstance(value, tuple) else value
+    return list(map(_listed, value)) if isinstance(value, tuple) else value
 
 
 def _argument(setting: str, name: str, value: object) -> object:

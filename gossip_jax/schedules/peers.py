@@ -202,7 +202,8 @@ class _UniformPairing(_Pairing):
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
         """By inclusion-exclusion over the events that a pair of the route is drawn and communicates."""
-        active, most = 1 - (1 - constant_p(self.p)) ** 2, self.num_workers // 2
+        active = 1 - (1 - constant_p(self.p)) ** 2
+        most = self.num_workers // 2
         # The matchings that contain j given pairs are the matchings of the remaining workers.
         containing = [_num_matchings(self.num_workers - 2 * j) for j in range(most + 1)]
 
@@ -213,7 +214,7 @@ class _UniformPairing(_Pairing):
                 math.comb(num_pairs, j) * containing[j] / containing[0] * (-active) ** j for j in terms
             )
 
-        return np.array([*map(probability, (edges.sum(axis=1) // 2).tolist())], float)
+        return np.array(list(map(probability, (edges.sum(axis=1) // 2).tolist())), float)
 
 
 class _FactorisedPairing(_Pairing):

@@ -152,7 +152,8 @@ class Round:
         """
         round = object.__new__(type(self))
         own = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        if unknown := fields.keys() - own.keys():
+        unknown = fields.keys() - own.keys()
+        if unknown:
             raise TypeError(f"Round: no field {', '.join(sorted(unknown))}; it has {', '.join(own)}")
         round._set(**own | fields)
         return round
@@ -243,7 +244,8 @@ def routes_in_use(round: Round) -> Bool[Array, "... E"]:
     graph = round.graph
     if graph.num_routes <= _MAX_SEARCHED_ROUTES:
         return contacts_on(round).any(axis=1)
-    workers, peers = np.arange(graph.num_workers, dtype=np.int32), peer_or_self(round)
+    workers = np.arange(graph.num_workers, dtype=np.int32)
+    peers = peer_or_self(round)
     table = jnp.asarray(first_routes(graph))
     routes = jnp.stack([table[workers, peers], table[peers, workers]])
     return jnp.zeros(graph.num_routes, bool).at[routes].set(True, mode="drop")
@@ -268,7 +270,8 @@ def contacts_on(round: Round, route: RouteIndex = EVERY_ROUTE) -> Bool[Array, ".
     """Whether each worker is in contact with its source on one route, [W], or on each, [E, W]."""
     if round.peer is None:
         return received(round)[route]
-    peer, sources = jnp.asarray(round.peer), jnp.asarray(round.graph.sources)[route]
+    peer = jnp.asarray(round.peer)
+    sources = jnp.asarray(round.graph.sources)[route]
     workers = jax.lax.broadcasted_iota(jnp.int32, sources.shape, sources.ndim - 1)
     is_contact = (jnp.broadcast_to(peer, sources.shape) == sources) | (peer[sources] == workers)
     return is_contact & jnp.asarray(round.graph.first_route_mask)[route]
@@ -286,7 +289,8 @@ def initiated(round: Round) -> Bool[Array, "... W W"]:
     Returns:
       bool [..., W, W], false on the diagonal.
     """
-    workers, shape = np.arange(round.num_workers, dtype=np.int32), (round.num_workers,) * 2
+    workers = np.arange(round.num_workers, dtype=np.int32)
+    shape = (round.num_workers,) * 2
     if round.peer is not None:
         picked = jnp.broadcast_to(round.peer[:, None], shape) == np.broadcast_to(workers, shape)
         return picked & ~np.eye(round.num_workers, dtype=bool)
@@ -365,7 +369,8 @@ def as_int32(name: str, value: Values) -> Int32[Array, "..."]:
 
 def _checked_step(name: str, values: Array, step: Values) -> Array:
     """The step of each round, broadcast to the leading shape of `values`."""
-    step, shape = as_int32("step", step), values.shape[:-1]
+    step = as_int32("step", step)
+    shape = values.shape[:-1]
     if step.ndim == 0:
         step = jnp.broadcast_to(step, shape)
     if step.shape != shape:

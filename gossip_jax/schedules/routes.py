@@ -52,7 +52,8 @@ class _RouteSchedule:
 
     def _round(self, routes: Array, step: Array, may_be_silent: bool = False) -> Round:
         """The round with these routes, with static bounds on how many it can use."""
-        least, most = min(self._route_counts, default=0), max(self._route_counts, default=0)
+        least = min(self._route_counts, default=0)
+        most = max(self._route_counts, default=0)
         if may_be_silent or self.period > 1:
             bounds = range(0, most + 1, least if 0 < least == most else 1)
         else:

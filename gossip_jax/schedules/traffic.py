@@ -86,7 +86,8 @@ def point_to_point(
       num_devices: the number of devices, each with W / num_devices workers. Default: W.
       direction: what a contact needs in a peer round.
     """
-    device, size = _devices(rounds.num_workers, num_devices), float(num_bytes(params, wire_dtype))
+    device = _devices(rounds.num_workers, num_devices)
+    size = float(num_bytes(params, wire_dtype))
     if rounds.peer is None:
         times, contacts, needed = _count_routes(rounds, device)
     else:
@@ -104,11 +105,13 @@ def _count_peers(
     rounds: Round, device: np.ndarray, direction: Direction
 ) -> tuple[np.ndarray, int, np.ndarray]:
     """Returns the uses of each route, the pairs in contact, and each worker's needed messages."""
-    graph, peers = rounds.graph, np.asarray(rounds.peer).reshape(-1, rounds.num_workers)
+    graph = rounds.graph
+    peers = np.asarray(rounds.peer).reshape(-1, rounds.num_workers)
     step, worker = np.nonzero((peers >= 0) & (peers != np.arange(rounds.num_workers)))
     peer = peers[step, worker]
     is_first = (peers[step, peer] != worker) | (worker < peer)  # two may have picked each other
-    in_use, route = np.zeros((len(peers), graph.num_routes + 1), bool), first_routes(graph)
+    in_use = np.zeros((len(peers), graph.num_routes + 1), bool)
+    route = first_routes(graph)
     is_remote = device[worker] != device[peer]  # a contact within a device puts no route in use
     for receiver, source in ((worker, peer), (peer, worker)):
         in_use[step[is_remote], route[receiver, source][is_remote]] = True
@@ -120,10 +123,12 @@ def _count_peers(
 
 def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, np.ndarray]:
     """Like `_count_peers`, for route rounds. Equal rounds are counted together."""
-    graph, count = rounds.graph, rounds.num_workers
+    graph = rounds.graph
+    count = rounds.num_workers
     in_use = np.asarray(rounds.routes).reshape(np.size(rounds.step), graph.num_routes)
     kinds = collections.Counter(row.tobytes() for row in np.hstack([in_use, _active(rounds)]))
-    contacts, needed = 0, np.zeros(count)
+    contacts = 0
+    needed = np.zeros(count)
     for kind, times in kinds.items():
         routes, active = np.split(np.frombuffer(kind, bool), [graph.num_routes])
         sources = graph.sources[routes]
@@ -195,7 +200,8 @@ def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
       message: one worker's message, or its shapes and dtypes.
       period: τ.
     """
-    times, others = is_sync_step(rounds, period).sum().item(), rounds.num_workers - 1
+    times = is_sync_step(rounds, period).sum().item()
+    others = rounds.num_workers - 1
     each = float(times * others * num_bytes(message))
     sent = Traffic(float(times) if others else 0.0, np.full(rounds.num_workers, each))
     return _needed_by_active(sent, rounds, period)
@@ -230,6 +236,7 @@ def _devices(num_workers: int, num_devices: int | None) -> np.ndarray:
 
 def _count_sent(graph: Graph, times: np.ndarray, device: np.ndarray) -> np.ndarray:
     """The replicas that each worker sends to other devices if route e is used `times[e]` times."""
-    sources, times = graph.sources[times > 0], times[times > 0]
+    sources = graph.sources[times > 0]
+    times = times[times > 0]
     messages = times[:, None] * (device[sources] != device)  # by route and receiver
     return np.bincount(sources.ravel(), messages.ravel(), graph.num_workers)

@@ -238,7 +238,8 @@ class Spec:
         """
         known = {option.name: option.default_for(rounds.num_workers) for option in self.options}
         arguments, counted = self._parameters
-        if unknown := options.keys() - known.keys() - arguments.keys():
+        unknown = options.keys() - known.keys() - arguments.keys()
+        if unknown:
             has = f"it has {', '.join(known)}" if known else "it has none"
             raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {has}")
         needed = [name for name in known if name in counted]

@@ -22,7 +22,8 @@ def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
 
     def wrapped(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
         nodes = jax.tree.leaves(state, is_leaf=_is_accumulator)
-        if found := next(filter(_is_accumulator, nodes), None):
+        found = next(filter(_is_accumulator, nodes), None)
+        if found:
             extra_args["optimizer_step"] = found.gradient_step
         return step(updates, state, params, **extra_args)
 

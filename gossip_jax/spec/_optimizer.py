@@ -108,7 +108,8 @@ def apply_by_round(
     **extra_args: Any,
 ) -> tuple[Any, Any]:
     """Runs a step that is compiled twice: for a silent round, and for any other."""
-    update, round = functools.partial(optimizer.update, **extra_args), extra_args.get("round")
+    update = functools.partial(optimizer.update, **extra_args)
+    round = extra_args.get("round")
     if not _may_split(round, params, axis_name):
         return step(update, grads, state, params)
     assert round is not None

@@ -45,13 +45,15 @@ def watched[**P, T](update: Callable[P, T]) -> Callable[P, T]:
 
 def note_exchange(params: optax.Params | None) -> None:
     """Notes that the updates of these parameters now hold an exchange."""
-    if step := _step.get():
+    step = _step.get()
+    if step:
         step.exchanged += jax.tree.leaves(params)
 
 
 def check_before_exchange(params: optax.Params | None) -> None:
     """For the local optimizer. Raises ValueError if it would take an exchange for a gradient."""
-    if (step := _step.get()) and {*map(id, step.exchanged)} & {*map(id, jax.tree.leaves(params))}:
+    step = _step.get()
+    if step and set(map(id, step.exchanged)) & set(map(id, jax.tree.leaves(params))):
         raise ValueError(
             "decentralise: the protocol comes before the local optimizer, which would take the "
             "exchange for a gradient and push the replicas apart. Put it last: "
@@ -66,7 +68,8 @@ def check_not_scaled() -> None:
     """
     for frame, _ in traceback.walk_stack(None):
         if frame.f_code is _CHAIN:
-            links, running = frame.f_locals.get("update_fns", ()), frame.f_locals.get("fn")
+            links = frame.f_locals.get("update_fns", ())
+            running = frame.f_locals.get("fn")
             if running in links and _scales(links[links.index(running) + 1 :], set()):
                 raise ValueError(
                     "decentralise: optax.chain applies a learning rate after the protocol, which would "
@@ -92,13 +95,15 @@ def _scales(part: object, seen: set[int]) -> bool:
 
 def note_local_step() -> None:
     """Notes that the local optimizer has run."""
-    if step := _step.get():
+    step = _step.get()
+    if step:
         step.has_local_step = True
 
 
 def warn_if_after_local_step() -> None:
     """For `all_reduce`."""
-    if (step := _step.get()) and step.has_local_step:
+    step = _step.get()
+    if step and step.has_local_step:
         warnings.warn(
             "all_reduce after the local optimizer averages its steps, not the gradients, which with "
             "Adam or clipping is another algorithm. Put it first: "

@@ -96,8 +96,12 @@ class Protocol(optax.GradientTransformationExtraArgs):
         update = _checking_result(_accumulation.tolerating_optimizer_step(update))
         update = _sharing_round(update, axis_name)
         protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
-        protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
-        protocol.goes_by_step, protocol.make_apply, protocol.turns = goes_by_step, make_apply, turns
+        protocol.place = place
+        protocol.axis_name = axis_name
+        protocol.late = late
+        protocol.goes_by_step = goes_by_step
+        protocol.make_apply = make_apply
+        protocol.turns = turns
         return protocol
 
     def join(self, local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
@@ -119,7 +123,8 @@ def built_in[**P](factory: Callable[P, Protocol]) -> Callable[P, Protocol]:
 
     @functools.wraps(factory)
     def make(*arguments: P.args, **options: P.kwargs) -> Protocol:
-        protocol, bound = factory(*arguments, **options), signature(factory).bind(*arguments, **options)
+        protocol = factory(*arguments, **options)
+        bound = signature(factory).bind(*arguments, **options)
         bound.apply_defaults()
         protocol.origin = factory.__name__, bound.arguments
         return protocol

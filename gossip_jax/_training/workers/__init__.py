@@ -154,7 +154,8 @@ def _has_several_processes(devices: Iterable[Any]) -> bool:
 
 def _default_devices(num_workers: int) -> list[Any]:
     """All devices or, with several processes, as many of each as divide its share of the workers."""
-    devices, processes = jax.devices(), jax.process_count()
+    devices = jax.devices()
+    processes = jax.process_count()
     if processes == 1:
         return devices
     if num_workers % processes:
@@ -163,7 +164,8 @@ def _default_devices(num_workers: int) -> list[Any]:
             f"{processes} workers; got {num_workers}"
         )
     by_process = [[d for d in devices if d.process_index == process] for process in range(processes)]
-    share, fewest = num_workers // processes, min(map(len, by_process))
+    share = num_workers // processes
+    fewest = min(map(len, by_process))
     each = max(number for number in range(1, min(share, fewest) + 1) if share % number == 0)
     return [device for local in by_process for device in local[:each]]
 
@@ -232,7 +234,8 @@ class Placement:
             arguments do not match `in_axes`, a stacked one has a leading axis other than W, a result is
             not an array, or the function mutates an nnx module and does not return the change.
         """
-        in_axes, function = _mapping.checked_axes(in_axes), _mapping.with_result_checks(function)
+        in_axes = _mapping.checked_axes(in_axes)
+        function = _mapping.with_result_checks(function)
 
         def jitted(mapped: Callable[..., Any]) -> Any:
             @functools.wraps(mapped)
@@ -248,7 +251,8 @@ class Placement:
         if self.mesh is None:
             size = self.num_workers
             return jitted(jax.vmap(function, in_axes, axis_name=self.axis_name, axis_size=size))
-        if (given := self.explicit_mesh) is None:
+        given = self.explicit_mesh
+        if given is None:
             return jitted(self._sharded(function, in_axes, self.mesh, self.mesh))
         renamed = Mesh(given.devices, self.mesh.axis_names, axis_types=given.axis_types)
         auto, explicit = (
@@ -275,7 +279,8 @@ class Placement:
                 f"pmap: jax.pmap needs the backend pmap and a single process; got the backend "
                 f"{self.backend} and {jax.process_count()} process(es). Use map"
             )
-        in_axes, function = _mapping.checked_axes(in_axes), _mapping.with_result_checks(function)
+        in_axes = _mapping.checked_axes(in_axes)
+        function = _mapping.with_result_checks(function)
 
         @functools.cache
         def pmapped(structure: Any) -> Any:
@@ -393,7 +398,7 @@ class Placement:
         """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
         assert self.mesh is not None
         spec = getattr(getattr(leaf, "sharding", None), "spec", ())
-        return _shard_map.restricted(spec, {*self.mesh.axis_names} - {self.mesh_axis})
+        return _shard_map.restricted(spec, set(self.mesh.axis_names) - {self.mesh_axis})
 
     def _put(self, tree: Any, spec: PartitionSpec) -> Any:
         if self.mesh is None:
@@ -424,7 +429,7 @@ def _to_fetch(leaf: Any) -> Any:
         return leaf
     places = leaf.sharding.addressable_devices_indices_map(leaf.shape)
     # `addressable_shards` would put the array into a reference cycle.
-    parts = [*map(leaf.addressable_data, range(len(places)))]
+    parts = list(map(leaf.addressable_data, range(len(places))))
     is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
     if is_key or len(parts) == 1 or next(iter(places)).platform != "cpu":
         return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, parts)

@@ -28,7 +28,8 @@ class Wrapped:
     """
 
     def __init__(self, run: Callable[[str, tuple[Any, ...], dict[str, Any]], Any], jitted: Any = None):
-        self._run, self._jitted = run, jitted
+        self._run = run
+        self._jitted = jitted
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return self._run("__call__", arguments, keywords)

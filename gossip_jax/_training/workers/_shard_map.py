@@ -53,7 +53,8 @@ def shard_map_workers(
             ]
             return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], function(*own))
 
-    stacked, shared = PartitionSpec(mesh_axis), PartitionSpec()
+    stacked = PartitionSpec(mesh_axis)
+    shared = PartitionSpec()
     mapped = jax.shard_map(
         per_device,
         mesh=mesh,
@@ -109,7 +110,7 @@ def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
 
 def restricted(spec: Any, allowed: set[Any]) -> list[Any]:
     """The entries of a PartitionSpec, with None for those that name any axis outside `allowed`."""
-    names = [{axes} if isinstance(axes, str) else {*(axes or ())} for axes in spec]
+    names = [{axes} if isinstance(axes, str) else set(axes or ()) for axes in spec]
     return [axes if used and used <= allowed else None for axes, used in zip(spec, names, strict=True)]
 
 
@@ -134,7 +135,7 @@ def on_mesh(tree: Any, mesh: Mesh, axis_name: str, is_stacked: bool) -> Any:
 
 def _relabelled(leaf: jax.Array, mesh: Mesh, axis_name: str, is_stacked: bool) -> jax.Array:
     first = [axis_name] if is_stacked else []
-    spec = restricted(getattr(leaf.sharding, "spec", ()), {*mesh.axis_names} - {axis_name})
+    spec = restricted(getattr(leaf.sharding, "spec", ()), set(mesh.axis_names) - {axis_name})
     return jax.device_put(leaf, NamedSharding(mesh, PartitionSpec(*first, *spec[len(first) :])))
 
 

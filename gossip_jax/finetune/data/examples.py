@@ -28,7 +28,8 @@ _BATCH = 32  # examples encoded in parallel
 _MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits
 _MAX_TOKEN_CHARACTERS = 64  # on average; a longer text is too long without being tokenised whole
 
-THOUGHTS, TOOLS = "reasoning", "tools"
+THOUGHTS = "reasoning"
+TOOLS = "tools"
 """Parts of a chat that a template may lose. The others are named after their role or their key."""
 
 _NO_TEXT = ("role", "content", "id", "type", "tool_call_id")  # `content` is compared by itself
@@ -94,7 +95,8 @@ class Encoder:
                 if isinstance(record, Completion):
                     tokens = self.tokenizer.started(tokens) + self.tokenizer.ending(text, tokens)
                 if len(tokens) > tally.longest:
-                    tally.longest, tally.longest_place = len(tokens), record.place
+                    tally.longest = len(tokens)
+                    tally.longest_place = record.place
                 if len(tokens) > self.context + 1 or len(text) == limit:
                     tally.too_long += 1
                     continue
@@ -151,7 +153,8 @@ class Encoder:
         ]
         if not indices:
             return
-        header, end = self._header(chat._replace(messages=chat.messages[: indices[0]])), 0
+        header = self._header(chat._replace(messages=chat.messages[: indices[0]]))
+        end = 0
         marker = _MARKER
         while marker in text:
             marker += "9"
@@ -162,7 +165,8 @@ class Encoder:
             try:
                 before, after = self._around(chat, index, marker)
             except ValueError:  # a strict template takes no answer in place of a tool call
-                before, after = self._around(_answered_at_once(chat, index), index, marker)[0], None
+                before = self._around(_answered_at_once(chat, index), index, marker)[0]
+                after = None
             start = common_length(before, text)
             if has_others and index and not self.is_literal:  # whose prompts must not be found below
                 end = max(end, self._start_of_turn(chat, index - 1, marker, text[:start]))
@@ -186,12 +190,13 @@ class Encoder:
         """The generation prompt: what the template adds to have the assistant answer."""
         if not asked.messages:
             return ""
-        plain, prompted = self._render(asked), self._render(asked, to_answer=True)
+        plain = self._render(asked)
+        prompted = self._render(asked, to_answer=True)
         return prompted[common_length(plain, prompted) :]
 
     def _around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
         """The text before and after the answer at an index."""
-        messages = [*chat.messages]
+        messages = list(chat.messages)
         messages[index] = {"role": "assistant", "content": marker}
         before, found, after = self._render(chat._replace(messages=messages)).partition(marker)
         if not found:
@@ -202,7 +207,7 @@ class Encoder:
 
     def _start_of_turn(self, chat: Chat, index: int, marker: str, text: str) -> int:
         """Where the content of a turn starts in the first part of a chat's text; 0 if it is unknown."""
-        messages = [*chat.messages]
+        messages = list(chat.messages)
         messages[index] = messages[index] | {"content": marker}
         with contextlib.suppress(ValueError):
             before, found, _ = self._render(chat._replace(messages=messages)).partition(marker)
@@ -241,8 +246,10 @@ class Rendered(NamedTuple):
 
 def checked(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
     """Renders a chat as it is. Raises like `render`."""
-    text, lost = render(chat), list[str]()
-    plain, needed = "".join(text.split()), collections.Counter[str]()
+    text = render(chat)
+    lost = list[str]()
+    plain = "".join(text.split())
+    needed = collections.Counter[str]()
     for kind, piece in _texts(chat):
         needed[piece] += 1
         if not any(plain.count("".join(form.split())) >= needed[piece] for form in _forms(piece)):
@@ -257,9 +264,10 @@ def repaired(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
     """Renders that spelling of a chat of which the template loses least. Raises like `render`."""
 
     def rewritten(chat: Chat, rewrite: Callable[[Message], Message]) -> Chat:
-        return chat._replace(messages=[*map(rewrite, chat.messages)])
+        return chat._replace(messages=list(map(rewrite, chat.messages)))
 
-    chat, best = rewritten(chat, functools.partial(_with_arguments, turns.parsed)), None
+    chat = rewritten(chat, functools.partial(_with_arguments, turns.parsed))
+    best = None
     for rewrite in _REWRITES:
         other = rewritten(best.chat if best else chat, rewrite)
         if rewrite is dict or other != (best.chat if best else chat):
@@ -316,7 +324,8 @@ def _with_arguments(convert: Callable[[object], object], turn: Message) -> Messa
         return turn
     calls = [{**call} for call in _listed(turn["tool_calls"])]
     for call in calls:
-        if isinstance(function := call.get("function"), dict) and "arguments" in function:
+        function = call.get("function")
+        if isinstance(function, dict) and "arguments" in function:
             call["function"] = function | {"arguments": convert(function["arguments"])}
     return turn | {"tool_calls": calls}
 
@@ -341,7 +350,8 @@ def _with_reasoning_as(key: str, turn: Message) -> Message:
     """Moves an answer's reasoning, from another key or from its content, to a key."""
     if turn["role"] != "assistant" or key in turn:
         return turn
-    if old := next((one for one in REASONING if turn.get(one)), None):
+    old = next((one for one in REASONING if turn.get(one)), None)
+    if old:
         return {key if name == old else name: value for name, value in turn.items()}
     thought, _, said = str(turn["content"]).rpartition("</think>")
     moved = {key: thought.strip().removeprefix("<think>").strip(), "content": said.lstrip()}

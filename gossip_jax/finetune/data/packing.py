@@ -30,12 +30,15 @@ class Packed(NamedTuple):
 
 def pack(examples: Iterable[Example], length: int) -> Iterator[np.ndarray]:
     """Yields sequences `DTYPE` [length], filled by best-fit decreasing within windows of examples."""
-    window, size = list[Example](), 0
+    window = list[Example]()
+    size = 0
     for example in examples:
         window.append(example)
-        if (size := size + len(example.tokens)) >= _WINDOW * length:
+        size = size + len(example.tokens)
+        if size >= _WINDOW * length:
             yield from _best_fit(window, length)
-            window, size = [], 0
+            window = []
+            size = 0
     yield from _best_fit(window, length)
 
 
@@ -58,14 +61,16 @@ def _best_fit(examples: list[Example], length: int) -> Iterator[np.ndarray]:
     spaces: list[tuple[int, int]] = []  # (free tokens, index of the sequence), ascending
     for example in sorted(examples, key=lambda example: -len(example.tokens)):
         size = len(example.tokens)
-        if (place := bisect.bisect_left(spaces, (size, 0))) == len(spaces):
+        place = bisect.bisect_left(spaces, (size, 0))
+        if place == len(spaces):
             spaces.append((length, len(sequences)))
             sequences.append([])
         free, index = spaces.pop(place)
         sequences[index].append(example)
         bisect.insort(spaces, (free - size, index))
     for sequence in sequences:
-        stored, start = np.full(length, _PADS, DTYPE), 0
+        stored = np.full(length, _PADS, DTYPE)
+        start = 0
         for tokens, counts in sequence:
             stored[start : start + len(tokens)] = tokens + counts * _COUNTS
             stored[start] |= _STARTS
@@ -91,9 +96,10 @@ def pack_with_held_out(
 
     def for_training(rest: Iterator[Example]) -> Iterator[Example]:
         tokens = 0
-        groups = iter(lambda: [*itertools.islice(rest, _ONE_IN)], [])
-        first = [*itertools.islice(groups, least)]
-        if is_short := least < len(few := [*itertools.chain(*first)]) < least * _ONE_IN:
+        groups = iter(lambda: list(itertools.islice(rest, _ONE_IN)), [])
+        first = list(itertools.islice(groups, least))
+        is_short = least < len(few := list(itertools.chain(*first))) < least * _ONE_IN
+        if is_short:
             first = [few[start::least] for start in range(least)]
         for number, group in enumerate(itertools.chain(first, groups)):
             if len(group) == _ONE_IN or is_short:
@@ -106,6 +112,6 @@ def pack_with_held_out(
             yield from group
 
     yield from pack(for_training(iter(examples)), length)
-    sets = [[*pack((one[2] for one in sorted(held)[half::2]), length)] for half in (0, 1)]
+    sets = [list(pack((one[2] for one in sorted(held)[half::2]), length)) for half in (0, 1)]
     sizes += [min(len(sequences), most) for sequences in sets]
     yield from itertools.chain(*(one[most:] for one in sets), *(one[:most] for one in sets))

@@ -27,7 +27,8 @@ ALL = 2**40
 """The `eval_sequences` that scores all held-out data."""
 
 _LENGTH_STEP = 64  # tokens; an automatic context is a multiple
-_PLAIN_CONTEXTS, _PLAIN_SEQUENCES = (1024, 512, 256, 128, 64, 32), 200
+_PLAIN_CONTEXTS = (1024, 512, 256, 128, 64, 32)
+_PLAIN_SEQUENCES = 200
 
 _FEISTEL_ROUNDS = 6
 
@@ -61,7 +62,8 @@ def read(
       ValueError: the data is invalid, or the held-out data is the training data or of another kind.
       OSError: it cannot be read.
     """
-    name, most = str(source.path), None if source.is_literal else hold_out
+    name = str(source.path)
+    most = None if source.is_literal else hold_out
     path = hub.locate(source.path, None if source.is_literal else source.train_split)
     source = dataclasses.replace(source, path=path)
     if eval_file is None:
@@ -110,14 +112,15 @@ def suitable_context(
     places += [hub.locate(eval_file)] if eval_file else []
     name = hashlib.sha256(repr([place.resolve() for place in places]).encode()).hexdigest()[:16]
     with errors_named():
-        key = [repr(source), [*map(version, places)], encoder.tokenizer.checksum, encoder.identity]
+        key = [repr(source), list(map(version, places)), encoder.tokenizer.checksum, encoder.identity]
     return int(cache.arrays(f"context-{name}", key, measure)["context"][0])
 
 
 def require_fit(texts: Texts, context: int, whose: str) -> None:
     """Raises ValueError if a record is longer than a context that the user has not chosen."""
     for text in (texts.train, *texts.held_out):
-        if (tally := text.tokens.tally).too_long:
+        tally = text.tokens.tally
+        if tally.too_long:
             raise ValueError(
                 f"{tally.too_long:,} record(s) of {text.name} exceed {whose}, {context:,} tokens; the "
                 f"longest, {tally.longest_place}, has at least {tally.longest:,}. Shorten them, or "
@@ -140,12 +143,14 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
     Raises:
       ValueError: a text is too short, or the held-out data is a copy of the training data.
     """
-    text, tokens, may_share = texts.train, texts.train.tokens, reader <= Reader.PARTIAL
+    text = texts.train
+    tokens = texts.train.tokens
+    may_share = reader <= Reader.PARTIAL
     digests = " ".join(one.tokens.sha256 for one in (text, *texts.held_out))
     about = {"file": Path(text.name).name, "tokens": tokens.total, "sha256": digests}
     held_out = texts.held_out
     if not may_share:
-        held_out = [*{one.tokens.sha256: one for one in held_out}.values()]
+        held_out = list({one.tokens.sha256: one for one in held_out}.values())
         for copy in (one for one in held_out if one.tokens.sha256 == tokens.sha256):
             raise ValueError(
                 f"{copy.name} is a copy of the training data; leave it out to have a part of the data "
@@ -154,15 +159,18 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
 
     def shuffled(numbers: np.ndarray) -> object:
         if tokens.is_packed:
-            flat, total = numbers.ravel(), tokens.num_sequences(context)
+            flat = numbers.ravel()
+            total = tokens.num_sequences(context)
             numbers = shuffle(flat, total, 0, np.zeros_like(flat)).reshape(numbers.shape)
         return tokens.sequences(numbers, context)
 
     if held_out:
-        sequences, num_train = shuffled, _count(text, context, 1, "one batch")
+        sequences = shuffled
+        num_train = _count(text, context, 1, "one batch")
         validation, test = _evaluation_sets(held_out, context, eval_sequences, may_share)
     elif reader <= Reader.UNREPAIRED:
-        sequences, total = shuffled, _count(text, context, 3, "one batch and two held-out sequences")
+        sequences = shuffled
+        total = _count(text, context, 3, "one batch and two held-out sequences")
         num_train = total - 2 * min(eval_sequences, max(total // 20, 1))
         validation, test = (shuffled(np.arange(num_train + n, total, 2)) for n in (0, 1))
     else:
@@ -176,7 +184,8 @@ def _divided(
 ) -> tuple[Callable[[np.ndarray], Any], int, list[Any]]:
     """Returns the reader and the number of a text's training sequences, and the two held-out sets."""
     least = 1 if may_share else 2
-    tokens, total = text.tokens, _count(text, context, 1 + least, "one batch and held-out sequences")
+    tokens = text.tokens
+    total = _count(text, context, 1 + least, "one batch and held-out sequences")
     if tokens.is_packed:
         held_out = np.arange(total - sum(tokens.held_out), total)
         halves = np.split(held_out, tokens.held_out[:1])
@@ -195,14 +204,16 @@ def _divided(
 
 def _evaluation_sets(texts: Sequence[Text], context: int, most: int, may_share: bool) -> list[Any]:
     """Returns the validation and the test set, from all over a held-out text for each or for both."""
-    found, num_sets = [], 2 // len(texts)
+    found = []
+    num_sets = 2 // len(texts)
     for text in texts:
         total = _count(text, context, _least(text), "two held-out sequences")
         size = max(total, num_sets) if most == ALL else num_sets * min(most, max(total // num_sets, 1))
         numbers = np.arange(size) * total // size
         found += [text.tokens.sequences(numbers[n::num_sets], context) for n in range(num_sets)]
         if total < num_sets and not may_share:  # both have the one sequence, and divide its examples
-            if (both := found[0]).segments.max() < 2:
+            both = found[0]
+            if both.segments.max() < 2:
                 raise ValueError(f"{text.name} has a single record; validation and test need two")
             return [both._replace(counts=both.counts & (both.segments % 2 == n)) for n in (0, 1)]
     return found
@@ -240,7 +251,8 @@ def _least(held_out: Text) -> int:
 
 def _count(text: Text, context: int, least: int, needed: str) -> int:
     """The number of sequences; raises ValueError if there are fewer than `least`."""
-    tally, count = text.tokens.tally, text.tokens.num_sequences(context)
+    tally = text.tokens.tally
+    count = text.tokens.num_sequences(context)
     if count < least and tally.too_long > tally.kept:
         raise ValueError(
             f"{tally.longest_place} has at least {tally.longest:,} tokens, and {tally.too_long:,} "
@@ -332,7 +344,8 @@ def shuffle(indices: np.ndarray, size: int, seed: int, passes: np.ndarray) -> np
     values = indices.astype(np.uint64)
     pending = np.arange(len(values))
     while pending.size:
-        left, right = values[pending] >> half, values[pending] & mask
+        left = values[pending] >> half
+        right = values[pending] & mask
         for number in range(_FEISTEL_ROUNDS):
             left, right = right, left ^ (_mix(_mix(keys[pending] + number) + right) & mask)
         values[pending] = left << half | right

@@ -30,7 +30,7 @@ class Text(NamedTuple):
 
 def encode(texts: Sequence[Text]) -> str:
     """Returns the text of each worker as a setting, which is empty if all have the same."""
-    return ",".join(f"{name}:{size}" for name, size in texts) if len({*texts}) > 1 else ""
+    return ",".join(f"{name}:{size}" for name, size in texts) if len(set(texts)) > 1 else ""
 
 
 def decode(setting: str) -> list[Text]:
@@ -46,14 +46,15 @@ def start(texts: Sequence[Text], worker: int, size: int) -> int:
     The readers of a text are evenly spaced. Those of different texts are interleaved, since a process
     that was absent may turn out to have the same text.
     """
-    own, distinct = texts[worker], [*dict.fromkeys(texts)]
+    own = texts[worker]
+    distinct = list(dict.fromkeys(texts))
     place = texts[:worker].count(own) * len(distinct) + distinct.index(own)
     return place * size // (texts.count(own) * len(distinct))
 
 
 def steps_for(passes: float, texts: Sequence[Text], batch_size: int) -> int:
     """Returns the fewest steps that make these passes over every text. The batch is of all workers."""
-    longest = max(text.sequences / texts.count(text) for text in {*texts})
+    longest = max(text.sequences / texts.count(text) for text in set(texts))
     return math.ceil(round(passes * longest * len(texts) / batch_size, 9)) or 1
 
 
@@ -62,7 +63,7 @@ def default_steps(texts: Sequence[Text], batch_size: int, most: int) -> int:
 
     More than ten are a multiple of ten. The run then ends on an evaluation, and can be extended.
     """
-    shortest = min(text.sequences / texts.count(text) for text in {*texts} if text.sequences)
+    shortest = min(text.sequences / texts.count(text) for text in set(texts) if text.sequences)
     most = min(most, max(int(_MOST_PASSES * shortest * len(texts) / batch_size), 1))
     steps = min(steps_for(_PASSES, texts, batch_size), most)
     return min(round(steps, -1), most // 10 * 10) if steps > 10 else steps
@@ -150,13 +151,15 @@ def recorded_texts(own: Text, run: Path, num_workers: int) -> list[Text]:
 
 def show(config: Config, own: Text, texts: Sequence[Text], epochs: float | None) -> None:
     """Prints the steps of a run, and the passes that they make over this machine's text."""
-    steps, batch_size, shares = config["steps"], config["batch_size"], config["shares"]
+    steps = config["steps"]
+    batch_size = config["batch_size"]
+    shares = config["shares"]
     if own not in texts:  # its process was absent at the start
         absent = min(texts, key=lambda text: text.sequences)
         texts = [own if text == absent else text for text in texts]
     passes = passes_over(own, texts, steps, batch_size, shares)
     bound = "at most " * (config["balance"] and not shares)
-    part = f", which is that of {texts.count(own)} of {len(texts)} workers" * (len({*texts}) > 1)
+    part = f", which is that of {texts.count(own)} of {len(texts)} workers" * (len(set(texts)) > 1)
     announce(
         f"steps: {steps:,} of {batch_size} sequences, {bound}{passes:,.2f} passes over this data{part}"
     )

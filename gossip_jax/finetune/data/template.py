@@ -73,7 +73,9 @@ class ChatTemplate:
             raise ValueError(
                 f"the model has no chat template; give one with {flag('chat_template')} FILE"
             )
-        source, pieces, length = self.sources[name], list[str](), 0
+        source = self.sources[name]
+        pieces = list[str]()
+        length = 0
         given = {"tools": None, "documents": None, **self._tokens, **variables}
         self._sandbox.steps = 0
         try:

@@ -62,7 +62,8 @@ class Tokens:
         self.counted: int = about["counted"]
         self.packed_by: str | None = about["packed_by"]
         self.held_out: list[int] = about["held_out"]
-        self.reading, self.tally = msgspec.convert(about["reading"], Reading), Tally(**about["tally"])
+        self.reading = msgspec.convert(about["reading"], Reading)
+        self.tally = Tally(**about["tally"])
         dtype = np.dtype(about["dtype"])
         self._tokens = np.frombuffer(self._map, dtype, end // dtype.itemsize)
 
@@ -79,7 +80,8 @@ class Tokens:
 
     def sequences(self, numbers: np.ndarray, context: int) -> np.ndarray | packing.Packed:
         """From sequence numbers, int [...], to int32 [..., context + 1], or to packed sequences."""
-        read, stride = np.empty((numbers.size, context + 1), np.uint32), context + self.is_packed
+        read = np.empty((numbers.size, context + 1), np.uint32)
+        stride = context + self.is_packed
         for row, number in zip(read, numbers.ravel().tolist(), strict=True):
             row[:] = self._tokens[number * stride : number * stride + context + 1]
             # Mapped pages count as resident memory, which would grow to the size of the file.
@@ -102,7 +104,8 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
       ValueError: the data is invalid.
       OSError: it cannot be read, or the tokens cannot be written.
     """
-    path, directory = source.path, cache.directory("tokens")
+    path = source.path
+    directory = cache.directory("tokens")
     with reader.errors_named():
         # Named after the path, so that the tokens of an edited text replace the old ones.
         name = _key(
@@ -111,14 +114,16 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
         state = _key([version(path), source.without and version(source.without)])
     packed_by = None, _key([encoder.identity, hold_out])
     if directory is None or not (path.is_file() or path.is_dir()):
-        if (key := _key([name, state])) not in _uncached or _uncached[key].packed_by not in packed_by:
+        key = _key([name, state])
+        if key not in _uncached or _uncached[key].packed_by not in packed_by:
             with tempfile.TemporaryFile() as file:
                 _uncached[key] = _write(source, encoder, hold_out, file)
         return _uncached[key]
     cached = directory / f"{name}-{state}.tokens"
     with locked(directory / f"{name}.lock"):  # other processes wait while the first tokenises
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
-            if (tokens := Tokens(file)).packed_by in packed_by:
+            tokens = Tokens(file)
+            if tokens.packed_by in packed_by:
                 return tokens
         for stale in directory.glob(f"{name}-*"):
             stale.unlink(missing_ok=True)
@@ -133,10 +138,13 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
 
 
 def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: BinaryIO) -> Tokens:
-    reading, tally, held_out = Reading(), Tally(), list[int]()
+    reading = Reading()
+    tally = Tally()
+    held_out = list[int]()
     rest = reader.read(source, reading)
     records = itertools.chain([first := next(rest)], rest)
-    if is_plain := isinstance(first, Document):
+    is_plain = isinstance(first, Document)
+    if is_plain:
         documents = (record.pieces for record in records if isinstance(record, Document))
         pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_json_or_text)
     else:
@@ -144,7 +152,10 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         pieces = packing.pack(examples, encoder.context + 1)
         if hold_out:
             pieces = packing.pack_with_held_out(examples, encoder.context + 1, *hold_out, held_out)
-    digest, total, counted, report = hashlib.sha256(), 0, 0, Reporter()
+    digest = hashlib.sha256()
+    total = 0
+    counted = 0
+    report = Reporter()
     for piece in pieces:
         digest.update(piece.data)
         _append(file, piece.tobytes())

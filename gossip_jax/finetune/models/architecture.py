@@ -25,7 +25,8 @@ _CLASSES = {
     "smollm3": "SmolLM3ForCausalLM",
     "gemma3_text": "Gemma3ForCausalLM",
 }
-_FULL, _SLIDING = "full_attention", "sliding_attention"
+_FULL = "full_attention"
+_SLIDING = "sliding_attention"
 
 # What transformers assumes for an absent field, where that depends on the family.
 _QWEN = {"max_position_embeddings": 32_768, "sliding_window": 4096}
@@ -183,7 +184,8 @@ def parse(config: Mapping[str, Any]) -> Architecture:
     defaults = _DEFAULTS[family]
     config = {name: defaults[name] for name in defaults.keys() - nulls.intersection(_NULLABLE)} | config
     is_gemma = family == "gemma3_text"
-    hidden_size, heads = _count(config, "hidden_size"), _count(config, "num_attention_heads")
+    hidden_size = _count(config, "hidden_size")
+    heads = _count(config, "num_attention_heads")
     key_value_heads = _count(config, "num_key_value_heads", heads)
     if heads % key_value_heads:
         raise ValueError(
@@ -242,12 +244,14 @@ def _check_supported(config: Mapping[str, Any]) -> None:
 
 
 def _layer_types(config: Mapping[str, Any], max_positions: int) -> tuple[LayerType, ...]:
-    family, count = config["model_type"], _count(config, "num_hidden_layers")
+    family = config["model_type"]
+    count = _count(config, "num_hidden_layers")
     if count > MAX_LAYERS:
         raise ValueError(f"num_hidden_layers must be at most {MAX_LAYERS}; got {count}")
     numbers = range(1, count + 1)
     window = _count(config, "sliding_window") if "sliding_window" in config else None
-    has_rope, slides = [True] * count, [window is not None] * count
+    has_rope = [True] * count
+    slides = [window is not None] * count
     if family == "gemma3_text":
         slides = [number % _count(config, "sliding_window_pattern", 6) != 0 for number in numbers]
     elif family == "smollm3":

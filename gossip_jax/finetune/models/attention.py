@@ -156,7 +156,8 @@ def _forward(
         peak, total, weighted = (running[i] for running in carry)
         scores = _scores(query[i], key[j], reach[i], i - j, scale)
         new_peak = jnp.maximum(peak, scores.max(axis=-1, keepdims=True))
-        weights, decay = jnp.exp(scores - new_peak), jnp.exp(peak - new_peak)
+        weights = jnp.exp(scores - new_peak)
+        decay = jnp.exp(peak - new_peak)
         total = decay * total + weights.sum(axis=-1, keepdims=True)
         weighted = decay * weighted + _product("qk,kf->qf", weights.astype(value.dtype), value[j])
         return (_put(carry[0], i, new_peak), _put(carry[1], i, total), _put(carry[2], i, weighted))
@@ -176,14 +177,16 @@ def _backward(
     indices = jnp.array(pairs)
     mean = jnp.sum(d_output.astype(jnp.float32) * output.astype(jnp.float32), axis=-1, keepdims=True)
     # On CPU, a product that sums over the rows of both matrices takes three times as long.
-    query_t, d_output_t = query.mT, d_output.mT
+    query_t = query.mT
+    d_output_t = d_output.mT
 
     def step(pair: Array, carry: Triple) -> Triple:
         i, j = indices[pair]
         d_query, d_key, d_value = carry
         weights = jnp.exp(_scores(query[i], key[j], reach[i], i - j, scale) - log_total[i])
         d_scores = scale * weights * (_product("qf,kf->qk", d_output[i], value[j]) - mean[i])
-        weights, d_scores = weights.astype(query.dtype), d_scores.astype(query.dtype)
+        weights = weights.astype(query.dtype)
+        d_scores = d_scores.astype(query.dtype)
         return (
             _put(d_query, i, d_query[i] + _product("qk,kf->qf", d_scores, key[j])),
             _put(d_key, j, d_key[j] + _product("fq,qk->fk", query_t[i], d_scores)),
@@ -207,7 +210,8 @@ _flash.defvjp(_forward, _backward)
 
 def _scores(query: Array, key: Array, reach: Array, blocks_back: Array, scale: float) -> Array:
     """The masked scores of one pair of blocks, float32 [B, groups, width · group size, width]."""
-    rows, width = query.shape[2], key.shape[2]
+    rows = query.shape[2]
+    width = key.shape[2]
     within = jnp.arange(rows)[:, None] // (rows // width) - jnp.arange(width)[None]
     distance = (blocks_back * width + within)[None, None]
     scores = scale * _product("qf,kf->qk", query, key)

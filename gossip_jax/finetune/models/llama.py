@@ -159,12 +159,14 @@ def _widened(
     """The variables of one layer, with its 4-bit projections in the compute type."""
     flat: Any = traverse_util.flatten_dict(layer["params"])
     for block, name, _ in [path for path in flat if path[-1] == "codes"]:
-        codes, scales = flat.pop((block, name, "codes")), flat.pop((block, name, "scales"))
+        codes = flat.pop((block, name, "codes"))
+        scales = flat.pop((block, name, "scales"))
         if skipping_loop.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
             codes, scales = lax.with_sharding_constraint((codes, scales), jax.P())
         shape = weight_shapes(architecture)["layers"][block][name]["weight"].shape[1:]
         weight = nf4.widen(codes, scales, shape).astype(dtype)
-        if (row := flat.pop((block, name, "row"), None)) is not None:
+        row = flat.pop((block, name, "row"), None)
+        if row is not None:
             weight = jnp.where(row < 0, weight, cast(jnp.asarray(unquantised[name])[row], dtype))
         flat[block, name, "weight"] = weight
     return {"params": traverse_util.unflatten_dict(flat)}
@@ -275,7 +277,8 @@ class Attention(nn.Module):
         key = project("k_proj", shape.num_key_value_heads)
         value = project("v_proj", shape.num_key_value_heads)
         if shape.qk_norm:
-            query, key = RMSNorm(shape, name="q_norm")(query), RMSNorm(shape, name="k_norm")(key)
+            query = RMSNorm(shape, name="q_norm")(query)
+            key = RMSNorm(shape, name="k_norm")(key)
         # Layers share one scanned body, and a window must be static for its blocks to be skipped.
         branches = [functools.partial(_attend, one, shape.attention_scale) for one in _distinct(shape)]
         y, cache = lax.switch(kind, branches, query, key, value, cache, places)
@@ -300,7 +303,8 @@ def _attend(
     if layer.rope is not None:
         positions = start + jnp.arange(query.shape[1])[None] if places.packed is None else places.packed
         angles = layer.rope.angles(positions, query.shape[-1])
-        query, key = attention.rotate(query, *angles), attention.rotate(key, *angles)
+        query = attention.rotate(query, *angles)
+        key = attention.rotate(key, *angles)
     if cache is not None:
         cache = (
             lax.dynamic_update_slice_in_dim(cache[0], key, start, axis=1),
@@ -399,10 +403,13 @@ def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
     except ValueError:  # asynchronous workers are threads, usually one for each device
         workers = axis.Axis(None, None, jax.local_device_count(), 1)
     if jax.default_backend() == "cpu":  # the other processes may be on this host too
-        limit, sharing, copies = memory.host_limit(), workers.size, jax.process_count()
+        limit = memory.host_limit()
+        sharing = workers.size
+        copies = jax.process_count()
     else:
         limit = min((one.memory_stats() or {}).get("bytes_limit", 0) for one in jax.local_devices())
-        sharing, copies = workers.num_replicas, 1
+        sharing = workers.num_replicas
+        copies = 1
     held = copies * traffic.num_bytes(frozen) + sharing * _STATE_COPIES * traffic.num_bytes(params)
     return sharing * activations > _SHARE * (limit - held)
 

@@ -116,11 +116,16 @@ def pinned(config: FinetuneConfig) -> FinetuneConfig:
     if not config.adapter:
         return config
     adapter = Adapter(config.adapter)
-    default, targets = FinetuneConfig(), ",".join(adapter.targets)
+    default = FinetuneConfig()
+    targets = ",".join(adapter.targets)
     for setting, own, is_compatible in (
         (flag("lora_rank"), adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
         (flag("lora_alpha"), adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
-        (flag("lora_targets"), targets, {*_targets(config)} in ({*LORA_TARGETS}, {*adapter.targets})),
+        (
+            flag("lora_targets"),
+            targets,
+            set(_targets(config)) in (set(LORA_TARGETS), set(adapter.targets)),
+        ),
     ):
         if not is_compatible:
             raise ValueError(
@@ -155,7 +160,8 @@ class Adapter:
 
     def __init__(self, name: str):
         folder = hub.fetch(name, None, [hub.ADAPTER_CONFIG, ADAPTER_WEIGHTS])
-        path, self.file = folder / hub.ADAPTER_CONFIG, folder / ADAPTER_WEIGHTS
+        path = folder / hub.ADAPTER_CONFIG
+        self.file = folder / ADAPTER_WEIGHTS
         for needed in (path, self.file):
             if not needed.is_file():
                 raise ValueError(f"{flag('adapter', name)} has no {needed.name}")
@@ -170,7 +176,8 @@ class Adapter:
                 f"{path}: {field} {json.dumps(config.get(field))} is not supported; merge the adapter "
                 f"into its model with PEFT, and fine-tune that"
             )
-        rank, alpha = config.get("r", 8), config.get("lora_alpha", 8)
+        rank = config.get("r", 8)
+        alpha = config.get("lora_alpha", 8)
         are_numbers = type(rank) is int and type(alpha) in (int, float)
         if not (are_numbers and rank > 0 < alpha < math.inf):
             raise ValueError(f"{path}: r and lora_alpha must be positive; got {rank!r} and {alpha!r}")
@@ -187,13 +194,14 @@ class Adapter:
         """The "lora" collection that has these shapes, float32; raises ValueError if they differ."""
         problem = f"{self.file} does not fit the model"
         flat: Any = traverse_util.flatten_dict(shapes)
-        loaded, unused = {}, set(self._tensors)
+        loaded = {}
+        unused = set(self._tensors)
         for path, leaf in flat.items():
             names = [tensor_name(name) for name in weights.names_of(path, leaf.shape)]
             for name in names:
                 weights.require(self._tensors, name, leaf.shape[1:], problem)
             loaded[path] = np.stack([weights.read(self.file, name) for name in names], dtype=np.float32)
-            unused -= {*names}
+            unused -= set(names)
         if unused:
             raise ValueError(f"{problem}: {min(unused)} is not part of LoRA on its linear layers")
         return traverse_util.unflatten_dict(loaded)

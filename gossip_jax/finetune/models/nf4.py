@@ -63,7 +63,9 @@ def num_blocks(shape: tuple[int, ...]) -> int:
 
 def quantise(weight: np.ndarray) -> Quantised:
     """Quantises a finite float array."""
-    flat, codes, scales = weight.ravel(), [], []
+    flat = weight.ravel()
+    codes = []
+    scales = []
     for start in range(0, flat.size, _CACHED * BLOCK):
         piece = flat[start : start + _CACHED * BLOCK].astype(np.float32)
         blocks = np.pad(piece, (0, -piece.size % BLOCK)).reshape(-1, BLOCK)
@@ -108,12 +110,14 @@ def require_nf4(config: object) -> None:
 def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     """Assembles a weight from its tensors, given by suffix. Raises ValueError if they do not fit."""
     state = parse_state(tensor(STATE))
-    size, blocks = math.prod(state.shape), num_blocks(state.shape)
+    size = math.prod(state.shape)
+    blocks = num_blocks(state.shape)
     if state.blocksize % BLOCK:
         raise ValueError(f"its blocksize {state.blocksize} is not a multiple of {BLOCK}")
 
     def vector(suffix: str, length: int) -> np.ndarray:
-        if (found := tensor(suffix)).shape != (length,):
+        found = tensor(suffix)
+        if found.shape != (length,):
             raise ValueError(f"its {suffix[1:]} has shape {found.shape}, not {(length,)}")
         return found
 
@@ -123,7 +127,8 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     scales = vector(".absmax", -(-size // state.blocksize))
     if (scales.dtype == np.uint8) != bool(state.nested_blocksize):
         raise ValueError(f"its absmax has type {scales.dtype}")
-    if nested := state.nested_blocksize:
+    nested = state.nested_blocksize
+    if nested:
         outer = vector(".nested_absmax", -(-len(scales) // nested)).astype(np.float32)
         levels = vector(".nested_quant_map", 256).astype(np.float32)
         scales = levels[scales] * outer[np.arange(len(scales)) // nested] + state.nested_offset

@@ -68,7 +68,8 @@ class Pretrained:
         """The model's weight files, verified."""
         self.download(*hub.WEIGHT_FILES)
         checkpoint = weights.Checkpoint(self.folder, self.architecture)
-        if (expected := self._expected.partition("-")[0]) not in ("", checkpoint.checksum):
+        expected = self._expected.partition("-")[0]
+        if expected not in ("", checkpoint.checksum):
             raise ValueError(
                 f"the weights in {self.folder} are damaged or are not those that the run started "
                 f"from: their checksum is {checkpoint.checksum}, not {expected}"

@@ -77,8 +77,10 @@ class Tokenizer:
             self._tokenizer = tokenizers.Tokenizer.from_str(content)
         except Exception as error:  # tokenizers raises plain Exception
             raise ValueError(f"{path} is damaged: {brief(error)}") from error
-        self._path, self._vocab_size = path, architecture.vocab_size
-        marked, plain = self._tokenizer.encode(_LEAD).ids, self.encode(_LEAD)
+        self._path = path
+        self._vocab_size = architecture.vocab_size
+        marked = self._tokenizer.encode(_LEAD).ids
+        plain = self.encode(_LEAD)
         self.start: list[int] = marked[: marked.index(plain[0])] if plain else []
         # The tokenizer's own comes first, since the config of a chat model lists several.
         eos = token_text(config.get("eos_token"))
@@ -120,7 +122,7 @@ class Tokenizer:
     def special(self) -> re.Pattern[str]:
         """Matches the text of any special token."""
         texts = {one.content for one in self._added.values() if one.special}
-        texts |= {*filter(None, map(self._tokenizer.id_to_token, self.end))}
+        texts |= set(filter(None, map(self._tokenizer.id_to_token, self.end)))
         return re.compile("|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)")
 
     def encode_documents(
@@ -147,7 +149,8 @@ class Tokenizer:
             yield np.array(self._checked(tokens), self.dtype)
 
     def _checked(self, tokens: list[int]) -> list[int]:
-        if (largest := max(tokens, default=0)) >= self._vocab_size:
+        largest = max(tokens, default=0)
+        if largest >= self._vocab_size:
             raise ValueError(
                 f"{self._path} does not match the model: it gives token {largest}, but vocab_size is "
                 f"{self._vocab_size}"
@@ -181,15 +184,18 @@ def _as_configured(stored: dict[str, Any], config: dict[str, Any]) -> dict[str, 
 
 def _pieces(parts: Iterable[str]) -> Iterator[_Piece]:
     """Splits a document, if possible between words, where no token spans the split."""
-    text, is_first = "", True
+    text = ""
+    is_first = True
     for part in parts:
-        text, start = text + part, 0
+        text = text + part
+        start = 0
         while len(text) - start > _PIECE:
             limit = start + _PIECE
             found = _BETWEEN_WORDS.match(text, start, limit) or _BETWEEN_LINES.match(text, start, limit)
             end = found.end() if found else limit
             yield _Piece(text[start:end], is_first, False)
-            start, is_first = end, False
+            start = end
+            is_first = False
         text = text[start:]
     if text:
         yield _Piece(text, is_first, True)

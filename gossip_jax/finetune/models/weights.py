@@ -25,7 +25,8 @@ from gossip_jax.runner.util.messages import Reporter
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
-HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
+EMBEDDING = "model.embed_tokens.weight"
 
 _DTYPES = {"F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": np.dtype(jnp.bfloat16)}
 _ALIGNMENT = 64  # bytes: JAX uses a host array that is aligned like this on CPU without a copy
@@ -73,9 +74,11 @@ class Checkpoint:
         self.tensors = self._matching(found)
         if HEAD in found and HEAD not in self.tensors:
             self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
-            tied, self.tensors = self.tensors, self._matching(found)
+            tied = self.tensors
+            self.tensors = self._matching(found)
             if np.array_equal(self.read(HEAD), self.read(EMBEDDING)):
-                self._architecture, self.tensors = architecture, tied
+                self._architecture = architecture
+                self.tensors = tied
 
     @property
     def dtype(self) -> np.dtype:
@@ -112,7 +115,9 @@ class Checkpoint:
         bfloat16 arrays are viewed as uint16; `llama.cast` says why. `quantise` converts the projections
         to NF4, one at a time, unless the model was saved in NF4.
         """
-        loaded, report, counter = {}, Reporter(), itertools.count(1)
+        loaded = {}
+        report = Reporter()
+        counter = itertools.count(1)
         note = ", quantising to 4 bits" * quantise
 
         def count() -> None:
@@ -128,7 +133,8 @@ class Checkpoint:
             return array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
 
         for path, leaf in flat_shapes(self._architecture).items():
-            names, module = names_of(path, leaf.shape), path[:-1]
+            names = names_of(path, leaf.shape)
+            module = path[:-1]
             wide = [name for name in names if not self._in_4_bits(name, quantise)]
             if wide == names or leaf.ndim < 3:  # a quantised output layer is widened once
                 loaded[path] = stacked(names).reshape(leaf.shape)
@@ -140,7 +146,8 @@ class Checkpoint:
                 if name not in wide:
                     codes[layer], scales[layer] = self._quantised(name)
                     count()
-            loaded[*module, "codes"], loaded[*module, "scales"] = codes, scales
+            loaded[*module, "codes"] = codes
+            loaded[*module, "scales"] = scales
             if wide:
                 rows = [wide.index(name) if name in wide else -1 for name in names]
                 loaded[*module, "row"] = np.array(rows, np.int32)
@@ -155,9 +162,11 @@ class Checkpoint:
 
     def _checksum(self) -> cache.Arrays:
         """Files from the Hub's cache are verified on the way."""
-        combined, report = hashlib.sha256(), Reporter()
+        combined = hashlib.sha256()
+        report = Reporter()
         for file in self._files:
-            own, size = hashlib.sha256(), file.stat().st_size
+            own = hashlib.sha256()
+            size = file.stat().st_size
             with file.open("rb") as opened:
                 while piece := opened.read(2**20):
                     own.update(piece)

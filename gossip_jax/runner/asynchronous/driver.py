@@ -65,7 +65,8 @@ def epochs(
       Diverged: a worker became NaN or infinite, and --on-nan is stop.
       OSError: a worker failed, or the Ray head node was lost.
     """
-    setup, events = journal.setup, EventFile(out / "events.jsonl")
+    setup = journal.setup
+    events = EventFile(out / "events.jsonl")
     stored = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
     counters = stored[-1] if stored else [{} for _ in setup.workers]
     journal.provenance[-1][COUNTERS] = counters
@@ -77,7 +78,8 @@ def epochs(
     pool = RayPool(setup) if is_on_ray else ThreadPool(setup)
     with _Driver(setup, pool, _checkpoints(setup, progress, counters), events) as driver:
         driver.release()
-        seconds_before, unvalidated = progress.seconds, _Unvalidated(setup, progress.epoch)
+        seconds_before = progress.seconds
+        unvalidated = _Unvalidated(setup, progress.epoch)
         for epoch in range(progress.epoch + 1, settings.epochs + 1):
             enter("training")
             setup.timesheet.enter(COMPUTING)
@@ -96,7 +98,7 @@ def epochs(
     from gossip_jax.runner.asynchronous.timeline import timeline
     from gossip_jax.runner.storage import pictures
 
-    pictures.save(timeline([*driver.latest_events]), out / "timeline.png")
+    pictures.save(timeline(list(driver.latest_events)), out / "timeline.png")
     for name in ("steps", "exchanges", "failures"):
         log.info(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
 
@@ -116,12 +118,14 @@ class _Unvalidated:
     """The workers' steps since the last validation. A report counts once, in whichever epochs it is."""
 
     def __init__(self, setup: Setup, epoch: int):
-        self._setup, self._epochs = setup, [epoch] * len(setup.workers)
+        self._setup = setup
+        self._epochs = [epoch] * len(setup.workers)
         self._totals = [combined(setup, [])] * len(setup.workers)
 
     def add(self, reports: list[Report], before: Progress, after: Progress) -> None:
         """Counts the reports of the epoch between two states, here and on the run's timesheet."""
-        setup, new = self._setup, list[np.ndarray]()
+        setup = self._setup
+        new = list[np.ndarray]()
         if evaluation.is_due(setup, before.epoch):
             self._totals = [combined(setup, [])] * len(reports)
         for worker, report in enumerate(reports):
@@ -129,7 +133,8 @@ class _Unvalidated:
                 new.append(report.totals)
                 self._epochs[worker] = report.epoch
                 self._totals[worker] = combined(setup, [self._totals[worker], report.totals])
-        totals, steps = combined(setup, new), setup.steps_done(after) - setup.steps_done(before)
+        totals = combined(setup, new)
+        steps = setup.steps_done(after) - setup.steps_done(before)
         examples = int(totals[Column.STEPS]) * number_of(setup.batches.batch)
         work = Work(steps, examples, float(totals[Column.UNITS]), after.seconds - before.seconds)
         setup.timesheet.add(id(setup.config), work)
@@ -147,7 +152,8 @@ def _evaluate(
 ) -> Epoch:
     """Stacks the workers' reports. One whose report is older counts as isolated for this epoch."""
     epoch = before.epoch + 1
-    present, state = [report for report in reports if report.epoch >= epoch], None
+    present = [report for report in reports if report.epoch >= epoch]
+    state = None
     for worker, report in enumerate(reports):
         if not report.is_finite and setup.config.faults.on_nan == "stop":
             raise Diverged(f"worker {worker} diverged: its parameters are not finite in epoch {epoch}")
@@ -205,7 +211,8 @@ class _Driver:
         start: list[Report],
         record: Callable[[Event], object],
     ):
-        self._pool, self._log = pool, record
+        self._pool = pool
+        self._log = record
         self.latest_events = collections.deque[Event](maxlen=_MAX_DRAWN_EVENTS)
         self._timeout = setup.config.asynchrony.exchange_timeout
         self._links = [_Link([report], report) for report in start]
@@ -215,7 +222,8 @@ class _Driver:
         self._collected = 0
         self._other_bytes = setup.other_bytes if setup.config.asynchrony.ray else None
         self._error: Exception | None = None
-        self._changed, self._closed = threading.Condition(), threading.Event()
+        self._changed = threading.Condition()
+        self._closed = threading.Event()
 
     def __enter__(self) -> _Driver:
         for worker in range(len(self._links)):
@@ -247,7 +255,8 @@ class _Driver:
             return has_all or any(waited[one] > patience[one] for one in patience)
 
         with self._changed:
-            self._collected, self._last_epoch = epoch, epoch + _LEAD - 1
+            self._collected = epoch
+            self._last_epoch = epoch + _LEAD - 1
             self._wait_for(is_complete)
             reports = []
             for link in self._links:
@@ -275,7 +284,8 @@ class _Driver:
             self._wait_for(is_complete, 2 * self._timeout)
             found = []
             for link, report in zip(self._links, reports, strict=True):
-                last, link.wanted = link.with_state if report.state is None else report, 0
+                last = link.with_state if report.state is None else report
+                link.wanted = 0
                 found.append(report._replace(state=last.state, epoch=min(report.epoch, last.epoch)))
         if all(report.epoch < epoch for report in found):
             raise OSError(f"all workers died before they had sent their state of epoch {epoch}")
@@ -296,7 +306,9 @@ class _Driver:
             self._changed.wait(0.1)
 
     def _poll(self, worker: int) -> None:
-        link, starts, steps_at_start = self._links[worker], 0, -1
+        link = self._links[worker]
+        starts = 0
+        steps_at_start = -1
         try:
             while not self._closed.is_set():
                 order = Order(
@@ -309,7 +321,8 @@ class _Driver:
                     link.wanted,
                 )
                 try:
-                    if (status := self._pool.call(worker, "poll", order)) is not None:
+                    status = self._pool.call(worker, "poll", order)
+                    if status is not None:
                         self._receive(worker, status)
                         continue
                     starts = starts + 1 if self._steps[worker] == steps_at_start else 1
@@ -317,9 +330,11 @@ class _Driver:
                         raise OSError(f"worker {worker} died {starts - 1} times without making a step")
                     if steps_at_start >= 0:
                         log.info(f"worker {worker} was restarted")
-                    link.is_ready, link.must_fetch = False, self._last_epoch > 0
+                    link.is_ready = False
+                    link.must_fetch = self._last_epoch > 0
                     steps_at_start = self._steps[worker]
-                    start, link.wanted = link.reports[-1]._replace(state=link.with_state.state), 0
+                    start = link.reports[-1]._replace(state=link.with_state.state)
+                    link.wanted = 0
                     self._pool.call(worker, "start", start, steps_at_start)
                     self._count(start)
                 except ConnectionError:  # Ray is restarting it, or its node is cut off

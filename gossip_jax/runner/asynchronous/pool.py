@@ -47,7 +47,8 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
     global _trust_network
     parse_resources(config.asynchrony.worker_resources)
     extras.require("ray", "ray", flag("ray"))
-    _trust_network, head = trust_network, config.asynchrony.ray
+    _trust_network = trust_network
+    head = config.asynchrony.ray
     if head == "auto":
         head = os.environ.get("RAY_ADDRESS")
     if not trust_network and (host := (head or "").rpartition(":")[0].strip("[]")):
@@ -61,7 +62,8 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
 
 def _require_private(owner: str, host: str) -> None:
     """Ray chooses among the addresses of a name, so all must be private."""
-    if public := address.first_public(address.resolve(host, trust_network=True)):
+    public = address.first_public(address.resolve(host, trust_network=True))
+    if public:
         raise address.UntrustedNetworkError(owner, public, either("this command", "this call"))
 
 
@@ -69,7 +71,8 @@ class ThreadPool:
     """A thread for each worker, on the device that the run's placement gives it."""
 
     def __init__(self, setup: Setup):
-        group, local = LocalGroup(), LocalTraining(setup)
+        group = LocalGroup()
+        local = LocalTraining(setup)
         self._workers = [Worker(index, lambda: local, group) for index in setup.workers]
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
@@ -116,7 +119,8 @@ class RayPool:
         load = functools.partial(_load, setup.config, about, needed, _trust_network)
         group = RayGroup(f"run-{uuid.uuid4().hex}")
         self._actors = [actor.remote(i, functools.partial(load, i), group) for i in setup.workers]
-        self._address, self._head_answered = setup.config.asynchrony.ray, time.monotonic()
+        self._address = setup.config.asynchrony.ray
+        self._head_answered = time.monotonic()
         self._closed = threading.Event()
         threading.Thread(target=self._watch, daemon=True).start()
 

@@ -34,10 +34,12 @@ def timeline(events: Iterable[Event]) -> Figure:
     }
     for kind, label, color in (("apply", "exchange", "tab:blue"), ("fetch", "fetch", "tab:green")):
         ends = [e for e in events if e.kind == kind and (e.exchange, e.partner) in sent]
-        if lines := [(sent[end.exchange, end.partner], point(end)) for end in ends]:
+        lines = [(sent[end.exchange, end.partner], point(end)) for end in ends]
+        if lines:
             axes.add_collection(LineCollection(lines, color=color, linewidth=0.7, label=label))
     for kind, marker, color in (("refusal", ".", "tab:orange"), ("failure", "x", "tab:red")):
-        if points := [point(event) for event in events if event.kind == kind]:
+        points = [point(event) for event in events if event.kind == kind]
+        if points:
             axes.scatter(*np.transpose(points), marker=marker, color=color, label=kind)
     axes.set_yticks(range(len(names)), names, parse_math=False)
     axes.set(xlabel="seconds", ylim=(len(names) - 0.5, -0.5))

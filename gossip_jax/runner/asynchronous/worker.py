@@ -43,7 +43,9 @@ class LocalTraining:
     """The task as a worker sees it. The workers of one process share it."""
 
     def __init__(self, setup: Setup):
-        self.setup, self.config, program = setup, setup.config, setup.program
+        self.setup = setup
+        self.config = setup.config
+        program = setup.program
         self._whole = dataclasses.replace(program.step, config=setup.config, learner=program.learner)
         options = xla.compiler_options(jax.default_backend())
         self.step = jax.jit(self._step, donate_argnums=0, compiler_options=options)
@@ -56,7 +58,8 @@ class LocalTraining:
         The optimizer's state therefore has the same structure, and checkpoints the same format. `own`
         is the worker's step, and `shared` that of the schedule.
         """
-        key, traced = self.setup.step_key, {**self.config.traced, FROZEN: frozen}
+        key = self.setup.step_key
+        traced = {**self.config.traced, FROZEN: frozen}
         inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
         step = functools.partial(self._whole.on_batch, traced, key, *inputs)
         # The protocol needs a worker axis, even one of size 1.
@@ -72,7 +75,8 @@ class LocalTraining:
         """Yields a worker's batches after so many of its own steps, each with the digest so far."""
         batches = self.setup.batches
         for piece in itertools.count(int(batches.piece_of(steps_done + 1))):
-            examples, steps = batches.read_piece(worker, piece), batches.steps_of(piece)
+            examples = batches.read_piece(worker, piece)
+            steps = batches.steps_of(piece)
             if self.setup.identity.data.needs_readings:
                 sample = read_digests.sampled(batches, piece, examples)
                 reading = reading.with_piece(batches, piece, sample)
@@ -140,12 +144,17 @@ class Worker:
           load: returns the task, whose setup has this worker. It is called in the worker's thread.
           group: the group to join.
         """
-        self._index, self._load, self._group = index, load, group
+        self._index = index
+        self._load = load
+        self._group = group
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         self._order = Order([], 0, 0.0, False, 0)  # wait
-        self._steps, self._is_ready, self._is_stopped = 0, False, False
-        self._reading, self._stopwatch = Reading(), Stopwatch(UNRECORDED)
+        self._steps = 0
+        self._is_ready = False
+        self._is_stopped = False
+        self._reading = Reading()
+        self._stopwatch = Stopwatch(UNRECORDED)
         self._reports: list[Report] = []
         self._kept: dict[int, Report] = {}  # with the states that were not sent, by epoch
         self._events = collections.deque[Event]()
@@ -155,7 +164,8 @@ class Worker:
     def start(self, checkpoint: Report, steps: int) -> None:
         """Starts the loop from a checkpoint, with the batch that follows `steps` of its own steps."""
         if self._thread is None:
-            self._steps, self._reading = steps, checkpoint.reading
+            self._steps = steps
+            self._reading = checkpoint.reading
             self._stopwatch.spent.update(zip(ACTIVITIES, checkpoint.spent, strict=True))
             self._thread = threading.Thread(target=self._run, args=([checkpoint],), daemon=True)
             self._thread.start()
@@ -188,9 +198,11 @@ class Worker:
     def _run(self, checkpoint: list[Report]) -> None:
         try:
             local = self._load()
-            placement, (row,) = local.setup.program.placement, local.setup.rows([self._index])
+            placement = local.setup.program.placement
+            (row,) = local.setup.rows([self._index])
             device = placement.devices[row // placement.workers_per_device]
-            epoch, counters = checkpoint[0].epoch, checkpoint[0].counters | {"steps": self._steps}
+            epoch = checkpoint[0].epoch
+            counters = checkpoint[0].counters | {"steps": self._steps}
             # Popped, so that the thread's arguments do not keep the host copy.
             state, frozen = jax.device_put((checkpoint.pop().state, local.setup.program.frozen), device)
             step = self._compile(local, state, frozen)
@@ -214,7 +226,9 @@ class Worker:
         before: dict[str, int],
     ) -> None:
         """Trains from the end of `epoch` to that of the last."""
-        last, workers, losses = local.config["epochs"], local.config["workers"], list[np.ndarray]()
+        last = local.config["epochs"]
+        workers = local.config["workers"]
+        losses = list[np.ndarray]()
         clock = time.monotonic() - self._order.seconds
         self._masks = [bool(jnp.isinf(leaf).any()) for leaf in jax.tree.leaves(state.params)]
         if self._order.must_fetch:
@@ -229,7 +243,8 @@ class Worker:
             if reached > epoch:
                 sums = _added(before, peer), combined(local.setup, losses), time.monotonic() - clock
                 clock += self._send(local, Report(reached, state, *sums, reading=self._reading), epoch)
-                epoch, losses = reached, []
+                epoch = reached
+                losses = []
             if epoch == last:
                 return
             clock += self._wait_for_permission(epoch)
@@ -243,7 +258,9 @@ class Worker:
 
     def _compile(self, local: LocalTraining, like: WorkerState, frozen: Any) -> _Step:
         """Returns the function that makes and counts this worker's next step."""
-        config, index, workers = local.config, self._index, local.config.training.workers
+        config = local.config
+        index = self._index
+        workers = local.config.training.workers
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
         batches = local.batches(index, self._steps, self._reading)
         first = next(batches)
@@ -251,7 +268,9 @@ class Worker:
         batches = itertools.chain([first], batches)
 
         def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
-            began, own, shared = time.monotonic(), self._steps + 1, self._total() // workers + 1
+            began = time.monotonic()
+            own = self._steps + 1
+            shared = self._total() // workers + 1
             self._stopwatch.enter(DATA)
             batch, self._reading = next(batches)
             self._stopwatch.enter(COMPUTING)
@@ -294,8 +313,11 @@ class Worker:
 
     def _send(self, local: LocalTraining, report: Report, previous: int) -> float:
         """Reports the epochs after `previous`, and returns the seconds that their validation took."""
-        began, settings, validation = time.monotonic(), local.config.training, None
-        is_last, every = report.epoch == settings.epochs, settings.validate_every
+        began = time.monotonic()
+        settings = local.config.training
+        validation = None
+        is_last = report.epoch == settings.epochs
+        every = settings.validate_every
         is_on_ray = local.config.asynchrony.ray is not None  # otherwise the driver validates
         if is_on_ray and (is_last or report.epoch // every > previous // every):
             with self._stopwatch.during("scoring"):

@@ -102,7 +102,8 @@ class Config:
         A parser fills in the others, and `--no-nesterov` would look like no flag at all.
         """
         flags = (one.partition("=")[0].replace("-", "_") for one in arguments if one.startswith("--"))
-        names, copy = frozenset(one[2:].removeprefix("no_") for one in flags), self.replace()
+        names = frozenset(one[2:].removeprefix("no_") for one in flags)
+        copy = self.replace()
         vars(copy)["_named"] = names.intersection(FIELDS)
         return copy
 

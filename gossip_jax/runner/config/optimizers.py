@@ -105,7 +105,9 @@ def _by_layer(
         if not any(jax.tree.leaves(marks := stacked(params))):
             return optimizer
         depths = jax.tree.map(lambda mark, leaf: len(leaf) if mark else 0, marks, params)
-        parts = {depth: mapped if depth else optimizer for depth in sorted({*jax.tree.leaves(depths)})}
+        parts = {
+            depth: mapped if depth else optimizer for depth in sorted(set(jax.tree.leaves(depths)))
+        }
         return optax.partition(parts, lambda _: depths)
 
     return optax.GradientTransformation(
@@ -188,7 +190,8 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
         return made.update(params, made.init(params), params)
 
     # Shapes only: an array would make JAX create its devices before their number is set.
-    params, rate = {"weight": jax.ShapeDtypeStruct((2, 2), float)}, jax.ShapeDtypeStruct((), float)
+    params = {"weight": jax.ShapeDtypeStruct((2, 2), float)}
+    rate = jax.ShapeDtypeStruct((), float)
     try:
         # optax mixes float and int32, which strict promotion refuses.
         with jax.numpy_dtype_promotion("standard"), warnings.catch_warnings(action="ignore"):
@@ -229,7 +232,8 @@ def schedule(
             return highest * rising
         start = warmup if decay.start is None else decay.start
         final = FINAL_RATES[decay.kind] if decay.final is None else decay.final
-        if isinstance(length := decay.end - start, Tracer):
+        length = decay.end - start
+        if isinstance(length, Tracer):
             length = jax.lax.full_like(0.0, jnp.maximum(length, 1))
         else:
             length = float(max(length, 1))

@@ -50,9 +50,10 @@ def split_step(given: Sequence[str]) -> tuple[list[str], int | None]:
       (['host0/run', 'host1/run'], 200)
     """
     matches = [re.fullmatch(r"(.+)@([0-9]{1,18})", text) for text in given]
-    if len(steps := {int(match[2]) for match in matches if match}) > 1 or 0 in steps or "" in given:
+    steps = {int(match[2]) for match in matches if match}
+    if len(steps) > 1 or 0 in steps or "" in given:
         raise ValueError(
-            f"{flag('init_from')} takes RUN or RUN@STEP, with one step of 1 or more; got {[*given]}"
+            f"{flag('init_from')} takes RUN or RUN@STEP, with one step of 1 or more; got {list(given)}"
         )
     runs = [match[1] if match else text for match, text in zip(matches, given, strict=True)]
     return runs, min(steps, default=None)

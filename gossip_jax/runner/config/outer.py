@@ -59,7 +59,8 @@ def settings(config: Config) -> tuple[str, ...]:
 
 def derive(config: Config, num_steps: int) -> dict[str, float]:
     """Returns the values of the `open_defaults` for a run of so many steps."""
-    usual, origin = open_defaults(config), config.training.origin
+    usual = open_defaults(config)
+    origin = config.training.origin
     if not is_short(config, num_steps) or (origin and origin.has_outer_momentum):
         return usual
     return {name: 0.0 if name == _OUTER[config["protocol"]].momentum else 1.0 for name in usual}

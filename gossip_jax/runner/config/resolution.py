@@ -35,7 +35,8 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
     for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
         is_own = config["task"] is not None if name == "task" else user_objects.is_own(config[name])
         if is_own and config[f"{name}_info"] is None:
-            ask, what = functools.partial(describe, config), f"the import of {flag(name, config[name])}"
+            ask = functools.partial(describe, config)
+            what = f"the import of {flag(name, config[name])}"
             info = ask() if may_use_jax else children.ask(ask, what, on_cpu=True)
             config = Resolved.unchecked(config, **{f"{name}_info": info})
     config = Resolved.unchecked(config, **_defaults(config))
@@ -52,7 +53,8 @@ def _describe_task(config: Resolved) -> TaskInfo:
 
 def _defaults(config: Resolved) -> dict[str, Any]:
     """Returns a value for each setting that was left to its protocol or task."""
-    spec, task = config.spec, config.task
+    spec = config.spec
+    task = config.task
     defaults = FALLBACKS | {"model": next(iter(task.models), None)}
     if spec.rounds in ("graph", "fixed graph"):
         defaults["peers"] = "graph"
@@ -67,7 +69,8 @@ def _defaults(config: Resolved) -> dict[str, Any]:
     if config.has_own_compressor:  # it may have defaults of its own
         defaults |= dict.fromkeys(user_objects.SIZES)
     defaults |= dict.fromkeys(outer.open_defaults(config))  # the trainer derives them
-    if (total := config["total_examples"]) is not None:
+    total = config["total_examples"]
+    if total is not None:
         defaults["steps"] = total // config["batch_size"]
     data = config.data
     if data.text_file is None:
@@ -87,7 +90,8 @@ def _implied(config: Resolved) -> dict[str, Any]:
     if config.data.task_dir is not None:
         found["task_dir"] = config.data.task_dir.absolute()
     for name in user_objects.RATES:  # such as 1/32
-        if isinstance(text := config[name], str) and not user_objects.is_own(text) and "," not in text:
+        text = config[name]
+        if isinstance(text, str) and not user_objects.is_own(text) and "," not in text:
             found[name] = parse(name, text, None)[0][1]
     has_b1 = any(one.startswith("b1=") for one in config["optimizer_args"])
     has_momentum = config.spec.defaults.get("momentum") == 0  # to which Adam would add its default one
@@ -101,7 +105,8 @@ def _implied(config: Resolved) -> dict[str, Any]:
         found["balance"] = True
     if config.asynchrony.ray is not None:
         found["asynchronous"] = True
-    if (steps := config.training.steps) is not None:
+    steps = config.training.steps
+    if steps is not None:
         every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
         found |= {"eval_every": every, "epochs": -(-steps // every)}
         if config.training.eval_every is None and "validate_every" not in config.given():
@@ -115,10 +120,12 @@ def _of_protocol(config: Resolved) -> dict[str, Any]:
     A momentum and a learning rate are a pair for SGD, and leave a task's own values alone. Only a
     momentum of 0 always holds: the protocol then has one of its own.
     """
-    found, of_task = dict(config.spec.defaults), config.task.defaults
+    found = dict(config.spec.defaults)
+    of_task = config.task.defaults
     if not found.keys() >= {"momentum", "learning_rate"}:
         return found
-    momentum, rate = found.pop("momentum"), found.pop("learning_rate")
+    momentum = found.pop("momentum")
+    rate = found.pop("learning_rate")
     is_sgd = (config["optimizer"] or {**of_task, **found}.get("optimizer", "sgd")) == "sgd"
     if momentum == 0 or (is_sgd and "momentum" not in of_task):
         found["momentum"] = momentum

@@ -48,7 +48,7 @@ DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
     "graph": ("peers", ("graph",)),
     "routes": ("peers", ("graph",)),
-    **dict.fromkeys(("decay_for", "final_rate"), ("schedule", (*optimizers.FINAL_RATES,))),
+    **dict.fromkeys(("decay_for", "final_rate"), ("schedule", tuple(optimizers.FINAL_RATES))),
 }
 """Settings that take effect only if another setting has one of these values."""
 
@@ -144,7 +144,8 @@ class Resolved(Config):
 
     def schedule(self, p: float, period: int) -> CommunicationSchedule:
         """Returns what `draw` would be with this probability and period."""
-        workers, to = self.training.workers, self.communication
+        workers = self.training.workers
+        to = self.communication
         if not self.spec.needs_schedule:
             return communication_schedule(workers, 0.0, 1, None, to.graph, None)
         if self.has_own_peers:
@@ -267,7 +268,7 @@ class Resolved(Config):
         traced: dict[str, Any] = dict.fromkeys(self.traced, _TRACED)
         if traced.pop("weight_decay", None):
             given = keywords.by_name(self["optimizer_args"]) | {"weight_decay": str(_TRACED)}
-            traced["optimizer_args"] = (*map(keywords.argument, given, given.values()),)
+            traced["optimizer_args"] = tuple(map(keywords.argument, given, given.values()))
         length = ("epochs", "steps") if self.scaled_to_length else ()
         info = self.communication.protocol_info
         seed = ("seed",) if info and "key" in (info.arguments or ()) else ()  # `init` gets no key
@@ -281,7 +282,8 @@ class Resolved(Config):
 
     def next_kept(self, step: int) -> int | None:
         """Returns the first later step whose checkpoint is kept for other runs to start from."""
-        later, every = [one for one in self.output.keep_steps if one > step], self.output.keep_every
+        later = [one for one in self.output.keep_steps if one > step]
+        every = self.output.keep_every
         return min(later + ([(step // every + 1) * every] if every else []), default=None)
 
     def with_seed(self, seed: int) -> Resolved:
@@ -295,7 +297,8 @@ class Resolved(Config):
     @property
     def unused(self) -> set[str]:
         """The settings that the protocol, the task and the optimizer do not read."""
-        spec, task = self.spec, self.task
+        spec = self.spec
+        task = self.task
         used = {option.name for option in spec.options}
         if spec.needs_schedule and not self.has_own_peers:
             used.add("period")
@@ -347,7 +350,8 @@ class Resolved(Config):
 
     def not_passed(self, given: Iterable[str]) -> list[str]:
         """Returns a warning for each given setting that a user's factory names, but does not get."""
-        if (info := self.communication.protocol_info) is None:
+        info = self.communication.protocol_info
+        if info is None:
             return []
         passed = {*keywords.by_name(self["protocol_args"]), *info.options, "learning_rate"}
         return [

@@ -425,7 +425,8 @@ _WIDER = {  # than in the Specs, since they also take a schedule or a user's cod
 def _option(name: str) -> tuple[str, Any, Any]:
     """Returns the field of an option, whose help names its protocols and their defaults."""
     options = {spec.name: one for spec in SPECS.values() for one in spec.options if one.name == name}
-    first, by_default = next(iter(options.values())), dict[str, list[str]]()
+    first = next(iter(options.values()))
+    by_default = dict[str, list[str]]()
     for protocol, option in options.items():
         is_shown = (option.default is not None or option.shown) and option.kind is not bool
         default = f" (default: {option.shown or option.default})" if is_shown else ""

@@ -65,7 +65,7 @@ def typed(key: str, value: Any) -> Any:
             items = "whole numbers" if of is int else "strings"
             raise ValueError(f"{key} must be a list of {items}; got {value!r}")
         return tuple(value)
-    if key in BUILT_IN and not (value in [*BUILT_IN[key]] or user_objects.is_own(value)):
+    if key in BUILT_IN and not (value in list(BUILT_IN[key]) or user_objects.is_own(value)):
         names = ", ".join(filter(None, BUILT_IN[key]))
         raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
     if kind in (TaskInfo, ProtocolInfo):

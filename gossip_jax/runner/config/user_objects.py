@@ -86,7 +86,8 @@ def compressor_call(
     """
     found = find("compressor", reference, directory, Compressor)
     function = found if callable(found) else lambda: found
-    names, own = parameters_of(function), defaults_of(function)
+    names = parameters_of(function)
+    own = defaults_of(function)
     offered = {name: one for name, one in ours.items() if name not in own} | dict(given)
     return function, {name: one for name, one in offered.items() if name in names}
 

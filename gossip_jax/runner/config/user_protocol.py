@@ -103,7 +103,8 @@ class ProtocolInfo:
         rate = (user_objects.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
         needs_rate = spec.follows_learning_rate and rate is None and not _is_built_in(spec)
         lazy = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
-        protocol, defaults = lazy.build(**options), dict(spec.defaults)
+        protocol = lazy.build(**options)
+        defaults = dict(spec.defaults)
         rounds = "none" if protocol.goes_by_step else spec.rounds
         period = next((one.default_for(num_workers) for one in spec.options if one.name == "period"), 0)
         if period and rounds != "none" and "period" not in given:  # it is the schedule's too
@@ -140,7 +141,8 @@ class ProtocolInfo:
         with prefixed("the protocol's Spec is invalid", msgspec.ValidationError):
             info = msgspec.convert(content, cls)
         known = {option.name for spec in SPECS.values() for option in spec.options}
-        if unknown := {*info.options} - known:
+        unknown = set(info.options) - known
+        if unknown:
             raise ValueError(f"the protocol's Spec is invalid: there is no option {min(unknown)!r}")
         return info
 
@@ -191,7 +193,8 @@ class OwnSpec(Spec):
         `protocol_args` replace what is offered, and that replaces the defaults of the spec's options.
         """
         spec, given = self.source.load()
-        if isinstance(name := offered.get("compressor"), str) and not spec.has("compressor"):
+        name = offered.get("compressor")
+        if isinstance(name, str) and not spec.has("compressor"):
             options = compression_options(offered) | {"compressor": name}
             offered["compressor"] = compressor_from_options(self.name, **options)
         found = {one.name: one.default_for(self.num_workers) for one in spec.options}
@@ -215,7 +218,7 @@ class OwnSpec(Spec):
         spec, arguments = self.arguments(**options)
         factory = spec.make or spec.factory
         try:
-            inspect.Signature([*parameters_of(factory).values()]).bind(**arguments)
+            inspect.Signature(list(parameters_of(factory).values())).bind(**arguments)
         except TypeError as error:
             raise ValueError(f"{what}: {error}; give {flag('protocol_args')} NAME=VALUE") from error
         with user_code(what):
@@ -262,10 +265,13 @@ def _traffic_of(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic:
     """Counts what is certain of a protocol that does not state its traffic."""
     if protocol.origin is not None:
         return SPECS[protocol.origin[0]].count(rounds, params, **protocol.origin[1])
-    joined, found, is_plain = protocol.join(optax.identity()), unknown(rounds, params), list[bool]()
+    joined = protocol.join(optax.identity())
+    found = unknown(rounds, params)
+    is_plain = list[bool]()
 
     def step(params: PyTree, round: Round) -> None:
-        state, round = joined.init(params), round.replace(is_common=True)
+        state = joined.init(params)
+        round = round.replace(is_common=True)
         is_plain.append(
             exchanges_once(lambda: joined.update(params, state, params, round=round), round)
         )

@@ -107,10 +107,12 @@ def check_ranges(config: Config) -> None:
     for group in config.groups.values():
         values.require_types(group)
     for name in (*LIMITS, *_COUNTS):
-        if (value := config[name]) is not None:
+        value = config[name]
+        if value is not None:
             checks.at_least_one("train", flag(name), value)
             _require(config, name, f"at most {LIMITS.get(name)}", value <= LIMITS.get(name, math.inf))
-    total, size = config["total_examples"], config["batch_size"]
+    total = config["total_examples"]
+    size = config["batch_size"]
     _require(config, "total_examples", f"at least one batch, {size}", total is None or total >= size)
     check_steps_per_launch("train", config.training.steps_per_launch)
     for name in (*_MILESTONES, "pace"):
@@ -122,7 +124,8 @@ def check_ranges(config: Config) -> None:
         allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
         _require(config, name, allowed, config[name] in choices or user_objects.is_own(config[name]))
     for name, allowed in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
-        if not isinstance(value := config[name], str | None):
+        value = config[name]
+        if not isinstance(value, str | None):
             checks.in_range("train", flag(name), value, allowed)
         elif value is not None and not user_objects.is_own(value):
             for _, one in parse(name, value, num_steps=None):
@@ -146,7 +149,9 @@ def check_compatible(config: Resolved) -> None:
     _check_asynchronous(config)
     _check_exchanges_apart(config)
     _check_control(config)
-    training, spec, peers = config.training, config.spec, config["peers"]
+    training = config.training
+    spec = config.spec
+    peers = config["peers"]
     one_each = f"a number for each of the {training.workers} workers"
     _require(config, "pace", one_each, len(config["pace"]) in (0, training.workers))
     if spec.rounds == "fixed graph":
@@ -160,7 +165,8 @@ def check_compatible(config: Resolved) -> None:
         )
     divisor = f"a divisor of a worker's batch size, {training.local_batch}"
     _require(config, "accumulate", divisor, training.local_batch % training.accumulate == 0)
-    micro_batch, devices = training.micro_batch, training.devices_per_worker
+    micro_batch = training.micro_batch
+    devices = training.devices_per_worker
     divisor = f"a divisor of the examples that a worker computes at once, {micro_batch}"
     _require(config, "devices_per_worker", divisor, micro_batch % devices == 0)
     allowed = f"auto or shard_map with {flag('devices_per_worker')}"
@@ -179,13 +185,14 @@ def check_compatible(config: Resolved) -> None:
 
 def require_effect(config: Resolved) -> None:
     """Raises ValueError if a setting was given without the one that it depends on."""
-    without_effect, spec = config.without_effect(config), config.spec
+    without_effect = config.without_effect(config)
+    spec = config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
     if config["wire_bits"] is not None:
         _require(config, "wire_bits", f"left out with {spec.name}", spec.has("wire_bits"))
         _require(config, "wire_bits", f"left out with {flag('delayed', True)}", not config["delayed"])
     if user_objects.is_own(protocol := config.communication.protocol):
-        for name in sorted({*without_effect} & vars(config.options).keys() & config.unused):
+        for name in sorted(set(without_effect) & vars(config.options).keys() & config.unused):
             allowed = f"left out with {protocol}, which has no argument {name}"
             if any(one.startswith(f"{name}=") for one in config.communication.protocol_args):
                 allowed = f"left out with {flag('protocol_args', name)}=VALUE"
@@ -203,7 +210,8 @@ def require_effect(config: Resolved) -> None:
 
 
 def _check_task(config: Resolved) -> None:
-    data, task = config.data, config.task
+    data = config.data
+    task = config.task
     named = f"with {flag('dataset', data.dataset) if data.task is None else flag('task', data.task)}"
     if data.task is None:
         _require_unset(config, f"without {flag('task')}", "task_args")
@@ -236,7 +244,8 @@ def _check_asynchronous(config: Resolved) -> None:
 
 
 def _check_exchanges_apart(config: Resolved) -> None:
-    settings, workers = config.communication, config.training.workers
+    settings = config.communication
+    workers = config.training.workers
     is_valid = len(settings.shares) in (0, workers) and all(0 < one < 2**31 for one in settings.shares)
     _require(config, "shares", f"a positive number for each of the {workers} workers", is_valid)
     if not config.exchanges_apart:
@@ -257,7 +266,8 @@ def _check_exchanges_apart(config: Resolved) -> None:
 
 
 def _check_control(config: Resolved) -> None:
-    controller, target = config["controller"], config["target_distance"]
+    controller = config["controller"]
+    target = config["target_distance"]
     given = flag("target_distance" if controller is None else "controller")
     if controller is not None:
         _require_unset(config, f"with {given}", "target_distance")
@@ -284,7 +294,8 @@ def _check_control(config: Resolved) -> None:
 
 
 def _check_optimizer(config: Resolved) -> None:
-    name, schedule = config["optimizer"], config["schedule"]
+    name = config["optimizer"]
+    schedule = config["schedule"]
     if name != OWN:
         optimizers.check(name, config["optimizer_args"])
     milestones = [one for one in _MILESTONES if config[one]]
@@ -304,7 +315,8 @@ def _check_output(config: Config) -> None:
     for name in ("out", "profile", "export"):
         if config[name] is not None:
             require_local(config[name], flag(name))
-    every, seconds = config["checkpoint_every"], config["checkpoint_seconds"]
+    every = config["checkpoint_every"]
+    seconds = config["checkpoint_seconds"]
     if config["export"] is not None:
         _require(config, "checkpoint_every", f"above 0 with {flag('export')}", every != 0)
     if every is not None and seconds is not None:

@@ -94,7 +94,8 @@ def stored_spelling(
     """Returns a stored run's `ARGUMENTS` that have the given values, in any order or spelling."""
     found = dict[str, tuple[str, ...]]()
     for setting in ARGUMENTS:
-        ours, theirs = keywords.by_name(given[setting]), keywords.by_name(stored[setting])
+        ours = keywords.by_name(given[setting])
+        theirs = keywords.by_name(stored[setting])
         if ours.keys() == theirs.keys() and all(
             keywords.is_spelling_of(text, theirs[name]) for name, text in ours.items()
         ):

@@ -15,7 +15,8 @@ _PERIOD = 16  # on non-IID data, twice as much needs many more steps
 _DILOCO_PERIODS = (_PERIOD, 32, 64, 128)
 _SLOW = 32  # steps that a replica needs on the link; from here on, collecting the models is costly
 # Bytes for each parameter in one message, with the probes or the indices.
-_CODED_BYTES, _SPARSE_BYTES = 0.5 + 1 / 32, 0.036
+_CODED_BYTES = 0.5 + 1 / 32
+_SPARSE_BYTES = 0.036
 
 
 class Workload(NamedTuple):
@@ -42,7 +43,8 @@ def flags(
       speeds: of a device of each process.
       direct: the timing between their accelerators, if they have any.
     """
-    workers, ratio = sum(devices), max(speeds) / min(speeds)
+    workers = sum(devices)
+    ratio = max(speeds) / min(speeds)
     # Faster machines see more of their own data, which only IID data allows.
     balances = work.is_iid and ratio >= _UNEQUAL
     shortest = max(_SHORTEST_PERIOD, math.ceil(ratio) * balances)  # the slowest takes a step in each
@@ -65,9 +67,11 @@ def flags(
     for period in (max(one, shortest) for one in _DILOCO_PERIODS[: None if work.is_iid else 1]):
         hidden = period // 4
         if direct and ring(2, direct) <= max(ring(2, link) - hidden, _WAIT):
-            wait, overlap = ring(2, direct), {}
+            wait = ring(2, direct)
+            overlap = {}
         else:
-            wait, overlap = ring(2, link) - hidden, {"overlap": hidden}
+            wait = ring(2, link) - hidden
+            overlap = {"overlap": hidden}
         if wait <= period * _WAIT:
             return line("diloco", wire_dtype="bfloat16", period=period, **overlap)
     pairs = max(min(count, workers - count) for count in devices)  # on the busiest link

@@ -24,7 +24,11 @@ KERNEL_TOLERANCE = 0.02  # relative to the largest entry; bfloat16 has 8 signifi
 PROTOCOLS = ("elastic_gossip", "all_reduce", "diloco")
 TOLERANCE = 1e-5  # of parameters of about 1
 
-_STEPS, _TIMED_STEPS, _BATCH, _LEARNING_RATE, _MOMENTUM = 6, 128, 2, 0.25, 0.5
+_STEPS = 6
+_TIMED_STEPS = 128
+_BATCH = 2
+_LEARNING_RATE = 0.25
+_MOMENTUM = 0.5
 _LARGE_STATE = 2**20  # numbers in a model state, which make a step heavy and are never sent
 _OPTIONS = {
     "elastic_gossip": {"p": 0.75, "period": 2, "alpha": 0.25},
@@ -33,7 +37,8 @@ _OPTIONS = {
 }
 # Small arrays are joined into one message, and large ones sent alone. From 65,536 parameters on, a
 # step is updated in place, and from a few MB on, in parts; those would take long on a slow link.
-_SIZES, _SIZES_ON_ONE_HOST = (7, 33, 33_000, 33_000), (7, 33, 600_000, 600_000)
+_SIZES = (7, 33, 33_000, 33_000)
+_SIZES_ON_ONE_HOST = (7, 33, 600_000, 600_000)
 
 
 class Steps(enum.Enum):
@@ -56,7 +61,8 @@ def difference(
     sizes = _SIZES if steps is Steps.LIGHT or group.size > 1 else _SIZES_ON_ONE_HOST
     patterns = [np.sin(np.arange(size, dtype=np.float32)) for size in sizes]
     setup = _set_up(patterns, steps, _STEPS, settings, group)
-    factors, errors = _train_in_numpy(setup), list[float]()
+    factors = _train_in_numpy(setup)
+    errors = list[float]()
     if steps is Steps.MANY:
         ((progress, metrics),) = loop.epochs_of_one(setup, initial_progress(setup))
         assert metrics is not None
@@ -102,7 +108,8 @@ def _set_up(
     def score(params: list[Array], batch: Array) -> dict[str, Array]:
         return {"loss": params[0][1] * _target(batch).mean()}
 
-    batch_size, random = _BATCH * settings["workers"], np.random.default_rng(0)
+    batch_size = _BATCH * settings["workers"]
+    random = np.random.default_rng(0)
     train, held_out = (random.random((n, 2, 3), np.float32) for n in (length * batch_size, 5))
     data = Dataset(train, held_out, validation=held_out)
     task = Task(data=data, init=init, loss=loss, score=score, eval_batch_size=2)
@@ -126,8 +133,10 @@ def _target[Examples: (Array, np.ndarray)](examples: Examples) -> Examples:
 
 def _train_in_numpy(setup: Setup) -> np.ndarray:
     """Returns each worker's parameters as a multiple of the pattern, since all updates are linear."""
-    config, targets = setup.config, list[np.ndarray]()
-    protocol, workers = config["protocol"], np.arange(config["workers"])
+    config = setup.config
+    targets = list[np.ndarray]()
+    protocol = config["protocol"]
+    workers = np.arange(config["workers"])
     for worker, shard in enumerate(setup.batches.train[setup.batches.shards]):
         order = jax.random.permutation(keys.derive(setup.key, Purpose.SHUFFLE, 1, worker), len(shard))
         targets.append(_target(shard[np.asarray(order)]).reshape(_STEPS, _BATCH).mean(axis=1))
@@ -158,7 +167,8 @@ def kernel_error(kernel: str) -> float:
         function = jax.jit(lambda images, filters: jax.lax.conv(images, filters, (1, 1), "VALID"))
     else:
         inputs = random.normal(size=(2, 128, 128))
-        expected, function = inputs[0] @ inputs[1], jnp.matmul
+        expected = inputs[0] @ inputs[1]
+        function = jnp.matmul
     found = [
         np.asarray(function(*(jax.device_put(one.astype(dtype), device) for one in inputs)))
         for device in jax.local_devices()

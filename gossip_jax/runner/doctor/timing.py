@@ -54,7 +54,8 @@ class Timing(NamedTuple):
 
 def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
     """Times ever larger replicas, until the rate shows. So a slow link takes no longer than a fast."""
-    placement, size = gj.place(max(len(devices), 2), devices=devices), _SMALLEST
+    placement = gj.place(max(len(devices), 2), devices=devices)
+    size = _SMALLEST
     silent, exchange = _time_steps(placement, size, group)
     timing = Timing(4 * size, silent, exchange, latency=max(exchange - silent, 0))
     while size == _SMALLEST or (size < _LARGEST and timing.transfer < _LONG_ENOUGH):
@@ -66,7 +67,8 @@ def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
 
 def measure_beside(cpus: Sequence[object], group: ProcessGroup) -> Timing:
     """Times an exchange of --overlap: between CPUs, with a copy from the accelerator and one back."""
-    timing, seconds = measure(cpus, group), []
+    timing = measure(cpus, group)
+    seconds = []
     replica = jax.device_put(np.ones(timing.num_bytes // 4, np.float32))
     for _ in range(_REPEATS):
         began = time.perf_counter()
@@ -87,7 +89,8 @@ def _time_steps(placement: gj.Placement, size: int, group: ProcessGroup) -> tupl
     replica = np.random.default_rng(0).random(size, np.float32)  # a link may compress zeros
     params = placement.scatter(np.broadcast_to(replica, (placement.num_workers, size)))
     carry = params, placement.map(optimizer.init)(params)
-    mapped, seconds = placement.map(step, donate_argnums=(0, 1)), []
+    mapped = placement.map(step, donate_argnums=(0, 1))
+    seconds = []
     for _ in range(2 * (1 + _REPEATS)):  # the first two steps compile and connect
         began = time.perf_counter()
         carry = jax.block_until_ready(mapped(*carry))
@@ -107,7 +110,8 @@ def speeds(group: ProcessGroup) -> list[float]:
     copies = [jax.device_put(matrix, device) for device in jax.local_devices()]
     jax.block_until_ready([one @ one for one in copies])
     group.barrier("the first matrix product")
-    began, count = time.perf_counter(), 0
+    began = time.perf_counter()
+    count = 0
     while not count or time.perf_counter() - began < _PRODUCT_SECONDS:
         jax.block_until_ready([one @ one for one in copies])
         count += 1

@@ -63,8 +63,10 @@ def build(
     for extend in extensions:
         extend(document, results)
     opening = document.pages.pop(FIRST_PAGE, None)
-    shared, document.pages = document.pages, {}
-    page_of, parts = dict[Table, str](), list[str]()
+    shared = document.pages
+    document.pages = {}
+    page_of = dict[Table, str]()
+    parts = list[str]()
     with_runs = filter(results.lengths, results.tables)
     for table in sorted(with_runs, key=lambda table: not table.is_from_thesis):
         taken = [FIRST_PAGE, "README", "provenance", *shared, *page_of.values()]
@@ -83,7 +85,8 @@ def build_any(results: Results, of_tables: Callable[[Results], Document] = build
     """Returns the report of tables, or one page on single runs."""
     if not results.has_single_runs:
         return of_tables(results)
-    document, rows = Document(), results.of(*results.tables)
+    document = Document()
+    rows = results.of(*results.tables)
     parts = [
         _settings(rows).markdown(),
         "## Results",
@@ -112,7 +115,8 @@ def _add_table(
         of_rows = document.add_latex(f"{stem}-rows" if by_size else stem, grid)
         parts += [*summary, of_rows]
         summaries.append(summary if by_size else [*summary, of_rows])
-    if known := labels.abbreviations(table):
+    known = labels.abbreviations(table)
+    if known:
         names = ", ".join(f"{short} for {protocol}" for short, protocol in known.items())
         parts.append(f"Rows are named after their protocol: {escaping.markdown(names)}.")
     parts.append(_partition_figure(document, results, table, name))
@@ -124,14 +128,17 @@ def _add_table(
             + " (not the full length)" * (length in by_length and length is not None)
         )
         parts.append(comparison.details(rows).markdown())
-        if (differences := comparison.against_baseline(rows)).lines:
+        differences = comparison.against_baseline(rows)
+        if differences.lines:
             parts.append(document.add_latex(f"{stem}-differences", differences))
-        if tuned := [runs for runs in rows if runs.row.grid]:
+        tuned = [runs for runs in rows if runs.row.grid]
+        if tuned:
             parts.append(comparison.choices(tuned).markdown())
         stopped = results.all_stopped(table, length if length in by_length else None)
         plots[length] = _add_plots(document, rows, stem, [row for row, _ in stopped])
         parts += plots[length].values()
-    if (missing := comparison.not_run(results, table)).lines:
+    missing = comparison.not_run(results, table)
+    if missing.lines:
         parts += ["## Not run at full length", missing.markdown()]
     document.pages[name] = Page(table.title, parts)
     main = next(iter(by_length.values()))
@@ -150,11 +157,12 @@ def _sections(results: Results, table: Table) -> dict[Length | None, list[RowRun
 
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
     """Returns the commands that make exactly these runs: one for the rows with the same seeds."""
-    found, table = [], rows[0].table
-    by_seeds = grouped(rows, lambda runs: (*sorted([*runs.seeds, *runs.stopped]),))
+    found = []
+    table = rows[0].table
+    by_seeds = grouped(rows, lambda runs: tuple(sorted([*runs.seeds, *runs.stopped])))
     for seeds, some in by_seeds.items() if start else ():
         own = [runs.row.label for runs in some]
-        words = [*start, "--rows", *own] if len(own) < len(table.rows) else [*start]
+        words = [*start, "--rows", *own] if len(own) < len(table.rows) else list(start)
         named = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)
         words += ["--seeds", str(len(seeds)) if seeds[-1] < len(seeds) else named] * (seeds != (0,))
         for name, value in length._asdict().items() if length else ():
@@ -176,14 +184,16 @@ def _add_plots(
     metric = rows[0].table.metric
     figures = {slug(metric.name): plot(rows, left_out=left_out)}
     volume = plotted_volume(rows)
-    if sending := [runs for runs in rows if volume.size(runs) > 0]:
+    sending = [runs for runs in rows if volume.size(runs) > 0]
+    if sending:
         figures["over-bytes"] = plot(rows, "bytes", left_out=left_out)
     for name in ("p", "alpha", "workers", "learning_rate", "parameters"):
         if _is_varied(rows, name):
             shown = [runs for runs in rows if runs.settings[name] is not None]
             unused = [runs.row for runs in rows if runs.settings[name] is None]
             if len(unused) <= _MAX_LEVELS:
-                shown, unused = rows, []
+                shown = rows
+                unused = []
             absent = left_out | {f"they do not use {name}": unused}
             figures[f"against-{name.replace('_', '-')}"] = plot(shown, name, left_out=absent)
     if len(sending) > 1:
@@ -259,7 +269,7 @@ def _provenance(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
     for name, own in records.items():
         machines = grouped(own, lambda run: itemgetter("release", "processor")(lines.origin(run)))
         for key, some in sorted(machines.items()):
-            found = [*map(lines.origin, some)]
+            found = list(map(lines.origin, some))
             joined = (
                 ", ".join(sorted({one[column] for one in found})) for column in ("devices", "jax")
             )
@@ -300,18 +310,19 @@ def _partition_figure(document: Document, results: Results, table: Table, name: 
 
 def _settings(rows: Sequence[RowRuns]) -> Grid:
     """Returns a column for each run. The settings in which they differ come first."""
-    configs, cells = [runs.config for runs in rows], []
+    configs = [runs.config for runs in rows]
+    cells = []
     defaults = [resolve(Config(**config.select(_BASIC))) for config in configs]
     for name in names_of("result"):
         values = [_shown(config, name) for config in configs]
         is_default = values == [_shown(default, name) for default in defaults]
         is_basic = name in (*_BASIC, "epochs", "seed")
-        if any(values) and (is_basic or not is_default or len({*values}) > 1):
+        if any(values) and (is_basic or not is_default or len(set(values)) > 1):
             cells.append((flag(name), *values))
     return Grid(
         "Settings",
         ("setting", *(runs.row.label for runs in rows)),
-        tuple(sorted(cells, key=lambda line: len({*line[1:]}) == 1)),
+        tuple(sorted(cells, key=lambda line: len(set(line[1:])) == 1)),
         "All other settings have their defaults.",
     )
 

@@ -32,7 +32,11 @@ from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.text_tables import UNKNOWN, Grid, fraction, megabytes, percent
 
-_PROVISIONAL, _AT_EDGE, _SOME_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
+_PROVISIONAL = "†"
+_AT_EDGE = "‡"
+_SOME_DIVERGED = "§"
+_EDITED = "*"
+_OTHER_IMAGES = "¶"
 _SEED_MISSING, _GROUPED = "#", "°"
 _IDENTICAL = "≈"
 _SHARED = "‖"
@@ -71,7 +75,8 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     )
     common = {*runs.seeds, *runs.stopped} & {*other.seeds, *other.stopped}
     found = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
-    mean, half = found.mean() if len(found) else math.nan, math.inf
+    mean = found.mean() if len(found) else math.nan
+    half = math.inf
     is_repeated = runs.has_identical_seeds and other.has_identical_seeds
     if len(found) and not is_repeated and np.ptp(found) > _ROUNDING * max(map(abs, own.values())):
         half = float(half_interval(found))
@@ -86,7 +91,7 @@ def with_baselines(rows: Sequence[RowRuns]) -> list[tuple[RowRuns, RowRuns]]:
     return [
         (runs, baseline)
         for runs, baseline in pairs
-        if baseline and baseline is not runs and {*runs.seeds} & {*baseline.seeds}
+        if baseline and baseline is not runs and set(runs.seeds) & set(baseline.seeds)
     ]
 
 
@@ -238,8 +243,10 @@ def not_run(results: Results, table: Table) -> Grid:
 def _summary(
     rows: Sequence[RowRuns], length: Length | None, all_stopped: Sequence[tuple[Row, int]]
 ) -> Grid:
-    table, metric = rows[0].table, rows[0].table.metric
-    counts, changed = volumes(rows), _with_edited_code(rows)
+    table = rows[0].table
+    metric = rows[0].table.metric
+    counts = volumes(rows)
+    changed = _with_edited_code(rows)
     compared = () if length else SCORES  # published scores are of the full length
     published = [of for of in compared if any(_published(table, one.row, of) for one in rows)]
     source = "thesis" if table.is_from_thesis else "published"
@@ -247,7 +254,7 @@ def _summary(
     units = {f"{runs.length.amount[1]}s" for runs in rows}
     sizes = {runs.settings["parameters"] for runs in rows} - {None}
     trained = {runs.row.label: runs.records[0].metrics[-1].examples for runs in rows}
-    known = [*filter(None, trained.values())] or [0]
+    known = list(filter(None, trained.values())) or [0]
     shows_examples = max(known) > EQUAL_DATA * min(known)
 
     def cells(runs: RowRuns) -> Iterator[tuple[str, str]]:
@@ -256,7 +263,8 @@ def _summary(
         yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
         if len(sizes) > 1:
             yield "parameters", f"{size:,}" if (size := runs.settings["parameters"]) else UNKNOWN
-        examples, amount = runs.length.train_examples, runs.length.amount[0]
+        examples = runs.length.train_examples
+        amount = runs.length.amount[0]
         provisional = _PROVISIONAL * (not runs.is_as_planned)
         if len(units) > 1:
             yield "length", f"{runs.length}{provisional}"
@@ -266,7 +274,8 @@ def _summary(
             yield "examples", f"{count:,}" if (count := trained[runs.row.label]) else UNKNOWN
         yield "n", _count(len(runs.survivors), len(runs.diverged_seeds)) + _marks(runs, changed)
         for of, name in SCORES.items():
-            ours, theirs = runs.scores(of), getattr(runs.row.published, of)
+            ours = runs.scores(of)
+            theirs = getattr(runs.row.published, of)
             if of in published:
                 is_comparable = theirs is not None and runs.is_full and not runs.diverged_seeds
                 yield f"{name}: {source}", _published(table, runs.row, of)
@@ -278,7 +287,7 @@ def _summary(
             yield f"bytes {one.word}" if counts[1:] else "bytes", percent(one.share(runs))
 
     header = tuple(heading for heading, _ in cells(rows[0]))
-    lines = tuple((*(text for _, text in cells(runs)),) for runs in rows)
+    lines = tuple(tuple((text for _, text in cells(runs))) for runs in rows)
     for row, count in all_stopped:
         texts = dict.fromkeys(("ours", *SCORES.values()), _DIVERGED)
         texts |= {"row": row.short_label, "n": _count(0, count)}
@@ -301,12 +310,14 @@ def _summary(
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
-    metric, counts = rows[0].table.metric, volumes(rows)
+    metric = rows[0].table.metric
+    counts = volumes(rows)
     scores = ("rank0", "aggregate", "mean", "worst")
 
     def cells(runs: RowRuns) -> dict[str, str]:
         span = distance = _DIVERGED
-        if survivors := runs.survivors:
+        survivors = runs.survivors
+        if survivors:
             workers = np.hstack([worker_scores(one, metric) for one in survivors])
             span = " – ".join(map(metric.in_report, metric.worst_and_best(workers)))
             distances = [one.result.consensus_distance for one in survivors]
@@ -324,10 +335,10 @@ def details(rows: Sequence[RowRuns]) -> Grid:
             "steps/s": _speed(runs),
         }
 
-    lines = tuple((*cells(runs).values(),) for runs in rows)
+    lines = tuple(tuple(cells(runs).values()) for runs in rows)
     return Grid(
         f"{rows[0].table.title}; {labels.lengths(rows)}",
-        (*cells(rows[0]),),
+        tuple(cells(rows[0])),
         lines,
         f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
         "Mean worker: the average of their scores. Range: over all workers of all runs. Distance: the "
@@ -348,9 +359,12 @@ def _speed(runs: RowRuns) -> str:
 
 def against_baseline(rows: Sequence[RowRuns]) -> Grid:
     """Returns the differences of rows of one table from their baselines; it may have no lines."""
-    table, shown, lines = rows[0].table, (rows[0].main_score, "aggregate"), []
+    table = rows[0].table
+    shown = (rows[0].main_score, "aggregate")
+    lines = []
     for runs, baseline in with_baselines(rows):
-        found, cells = [paired(runs, baseline, of) for of in shown], []
+        found = [paired(runs, baseline, of) for of in shown]
+        cells = []
         for one in found:
             text = {key: table.metric.difference(value) for key, value in one.items()}
             interval = f"{text['low']} to {text['high']}" if math.isfinite(one["low"]) else ""
@@ -375,7 +389,8 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
 
 def choices(rows: Sequence[RowRuns]) -> Grid:
     """Returns the validation score of each choice: a column a learning rate, a line for the rest."""
-    table, metric = rows[0].table, rows[0].table.metric
+    table = rows[0].table
+    metric = rows[0].table.metric
     cells: dict[str, dict[float | None, str]] = {}
     chosen = dict[str, str]()
 
@@ -462,7 +477,7 @@ def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
     """Returns the labels of the rows that name code of which the runs have seen several versions."""
     found = set[str]()
     for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
-        alike = grouped(rows, lambda runs, names=names: (*runs.config.select(names).values(),))
+        alike = grouped(rows, lambda runs, names=names: tuple(runs.config.select(names).values()))
         for group in alike.values():
             if names[0] in edited(_starts(group)):
                 found |= {runs.row.label for runs in group}
@@ -480,7 +495,8 @@ def _data_warnings(rows: Sequence[RowRuns]) -> str:
     text = ""
     for group in grouped(rows, lambda runs: runs.config.source).values():
         starts = [one.provenance[-1] for runs in group for one in runs.records]
-        if different := different_data(group[0].config.task.name, starts):
+        different = different_data(group[0].config.task.name, starts)
+        if different:
             text += f" Warning: {different}."
     return text
 

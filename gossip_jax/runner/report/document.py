@@ -123,7 +123,8 @@ class Document:
 
     def add_figure(self, name: str, figure: Figure) -> str:
         """Adds a figure, and returns the Markdown that shows it with its caption."""
-        name, caption = free_name(name, self.figures), escaping.markdown(figure.caption)
+        name = free_name(name, self.figures)
+        caption = escaping.markdown(figure.caption)
         self.figures[name] = figure
         return f"![{caption}]({figure_path(name)})\n\n*{caption}.*"
 
@@ -147,7 +148,9 @@ def free_name(name: str, taken: Iterable[str]) -> str:
 
 def chart(x: Axis, y: Axis, panels: Iterable[Panel], note: str = "", shares_x: bool = True) -> Chart:
     """Returns a chart with rounded values, and with the limits and logarithmic ticks filled in."""
-    panels = [Panel(escaping.one_line(panel.title), [*map(_cleaned, panel.series)]) for panel in panels]
+    panels = [
+        Panel(escaping.one_line(panel.title), list(map(_cleaned, panel.series))) for panel in panels
+    ]
     every = [series for panel in panels for series in panel.series]
     shared_x = _fitted(x, [series.x for series in every])
     y = _fitted(y, [values for series in every for values in (series.y, *series.band)])
@@ -190,13 +193,14 @@ def _cleaned(series: Series) -> Series:
         y=_rounded(series.y),
         color=to_hex(series.color),
         band=(_rounded(series.band[0]), _rounded(series.band[1])),
-        notes=(*map(_short, series.notes),),
+        notes=tuple(map(_short, series.notes)),
     )
 
 
 def _short(text: str) -> str:
     """Cuts a long note in the middle: names and paths tend to differ at their ends."""
-    text, half = escaping.one_line(text), _MAX_NOTE // 2
+    text = escaping.one_line(text)
+    half = _MAX_NOTE // 2
     return text if len(text) <= _MAX_NOTE else f"{text[: half - 1]}…{text[-half:]}"
 
 
@@ -217,7 +221,8 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
     low, high = (fit if own is None else own for own, fit in zip(axis.limits, fitted, strict=True))
     low, high = _rounded((low, high) if low < high else fitted)
     if low == high:  # the data differ only beyond the digits that are kept
-        low, high = low - abs(low) / 100, high + abs(high) / 100
+        low = low - abs(low) / 100
+        high = high + abs(high) / 100
     ticks = axis.ticks or (_log_ticks(low, high) if axis.is_log else ())
     return dataclasses.replace(
         axis, label=escaping.one_line(axis.label), limits=(low, high), ticks=ticks
@@ -227,7 +232,7 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
 def _log_ticks(low: float, high: float) -> tuple[tuple[float, str], ...]:
     """Returns ticks that read 1, 2, 5, 10, or powers of ten if such numbers would be long."""
     if high < 5 * low:
-        places = [*MaxNLocator(5).tick_values(low, high)]
+        places = list(MaxNLocator(5).tick_values(low, high))
     else:
         powers = range(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
         factors = (1, 2, 5) if high < 200 * low else (1,)

@@ -88,7 +88,8 @@ def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
         return [_heatmap(title, counts, most) for title, counts in chart.counts.items()]
     found = []
     for panel in chart.panels:
-        traces, group = list[dict[str, Any]](), 0
+        traces = list[dict[str, Any]]()
+        group = 0
         for series in panel.series:
             group += bool(series.name)  # a click on the legend hides the whole group
             traces += [trace | {"legendgroup": str(group)} for trace in _traces(series)]
@@ -117,7 +118,8 @@ def _layout(title: str, x: Axis, y: Axis, note: str = "") -> dict[str, Any]:
 
 def _axis(axis: Axis) -> dict[str, Any]:
     found = dict[str, Any](title={"text": _text(axis.label)}, zeroline=False, automargin=True)
-    if limits := [limit for limit in axis.limits if limit is not None]:
+    limits = [limit for limit in axis.limits if limit is not None]
+    if limits:
         found["type"] = "log" if axis.is_log else "linear"
         found["range"] = [math.log10(limit) if axis.is_log else limit for limit in limits]
     if axis.ticks:
@@ -135,7 +137,7 @@ def _traces(series: Series) -> list[dict[str, Any]]:
         "x": series.x,
         "y": series.y,
         "mode": "+".join(mode for mode, is_on in modes.items() if is_on),
-        "text": [*map(_text, series.notes)],
+        "text": list(map(_text, series.notes)),
         "textposition": "top right",
         "line": {"color": series.color, "dash": _DASHES[series.dash or "-"], "width": 1.6},
         "marker": {

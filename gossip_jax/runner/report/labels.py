@@ -58,11 +58,14 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
     start = int(rows[0].config["protocol"] != "all_reduce")  # black is All-reduce's
     methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel))).values()
     later = itertools.count(start + len(methods))  # the first row of each method comes before these
-    numbers, seen, found = dict[tuple[Any, ...], int](), Counter(), {}
+    numbers = dict[tuple[Any, ...], int]()
+    seen = Counter()
+    found = {}
     for method, alike in enumerate(methods, start):
         for row in alike:
             seen[same := kind(row, ())] += 1
-            if (key := (kind(row, panel), seen[same])) not in numbers:
+            key = (kind(row, panel), seen[same])
+            if key not in numbers:
                 numbers[key] = method if row is alike[0] else next(later)
             found[row.label] = _style(numbers[key], method)
     return found
@@ -97,14 +100,15 @@ def dash_of_size(number: int) -> Dash:
 
 def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
     """Returns a key that is equal for rows that differ only in `free`, tuned or derived settings."""
-    config, settings = row.config, flat_settings(row.config.settings())
+    config = row.config
+    settings = flat_settings(row.config.settings())
     schedules = [name for name in ("p", "alpha") if config.varies(name)]
-    skipped = {*free, *_INCIDENTAL, *dict(row.grid), *_derived(config)} - {*schedules}
+    skipped = {*free, *_INCIDENTAL, *dict(row.grid), *_derived(config)} - set(schedules)
     kept = [
         (name, repr(one)) for name, one in settings.items() if not {name, name.split(".")[0]} & skipped
     ]
     is_periodic = config.spec.needs_schedule and config["period"] > 1
-    is_alone = config["workers"] == 1 and [*free] != ["workers"]  # a baseline, unless W is the axis
+    is_alone = config["workers"] == 1 and list(free) != ["workers"]  # a baseline, unless W is the axis
     return is_alone, is_periodic and "p" in free, *kept
 
 
@@ -125,7 +129,8 @@ def partition(config: Resolved) -> str:
 
 def frequency(config: Resolved) -> list[str]:
     """Returns "τ = 4" and "p = 1/32", or those of the two that affect the rounds."""
-    p, period = shown_settings(config)["p"], [f"τ = {config['period']}"] * (config["period"] > 1)
+    p = shown_settings(config)["p"]
+    period = [f"τ = {config['period']}"] * (config["period"] > 1)
     return [*period, f"p = {fraction(p) if is_number(p) else p}"] if config.depends_on_p else period
 
 
@@ -225,7 +230,8 @@ def _settings_of_rows(table: Table, protocol: str) -> list[dict[str, Any]]:
 
 def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
     """Names the protocol, and what the rows share and others of that protocol in the table do not."""
-    first, config = line[0], line[0].config
+    first = line[0]
+    config = line[0].config
     own = shown_settings(config)
 
     def differing(others: Iterable[dict[str, Any]]) -> set[str]:

@@ -51,7 +51,8 @@ def write_markdown(document: Document, directory: Path) -> Path:
     The general report does not replace one with another title, such as a project's own. It then goes
     into the subfolder `general`. Files of an earlier report that this one lacks are removed.
     """
-    first, existing = document.pages.get(FIRST_PAGE), directory / f"{FIRST_PAGE}.md"
+    first = document.pages.get(FIRST_PAGE)
+    existing = directory / f"{FIRST_PAGE}.md"
     if first and first.title == GENERAL_TITLE and existing.is_file():
         heading, *_ = existing.read_bytes().splitlines() or [b""]
         if heading not in (b"", f"# {GENERAL_TITLE}".encode()):
@@ -60,7 +61,7 @@ def write_markdown(document: Document, directory: Path) -> Path:
     texts = {directory / f"tables/{name}.tex": grid.latex() for name, grid in document.latex.items()}
     texts |= {directory / f"{name}.md": page.text for name, page in document.pages.items()}
     for pattern in (figure_path("*"), "tables/*.tex", "*.md", "studies/*.md"):
-        for path in sorted({*directory.glob(pattern)} - {*figures, *texts}):
+        for path in sorted(set(directory.glob(pattern)) - {*figures, *texts}):
             ownership.remove(path)
     for path, figure in figures.items():
         static_charts.write_png(figure, path)
@@ -82,7 +83,8 @@ def export(document: Document, results: Results, directory: Path) -> None:
     files = {kind.__name__: kind(results, is_public=True) for kind in of_runs}
     for name, found in (files | {"differences": lines.differences(results)}).items():
         text = io.StringIO()
-        columns, writer = lines.columns(found), csv.writer(text, lineterminator="\n")
+        columns = lines.columns(found)
+        writer = csv.writer(text, lineterminator="\n")
         for cells in (columns, *(map(line.get, columns) for line in found)):
             writer.writerow(map(escaping.csv_cell, cells))
         ownership.write(directory / f"{name}.csv", text.getvalue().encode())

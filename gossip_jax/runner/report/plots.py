@@ -213,7 +213,7 @@ def _quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Q
     key = f"validation_{metric.name}"
     keys = {"mean": f"{key}_mean", "aggregate": f"{key}_aggregate", "rank0": f"worker_{key}"}
     keys["worst"] = f"{key}_{'min' if metric.is_higher_better else 'max'}"
-    recorded = {*keys.values()}.intersection(*(run.metrics[0].flat() for run in records))
+    recorded = set(keys.values()).intersection(*(run.metrics[0].flat() for run in records))
     known = [one for one in SCORES if split == "test" or keys[one] in recorded]
     whose = of or (rows[0].main_score if rows[0].main_score in known else "mean")
     if whose not in known:
@@ -225,7 +225,8 @@ def _quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Q
             edges = values[f"{key}_min"], values[f"{key}_max"]
         else:
             workers = results.worker_scores(record, metric)
-            value, edges = results.score_of(record, metric, whose), (workers.min(), workers.max())
+            value = results.score_of(record, metric, whose)
+            edges = (workers.min(), workers.max())
         return [metric.scale * one for one in (value, *edges)]
 
     return _Quantity(f"{split} {metric.heading}, {SCORES[whose]}", read, split == "test", metric, whose)
@@ -265,12 +266,14 @@ def _examples(runs: RowRuns, values: Mapping[str, Any]) -> float:
 
 def _seconds_behind(link: Link, config: Resolved, values: Mapping[str, Any]) -> float:
     """Estimates the seconds of training up to a validation, with `doctor`'s time of a transfer."""
-    steps, workers = values["updates"], config["workers"]
+    steps = values["updates"]
+    workers = config["workers"]
     computing = values["seconds"] if link.step_seconds is None else steps * link.step_seconds
     if config.spec.needs_schedule:  # each exchange is counted once for its two workers
         messages = exchanges = min(2 * values["exchanges"] / workers, steps)
     else:  # a ring all-reduce
-        exchanges, messages = values["exchanges"], values["exchanges"] * (workers - 1)
+        exchanges = values["exchanges"]
+        messages = values["exchanges"] * (workers - 1)
     timing = Timing.of_link(link.mbit, link.latency_ms / 1000)
     transfers = timing.seconds(messages, values["bytes_sent_per_worker"])
     overlapped = steps if config["asynchronous"] else min(exchanges * config["overlap"], steps)
@@ -288,7 +291,8 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:
 
     label = _NAMES.get(name, name.rpartition(".")[2].replace("_", " "))
     values = [one for one in map(value, rows) if one is not None]
-    if not (numbers := sorted({*filter(is_number, values)})):
+    numbers = sorted(set(filter(is_number, values)))
+    if not numbers:
         places = {text: place for place, text in enumerate(dict.fromkeys(map(str, values)))}
         axis = Axis(label, False, (-0.5, len(places) - 0.5), tuple(enumerate(places)))
         return axis, lambda runs, _: places.get(str(value(runs)))
@@ -296,7 +300,8 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:
     is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
     text = {"p": fraction, "parameters": "{:,}".format}.get(name, "{:g}".format)
     scaled = math.log if is_log else float
-    kept, gap = list[float](), (scaled(numbers[-1]) - scaled(least)) / _MAX_TICKS
+    kept = list[float]()
+    gap = (scaled(numbers[-1]) - scaled(least)) / _MAX_TICKS
     for one in sorted((one for one in numbers if one >= least), key=lambda one: len(text(one))):
         kept += [one] * all(abs(scaled(one) - scaled(other)) >= gap for other in kept)
     label += ", or 1 / period τ" * by_period + " (log scale)" * is_log
@@ -356,7 +361,8 @@ def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[
     found = np.array([quantity.read(run, values) for run, values in point])
     if band == "workers":
         return [*found.mean(axis=0), found[:, 0].min()]
-    seeds, half = found[:, 0], math.nan
+    seeds = found[:, 0]
+    half = math.nan
     if band and len(seeds) > 1:
         half = results.half_interval(seeds) if band == "interval" else seeds.std(ddof=1)
     return [seeds.mean(), seeds.mean() - half, seeds.mean() + half, seeds.min()]
@@ -464,14 +470,15 @@ def _series(
     table = lines[0][0].runs.table
     is_points = lines[0][0].is_point
     series = list[Series]()
-    rows = [[*{one.runs.row.label: one.runs for one in line}.values()] for line in lines]
+    rows = [list({one.runs.row.label: one.runs for one in line}.values()) for line in lines]
     for line, own, name in zip(lines, rows, labels.legend_names(rows, omit), strict=True):
         style = labels.styles(table, free * (len(own) > 1), in_panels)[own[0].row.label]
         remarks = labels.incidents([one.runs for one in line])
         if any(curve.runs.survivors and not np.isfinite(curve.y[0, -1]) for curve in line):
             has_values = any(np.isfinite(curve.y[0]).any() for curve in line)
             remarks += (PARTLY_SHOWN if has_values else "not finite",)
-        x, (y, low, high) = np.hstack([one.x for one in line]), np.hstack([one.y for one in line])
+        x = np.hstack([one.x for one in line])
+        (y, low, high) = np.hstack([one.y for one in line])
         if not len(x):
             taken = [one.dash for one in series if not len(one.x)]  # it has no markers to tell it by
             dash = min((style.dash, *DASHES), key=taken.count)
@@ -608,9 +615,11 @@ def _without_outliers(curves: Sequence[_Curve], metric: Metric) -> list[_Curve]:
     """Leaves out a minority of rows that end far worse than the rest, such as a collapsed run."""
     sign = -1 if metric.is_higher_better else 1
     losses = sign * np.array([one.y[0, -1] for one in curves])
-    ranked, bound = np.sort(losses[np.isfinite(losses)]), math.inf
+    ranked = np.sort(losses[np.isfinite(losses)])
+    bound = math.inf
     for kept in range(len(ranked) - 1, len(ranked) // 2, -1):
-        worst, gap = ranked[kept - 1], ranked[kept] - ranked[kept - 1]
+        worst = ranked[kept - 1]
+        gap = ranked[kept] - ranked[kept - 1]
         if gap > _FAR * (worst - ranked[0]) > 0 and (kept >= _MANY or gap > abs(worst) / 2):
             bound = worst
     return [curve for curve, loss in zip(curves, losses, strict=True) if not loss > bound]

@@ -72,7 +72,7 @@ class RowRuns:
     @functools.cached_property
     def settings(self) -> dict[str, Any]:
         """Its `flat_settings`, with None for those that it does not use; and its `parameters`."""
-        unused = (self.config.unused | self.config.idle) & {*names_of("result")} - {"epochs"}
+        unused = (self.config.unused | self.config.idle) & set(names_of("result")) - {"epochs"}
         stored = self.records[0].settings | controlled(self.config) | dict.fromkeys(unused)
         return flat_settings(stored) | {"parameters": self.records[0].result.parameters}
 
@@ -89,9 +89,10 @@ class RowRuns:
 
     def trials_along(self, name: str) -> list[RowRuns]:
         """Returns the tuning run of each value of a tuned setting, at the others' best values."""
-        if name not in (names := [*dict(self.row.grid)]):
+        if name not in (names := list(dict(self.row.grid))):
             return [self]
-        at, best = names.index(name), self.choice
+        at = names.index(name)
+        best = self.choice
         along = [
             self.of_choice(one) for one in self.tried if (*one[:at], best[at], *one[at + 1 :]) == best
         ]
@@ -119,7 +120,8 @@ class RowRuns:
     @property
     def num_ended_early(self) -> int:
         """The number of runs that a callback has ended before their last step."""
-        epochs, steps = self.length.epochs, self.records[0].settings["steps"]
+        epochs = self.length.epochs
+        steps = self.records[0].settings["steps"]
         return sum(
             run.result.updates < steps if steps else run.metrics[-1].epoch != epochs
             for run in self.records
@@ -295,7 +297,8 @@ class Results:
           ValueError: a record is damaged, was edited, or has other settings than its row.
           OSError: a record cannot be read.
         """
-        self.directory, self.tables = directory, tuple(tables)
+        self.directory = directory
+        self.tables = tuple(tables)
         groups = {table.group for table in tables}
         paths = _record_paths(directory) if groups or all_groups else []
         paths = [path for path in paths if all_groups or _group(path) in groups]
@@ -355,7 +358,7 @@ class Results:
     def of_runs(cls, found: Mapping[Path, Record]) -> Results:
         """Makes one table of records, by their files. Raises ValueError if their metrics differ."""
         folders = grouped(found, lambda path: os.path.abspath(path.parent))
-        common = os.path.commonpath([*map(os.path.dirname, folders)])
+        common = os.path.commonpath(list(map(os.path.dirname, folders)))
         rows = list[Row]()
         for folder, (first, *_) in folders.items():
             parts = (
@@ -368,7 +371,7 @@ class Results:
         last = max(record.settings["seed"] for record in found.values())  # no earlier one is missing
         table = Table("runs", "Runs", "runs", 0, tuple(rows), seeds=(last,))
         results = cls(next(iter(found)).parent, ())
-        own = [[*{file.name: file for file in files}.values()] for files in folders.values()]
+        own = [list({file.name: file for file in files}.values()) for files in folders.values()]
         results.records = {path: found[path] for files in own for path in files}
         results.has_single_runs = True
         results._add_table(table, own)
@@ -376,7 +379,8 @@ class Results:
 
     def runs(self, table: Table, row: Row) -> list[RowRuns]:
         """Returns a row's runs by length: the table's length first, then from the longest down."""
-        found, own = [], self._by_row[table.group, table.name, row.label]
+        found = []
+        own = self._by_row[table.group, table.name, row.label]
         for length, some in grouped(own, lambda record: Length.of(record.settings)).items():
             first = [one for one in some if one.settings["seed"] == TUNING_SEED] or some[:1]
             every = RowRuns(table, row, length, (), table.validation_scores(row, first), tuple(some))
@@ -389,7 +393,7 @@ class Results:
                 one["seed"] for one in self.stopped(table, row, length) if row.choice_of(one) == choice
             )
             if shown:
-                found.append(dataclasses.replace(best, records=(*shown,), stopped=(*stopped,)))
+                found.append(dataclasses.replace(best, records=tuple(shown), stopped=tuple(stopped)))
         return sorted(found, key=lambda runs: (runs.has_full_length, *_size(runs.length)), reverse=True)
 
     def stopped(self, table: Table, row: Row, length: Length) -> list[dict[str, Any]]:
@@ -444,7 +448,9 @@ class Results:
 
     def _match(self, path: Path) -> None:
         """Adds a record to each row that it belongs to. Raises ValueError if only its name fits."""
-        record, errors, is_used = self.records[path], list[ValueError](), False
+        record = self.records[path]
+        errors = list[ValueError]()
+        is_used = False
         settings = record.settings
         protocol = path.parent.name.partition("-")[0]
         by_name = self._candidates(_group(path), protocol, Length.of(settings))
@@ -468,7 +474,8 @@ class Results:
 
     def _match_divergence(self, note: Path) -> None:
         """Adds a stopped run to each row that still has its settings."""
-        settings, name = records.read_divergence(note), note.parent.name
+        settings = records.read_divergence(note)
+        name = note.parent.name
         by_name = self._candidates(_group(note), name.partition("-")[0], length := Length.of(settings))
         for table, row, config, _ in by_name.get(name, []):
             if upgrade(expected_settings(config.with_seed(settings["seed"]), settings)) == settings:
@@ -529,7 +536,8 @@ def _group(path: Path) -> str:
 def _read(path: Path) -> Record:
     """Reads a record, and checks that it has today's settings and the seed in its name."""
     record = records.read(path)
-    if different := (record.settings.keys() - numerics.STANDARD) ^ {*names_of("result")}:
+    different = (record.settings.keys() - numerics.STANDARD) ^ set(names_of("result"))
+    if different:
         raise ValueError(
             f"{path} is from another version: it lacks or adds the settings "
             f"{', '.join(sorted(different))}. Move it elsewhere to run it again"
@@ -545,7 +553,8 @@ def _runs_in(path: Path) -> dict[Path, Record]:
     """Reads a record, the run in a directory, or all finished runs below a folder."""
     if path.is_file():
         return _runs_in(path.parent) if path.name == "result.json" else {path: _read(path)}
-    if (run := RunDirectory(path)).has_config or run.has_result or not path.is_dir():
+    run = RunDirectory(path)
+    if run.has_config or run.has_result or not path.is_dir():
         return {path / "result.json": run.read_result()}
     files = files_below(path, follows_links=True)
     found = {file: _read(file) for file in files if file.match("seed-*.json")}

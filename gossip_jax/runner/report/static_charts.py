@@ -349,7 +349,7 @@ def _annotate(axes: Axes, panel: Panel) -> None:
     taken = []
     for one in panel.series:  # small boxes along each line and error bar
         points, *edges = (
-            to_points.transform([*zip(one.x, y, strict=False)] or np.empty((0, 2)))
+            to_points.transform(list(zip(one.x, y, strict=False)) or np.empty((0, 2)))
             for y in (one.y, *one.band)
         )
         ends = [(points, points), (points[:-1], points[1:]), *[edges] * one.is_points]
@@ -360,7 +360,8 @@ def _annotate(axes: Axes, panel: Panel) -> None:
         taken += [
             legend.get_window_extent().transformed(Affine2D().scale(_POINTS / axes.figure.dpi))
         ] * 50
-    frame, placed = axes.viewLim.transformed(to_points), []
+    frame = axes.viewLim.transformed(to_points)
+    placed = []
     for series in panel.series:
         for note, *point in zip(series.notes, series.x, series.y, strict=False):
             at = to_points.transform(point)

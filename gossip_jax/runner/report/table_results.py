@@ -100,7 +100,8 @@ class TableResults:
             raise ValueError(f"row {row} has no run of seed {seed}; its seeds are {runs.seeds}")
         record = runs.records[runs.seeds.index(seed)]
         (path,) = (path for path, one in self._results.records.items() if one is record)
-        if (found := lines.model_of(path)) is None:
+        found = lines.model_of(path)
+        if found is None:
             raise ValueError(f"row {row} has no model of seed {seed}: train it with keep_models=True")
         return found
 
@@ -182,9 +183,11 @@ class TableResults:
             static_charts.draw_on(ax, figure_of(_only(groups)))
             return ax
         with in_python():
-            figures, chosen = build.build_any(self._results).figures, list[str]()
+            figures = build.build_any(self._results).figures
+            chosen = list[str]()
         for name in names:
-            if not (found := [one for one in figures if f"-{one}".endswith(f"-{name}")]):
+            found = [one for one in figures if f"-{one}".endswith(f"-{name}")]
+            if not found:
                 raise ValueError(f"no figure's name ends in {name!r}; there are {', '.join(figures)}")
             chosen += found
         return Figures(static_charts.draw(figures[name]) for name in chosen or figures)
@@ -246,12 +249,14 @@ class TableResults:
 
     def _selected(self, labels: Sequence[str] | None, name: str | None) -> list[list[RowRuns]]:
         """Returns the first of the `parts` of each table that has runs of these rows."""
-        if not (tables := [table for table in self._results.tables if name in (None, table.name)]):
+        tables = [table for table in self._results.tables if name in (None, table.name)]
+        if not tables:
             known = ", ".join(table.name for table in self._results.tables)
             raise ValueError(f"there is no table {name!r}; there are {known}")
         rows = [runs.row for runs in self._results.of(*tables)]
         run = {name for row in rows for name in row.aliases}
-        wanted, groups = run if labels is None else {*labels}, []
+        wanted = run if labels is None else set(labels)
+        groups = []
         if not wanted or wanted - run:
             raise ValueError(
                 f"no runs of the rows {sorted(wanted - run)}; those with runs are {sorted(run)}"
@@ -259,7 +264,7 @@ class TableResults:
         for table in tables:
             parts = self._results.parts(table).values()
             chosen = ([one for one in part if one.row.aliases & wanted] for part in parts)
-            groups += [*filter(None, chosen)][:1]
+            groups += list(filter(None, chosen))[:1]
         return groups
 
 

@@ -50,7 +50,8 @@ def warnings(setup: Setup) -> list[str]:
 
 
 def _second_momentum(setup: Setup) -> str | None:
-    config, momentum = setup.config, setup.config.optimization.momentum
+    config = setup.config
+    momentum = setup.config.optimization.momentum
     if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
         return None
     return (
@@ -60,15 +61,19 @@ def _second_momentum(setup: Setup) -> str | None:
 
 
 def _disconnected(setup: Setup) -> str | None:
-    config, workers, pace = setup.config, setup.workers, setup.config["pace"]
+    config = setup.config
+    workers = setup.workers
+    pace = setup.config["pace"]
     routes = routes_of(config["graph"], config["routes"])
     is_paced = pace and config["peers"] == "graph" and routes == "in_turn"
     may_be = is_paced or config.has_own_graph or not setup.are_all_there
     if not (config.spec.needs_schedule and may_be):
         return None
-    graph, cause = setup.draw.graph, "" if setup.are_all_there else "without the lost workers, "
+    graph = setup.draw.graph
+    cause = "" if setup.are_all_there else "without the lost workers, "
     left = graph if setup.are_all_there else graph.subgraph(workers)
-    groups, why = groups_in_turn(left, 1, (1,) * len(workers)), f"{graph.name} does not connect them"
+    groups = groups_in_turn(left, 1, (1,) * len(workers))
+    why = f"{graph.name} does not connect them"
     if len(groups) == 1 and is_paced:
         groups = groups_in_turn(left, config["period"], [pace[worker] for worker in workers])
         cause += f"with {flag('pace')} {' '.join(map(str, pace))}, "
@@ -122,7 +127,8 @@ def _milestones_after_the_end(setup: Setup) -> str | None:
 
 
 def _outer_momentum_overshoots(setup: Setup) -> str | None:
-    config, momentum = setup.config, setup.config["outer_momentum"]
+    config = setup.config
+    momentum = setup.config["outer_momentum"]
     if "outer_momentum" in config.unused or momentum <= 0.5:
         return None
     if config["overlap"] > (most := config.sync_period // 4):
@@ -173,7 +179,7 @@ def _mixes_too_rarely(setup: Setup) -> str | None:
 
 def _unequal_weights(setup: Setup) -> str | None:
     spec = setup.config.spec
-    some_are_missing = len({*setup.config.faults.pace}) > 1 or not setup.are_all_there
+    some_are_missing = len(set(setup.config.faults.pace)) > 1 or not setup.are_all_there
     if spec.rounds not in ("graph", "fixed graph") or spec.conserved:
         return None
     if preserves_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=some_are_missing):
@@ -194,11 +200,13 @@ def _unequal_weights(setup: Setup) -> str | None:
 
 
 def _wire_bits_save_little(setup: Setup) -> str | None:
-    if not (bits := setup.config.protocol_options.get("wire_bits")):
+    bits = setup.config.protocol_options.get("wire_bits")
+    if not bits:
         return None
     leaves = jax.tree.leaves(setup.worker_state.params)
     sent = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
-    whole, ideal = traffic.num_bytes(leaves), sum(leaf.size for leaf in leaves) * bits / 8
+    whole = traffic.num_bytes(leaves)
+    ideal = sum(leaf.size for leaf in leaves) * bits / 8
     if sent < 2 * ideal:
         return None
     remedy = f". {flag('wire_dtype', 'bfloat16')} in its place sends less" * (sent > ideal * 16 / bits)
@@ -236,7 +244,8 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
         weights = np.ones(weights.shape) * (1 if setup.examples is None else setup.examples)
     # A slow worker takes fewer steps, and its replica weighs less in each exchange.
     influence = (between * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
-    settings, clauses = setup.config.training, list[str]()
+    settings = setup.config.training
+    clauses = list[str]()
     counts = np.unique(taken[taken < steps])
     for count in counts[:_MOST_CLAUSES]:
         workers = np.flatnonzero(taken == count)
@@ -285,7 +294,8 @@ def _wasted_bytes(setup: Setup) -> str | None:
         return None
     rounds = drawn_rounds.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
     counted = traffic.point_to_point(rounds, np.zeros(1))
-    if (sent := counted.bytes_sent.sum()) <= 2 * (needed := counted.bytes_needed.sum()):
+    sent = counted.bytes_sent.sum()
+    if sent <= 2 * (needed := counted.bytes_needed.sum()):
         return None
     period = max(round(config["period"] / (2 * config["p"])), 1)
     return (
@@ -297,15 +307,18 @@ def _wasted_bytes(setup: Setup) -> str | None:
 
 
 def _unread_examples(setup: Setup) -> str | None:
-    config, share = setup.config, setup.config["participation"]
+    config = setup.config
+    share = setup.config["participation"]
     if setup.batches.shards is None:
         unread = f"about {1 - share:.0%} of the stream's batches stay unread"
         return f"with {flag('participation')}, {unread}" if share < 1 else None
     if config["shards"] in EQUAL and share == 1:
         return None
-    sizes, steps = sizes_of(setup.batches.shards), setup.steps_after(config["epochs"])
+    sizes = sizes_of(setup.batches.shards)
+    steps = setup.steps_after(config["epochs"])
     read = round(share * steps * config["batch_size"] / config["workers"])
-    if not (unread := np.maximum(sizes - read, 0).sum()):
+    unread = np.maximum(sizes - read, 0).sum()
+    if not unread:
         return None
     return (
         f"a worker reads {'about ' * (share < 1)}{read:,} examples in this run, and the largest shard "
@@ -315,10 +328,13 @@ def _unread_examples(setup: Setup) -> str | None:
 
 
 def _narrow_parameters(setup: Setup) -> str | None:
-    config, step, params = setup.config, setup.program.step, setup.worker_state.params
+    config = setup.config
+    step = setup.program.step
+    params = setup.worker_state.params
     if step.usage.accepted_by_wrapper is not None:  # it may keep master weights
         params = optimizer_needs.inside_wrapper(config, step.parts(config.traced)[0], params)
-    if not (narrow := {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}):
+    narrow = {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}
+    if not narrow:
         return None
     return (
         f"parameters in {' and '.join(sorted(narrow))} lose every update below half of their last "
@@ -327,7 +343,8 @@ def _narrow_parameters(setup: Setup) -> str | None:
 
 
 def _statistics(setup: Setup) -> str | None:
-    is_shared, is_sampled = setup.config["share_statistics"], setup.config["participation"] < 1
+    is_shared = setup.config["share_statistics"]
+    is_sampled = setup.config["participation"] < 1
     has_state = statistics.has_any(setup.worker_state.model_state)
     if is_shared and not (is_sampled or has_state):
         return f"{flag('share_statistics', True)} has no effect: the model has no state"
@@ -342,14 +359,16 @@ def _statistics(setup: Setup) -> str | None:
 
 
 def _three_axes(setup: Setup) -> str | None:
-    config, name = setup.config, setup.config["optimizer"]
+    config = setup.config
+    name = setup.config["optimizer"]
     if name not in LAYERWISE or not config["layerwise"]:
         return None
     marks = config.task.stacked(params := setup.worker_state.params)
     if name != "muon" and (marks is not None or config.data.task is None):
         return None
     axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)]) - (jax.tree.leaves(marks) or 0)
-    if not (count := (axes == 3).sum()):
+    count = (axes == 3).sum()
+    if not count:
         return None
     fate = "trains with Adam" if name == "muon" else "takes for one layer"
     remedy = ". If they hold stacked layers, say so with Task(stacked=...)" if config["task"] else ""

@@ -28,7 +28,8 @@ class _Console(Console):
 
     def __init__(self, quiet: bool, cell: Cell | None):
         in_cell = {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
-        file, literal = cast(IO[str], cell), {"markup": False, "emoji": False, "highlight": False}
+        file = cast(IO[str], cell)
+        literal = {"markup": False, "emoji": False, "highlight": False}
         super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal, **in_cell)
 
     def print(self, *objects: Any, **options: Any) -> None:
@@ -45,7 +46,8 @@ def call(quiet: bool) -> Iterator[Console]:
     loading.forget_edited()
     user_objects.forget_graphs()
     retracing.begin_call()
-    if freezes := gc.get_freeze_count() < _FROZEN_BY_PYTHON:  # else the caller has done so
+    freezes = gc.get_freeze_count() < _FROZEN_BY_PYTHON
+    if freezes:  # else the caller has done so
         gc.freeze()  # the collector then scans only what the call makes
     try:
         with in_python(), contextlib.ExitStack() as held:

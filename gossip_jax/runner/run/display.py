@@ -82,16 +82,17 @@ class Cell:
             self._draw()
 
     def _draw(self) -> None:
-        if (content := self._content()) != self._shown and self._handle is not None:
+        content = self._content()
+        if content != self._shown and self._handle is not None:
             self._shown = content
             self._handle.update(content, raw=True)
 
     def _content(self) -> dict[str, str]:
-        messages = [*self._messages]
+        messages = list(self._messages)
         first = len(messages) - self.most_messages
         lines = [text for index, text in enumerate(messages) if index >= first or "warning: " in text]
         run = self.run
-        positions = [*filter(None, (self.table, run and run()))]
+        positions = list(filter(None, (self.table, run and run())))
         status = [text for _, text in positions]
         bar = "".join(
             f'<progress value="{share:.3f}" max="1" style="width: 100%; max-width: 40em"></progress>'
@@ -169,8 +170,12 @@ class EpochProgress:
         on_status: Callable[[Status], object] = lambda status: None,
     ):
         """Starts after `done` steps. `on_status` gets each change, for a display of several runs."""
-        self._console, self._label, self._setup, self._on_status = console, label, setup, on_status
-        self._epochs, self._step = setup.config.training.epochs, done
+        self._console = console
+        self._label = label
+        self._setup = setup
+        self._on_status = on_status
+        self._epochs = setup.config.training.epochs
+        self._step = done
         steps = setup.config.training.steps
         self._unit, self._total = ("epoch", self._epochs) if steps is None else ("step", steps)
         self._last_line = -_SECONDS_BETWEEN_LINES
@@ -181,9 +186,11 @@ class EpochProgress:
         self._is_settled = False  # whether an epoch has ended, after which everything is compiled
         self._cell = cell_of(console)
         self._has_bar = has_bars(console) or self._cell is not None
-        self._status, self._first = "", done
+        self._status = ""
+        self._first = done
         self._seconds: tuple[float, float] | None = None
-        self._printed, self._has_ended = self._began, threading.Event()
+        self._printed = self._began
+        self._has_ended = threading.Event()
         self._reminder = threading.Thread(target=self._remind, daemon=True)
         self._bar = Live(
             console=console,
@@ -219,7 +226,8 @@ class EpochProgress:
         now = awake_clock.seconds()
         if self._phase == "compiling":
             self._timed_from = now, self._step
-        self._phase, self._entered = phase, now
+        self._phase = phase
+        self._entered = now
         if not self._has_bar and not self._status and phase in ("compiling", "training"):
             self._print(phase)
         self._tell()
@@ -241,12 +249,14 @@ class EpochProgress:
             score = _range_of(scores, metric.format) if scores else "diverged"
             if 0 < len(scores) < len(validations):
                 score += f" ({len(validations) - len(scores)} diverged)"
-            self._score, self._scored_at = f", validation {metric.label} {score}", metrics.updates
+            self._score = f", validation {metric.label} {score}"
+            self._scored_at = metrics.updates
         self._reach(self._setup.steps_after(progress.epoch))
         now = awake_clock.seconds()
         if not self._is_settled:
             self._is_settled, self._timed_from = True, (now, self._step)
-        since_line, apart = now - self._last_line, _TIME_BETWEEN_LINES * (now - self._began)
+        since_line = now - self._last_line
+        apart = _TIME_BETWEEN_LINES * (now - self._began)
         is_due = since_line >= max(_SECONDS_BETWEEN_LINES, apart)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
             self._last_line = now
@@ -303,7 +313,8 @@ class RunsProgress:
     """
 
     def __init__(self, console: Console):
-        self._console, self._summary = console, ""
+        self._console = console
+        self._summary = ""
         self._began = self._shown = time.monotonic()
         self._live = Live(
             console=console,
@@ -342,7 +353,8 @@ def describe(config: Resolved) -> Iterator[str]:
         used = (one for one in settings if config[one] is not None and one not in config.unused)
         return ", ".join([name, *(f"{one.replace('_', ' ')} {config[one]}" for one in used)])
 
-    task, optimizer = config.task, config["optimizer"]
+    task = config.task
+    optimizer = config["optimizer"]
     model = f"task: {task.name}" if config.data.task else f"model: {config['model']} on {task.name}"
     yield f"{model}, scored by {task.metric.label}"
     optimizer = "the task's own" if optimizer == OWN else optimizer

@@ -36,7 +36,9 @@ def _memory(setup: Setup) -> str:
         return "memory: this backend gives no estimate"
     (held, temporary), host = setup.program.memory
     sharing, _ = memory_of(setup.program.placement)
-    held, temporary, copied = sharing * held, sharing * temporary, decimal(host.needed)
+    held = sharing * held
+    temporary = sharing * temporary
+    copied = decimal(host.needed)
     parts = (
         f"{decimal(held)} for weights, optimizer state and data, {decimal(temporary)} for activations, "
         f"gradients and exchanges"
@@ -48,7 +50,8 @@ def _memory(setup: Setup) -> str:
 
 
 def _traffic(setup: Setup) -> str:
-    config, steps = setup.config, setup.steps_after(setup.config.training.epochs)
+    config = setup.config
+    steps = setup.steps_after(setup.config.training.epochs)
     if config.is_controlled:
         return "network: as the controller decides"
     is_steady = not (config.varies("p") or config.has_own_peers)
@@ -61,17 +64,21 @@ def _traffic(setup: Setup) -> str:
     if not protocol:
         return f"network: no bytes are sent in these {steps:,} steps{others}"
     if config.spec.needs_schedule:
-        volume, unit = sent.bytes_sent.sum(), "an exchange between two workers"
+        volume = sent.bytes_sent.sum()
+        unit = "an exchange between two workers"
     else:
-        volume, unit = sent.bytes_sent.mean(), "a synchronisation from each worker"
+        volume = sent.bytes_sent.mean()
+        unit = "a synchronisation from each worker"
     each = f"{decimal(round(volume / sent.exchanges))} {unit}"
     return f"network: {each}; {decimal(round(protocol))} from each worker in {steps:,} steps{others}"
 
 
 def _other_traffic(setup: Setup, protocol: float) -> str:
     """Returns a line on what a worker sends between hosts beside `protocol` bytes, if anything."""
-    config, state = setup.config, setup.worker_state
-    settings, size = config.training, num_bytes(state)
+    config = setup.config
+    state = setup.worker_state
+    settings = config.training
+    size = num_bytes(state)
     if config.asynchrony.ray is not None:
         return f"\nbeside the protocol: {decimal(size)} from each worker for each checkpoint"
     if not setup.group.spans_hosts:
@@ -84,7 +91,8 @@ def _other_traffic(setup: Setup, protocol: float) -> str:
     if settings.evaluate_mean == "auto":
         earlier = min(earlier, MEAN_SHARE * protocol)
     remote = sum(setup.group.worker_counts(len(setup.workers))[1:]) / settings.workers
-    other, models = earlier + final, ""
+    other = earlier + final
+    models = ""
     if config.output.collect_models:
         other += 2 * remote * num_bytes((state.params, state.model_state))
         models = " and the final and best models"

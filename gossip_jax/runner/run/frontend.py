@@ -74,10 +74,12 @@ def configure(
       OSError: that run cannot be read or copied.
     """
     given = _with_stored_spelling(with_workers(given, count_workers))
-    if sources := given["init_from"]:  # the run may be started again from another directory
+    sources = given["init_from"]
+    if sources:  # the run may be started again from another directory
         values.require_types(given.training)
         given = given.replace(init_from=[one and os.path.join(Path.cwd(), one) for one in sources])
-    if (path := given.output.resume) is not None:
+    path = given.output.resume
+    if path is not None:
         stored = resume.stored_config(path)
         given = resume.checked(stored, stored.replace(**given.given()))
     if may_use_jax:
@@ -85,7 +87,8 @@ def configure(
     config = resolve(given, may_use_jax)
     if path is None:
         require_effect(config)
-        if unused := ", ".join(map(flag, config.without_effect(given))):
+        unused = ", ".join(map(flag, config.without_effect(given)))
+        if unused:
             log.warning(f"without an effect in this run: {unused}")
         for warning in config.not_passed(given.given()):
             log.warning(warning)
@@ -96,7 +99,7 @@ def configure(
     if divide is None or resume.has_finished(config):
         return config
     counts = divide(config)
-    return resolve(config.replace(workers_per_process=counts if len({*counts}) > 1 else ()))
+    return resolve(config.replace(workers_per_process=counts if len(set(counts)) > 1 else ()))
 
 
 def _with_stored_spelling(given: Config) -> Config:
@@ -112,7 +115,8 @@ def with_workers(given: Config, count_workers: CountWorkers) -> Config:
     """Replaces `--workers auto` by a number, and rounds a new run's default batch size up to suit."""
     if given["workers"] != "auto":
         return given
-    settings, size = auto_workers(given, count_workers), given.training.batch_size
+    settings = auto_workers(given, count_workers)
+    size = given.training.batch_size
     is_default = "batch_size" not in given.given() and given.output.resume is None
     if is_default and (missing := -size % (workers := settings["workers"])):
         settings["batch_size"] = size + missing
@@ -122,17 +126,19 @@ def with_workers(given: Config, count_workers: CountWorkers) -> Config:
 
 def auto_workers(given: Config, count_workers: CountWorkers) -> dict[str, Any]:
     """Returns the settings that `--workers auto` stands for. A run that continues keeps its number."""
-    if path := resume.stored_run(given.output):
+    path = resume.stored_run(given.output)
+    if path:
         return resume.stored_config(path).select(["workers"])
     if given.asynchrony.ray:
         raise ValueError(
             f"{flag('workers', 'auto')} cannot count the devices of a {flag('ray')} cluster: give a "
             "number"
         )
-    if counts := given.training.workers_per_process:
+    counts = given.training.workers_per_process
+    if counts:
         return {"workers": max(sum(counts), 1)}
     counts = count_workers(given)
-    return {"workers": sum(counts)} | ({"workers_per_process": counts} if len({*counts}) > 1 else {})
+    return {"workers": sum(counts)} | ({"workers_per_process": counts} if len(set(counts)) > 1 else {})
 
 
 def make_devices(config: Config) -> None:
@@ -193,7 +199,7 @@ def prepare(
         make_directory(config.output.profile, flag("profile"))
     if config.output.export is not None:
         export.require_free(config)
-    lines = [*describe(config)]
+    lines = list(describe(config))
     is_open = bool(outer.open_defaults(config))  # the protocol's line then waits for the run's length
     for line in (*lines[: len(lines) - is_open], f"reading {config.task.name}"):
         log.info(line)
@@ -205,7 +211,7 @@ def prepare(
     setup = set_up(branched, dataset, group=group)
     require_same_data(setup)
     if is_open:
-        log.info([*describe(setup.config)][-1])
+        log.info(list(describe(setup.config))[-1])
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:
         console.quiet = False
@@ -263,7 +269,9 @@ def train(
       OSError: a file cannot be written.
     """
     assert run.directory is not None
-    setup, config, out = run.setup, run.setup.config, run.directory.path
+    setup = run.setup
+    config = run.setup.config
+    out = run.directory.path
     hint = resume.hint(out, config, flags)
     if config.output.profile is not None and not setup.group.has_restarted:
         if setup.are_all_there:
@@ -305,7 +313,8 @@ def train(
         log.warning(cost)
     if setup.has_own_data:
         log.info("each worker is scored on its own process's data, and the mean replica on that of all")
-    if (text := evaluation.sample(setup, progress)) is not None:
+    text = evaluation.sample(setup, progress)
+    if text is not None:
         log.info(f"the mean replica writes:\n{as_text(text)}")
     setup.group.barrier("the result")  # until then, a signal ends no process
     return records[0]
@@ -322,7 +331,8 @@ def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Re
         return None
     directory = RunDirectory(directory_of(config))
     compare = functools.partial(_compare_finished, config, directory)
-    if found := compare() if may_use_jax else children.ask(compare, "the run's code", on_cpu=True):
+    found = compare() if may_use_jax else children.ask(compare, "the run's code", on_cpu=True)
+    if found:
         log.warning(f"{found}; the stored result is used")
     record = directory.read_result()
     log.info(f"the run in {directory.path} has finished already")
@@ -332,9 +342,11 @@ def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Re
 
 def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
     """Returns and records the changes since a run finished. ValueError unless they are accepted."""
-    record, now = directory.read_result(), None
+    record = directory.read_result()
+    now = None
     try:
-        if (dataset := changes.load(config)) is None:
+        dataset = changes.load(config)
+        if dataset is None:
             return Changes()
         now = Identity(config, dataset, functools.cache(config.task.frozen))
         workers = range(config["workers"])
@@ -344,7 +356,8 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
         each = (changes.since(record.provenance, now, some) for some in choices)
         found = Changes() if not (first := next(each)) or not all(each) else first
     except (ValueError, OSError) as error:
-        now, found = None, changes.unreadable(error)
+        now = None
+        found = changes.unreadable(error)
     if found and not config.output.accept_changes:
         raise ValueError(found.refusal(f"the run in {directory.path}", f"name another {flag('out')}"))
     if found and now:
@@ -354,14 +367,16 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
 
 def show_result(config: Resolved, record: Record, out: Path, console: Console) -> None:
     """Prints the table of a finished run."""
-    result, metric = record.result, config.task.metric
+    result = record.result
+    metric = config.task.metric
     needed = result.bytes_needed_per_worker
     sends_more = needed is not None and needed < result.bytes_sent_per_worker
     # Workers on one device send nothing, so the bytes that their contacts need come first.
     shows_needed = sends_more and len(record.provenance[-1]["devices"]) == 1
     grid = result_grid({config.spec.name: result}, metric, record.gone, shows_needed)
     console.print(grid.rich(console.width))
-    if (before := result.scores.get(f"aggregate_initial_{metric.name}")) is not None:
+    before = result.scores.get(f"aggregate_initial_{metric.name}")
+    if before is not None:
         scores = before, result.scores[f"aggregate_{metric.name}"]
         first, last = map(metric.on_terminal, scores)
         log.info(f"held-out {metric.label}: {first} before, {last} after")
@@ -379,7 +394,8 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
             f"of those bytes, the protocol's contacts need {decimal(round(needed or 0))}, "
             f"{percent(result.needed_share_of_all_reduce_bytes or 0)} of All-reduce's"
         )
-    if (other := result.other_bytes_sent_per_worker) is not None:
+    other = result.other_bytes_sent_per_worker
+    if other is not None:
         sizes = result.bytes_sent_per_worker, other, result.bytes_sent_per_worker + other
         protocol, beside, total = (decimal(round(size)) if size >= 0 else UNKNOWN for size in sizes)
         log.info(

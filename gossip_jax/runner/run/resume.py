@@ -53,7 +53,9 @@ def located(config: Resolved, given: Config) -> Resolved:
       ValueError: `out` holds another run.
       OSError: the run cannot be read or copied.
     """
-    out, source, may_exist = config.output.out, config.output.resume, config["if_exists"] == "resume"
+    out = config.output.out
+    source = config.output.resume
+    may_exist = config["if_exists"] == "resume"
     if out is None and source is None and may_exist:
         raise ValueError(
             f"{flag('if_exists', 'resume')} needs {flag('out')}, the directory in which to look for "
@@ -89,7 +91,8 @@ def has_finished(config: Config) -> bool:
     """Returns whether `--if-exists resume` has found a finished run of this length."""
     if config["if_exists"] != "resume" or (path := config.output.resume) is None:
         return False
-    length, directory = ("epochs", "steps"), RunDirectory(path)
+    length = ("epochs", "steps")
+    directory = RunDirectory(path)
     return directory.has_result and directory.read_config().select(length) == config.select(length)
 
 
@@ -114,7 +117,8 @@ def checked(stored: Resolved, config: Config) -> Config:
     """
     path = stored.output.resume
     assert path is not None
-    if (task := stored.data.task) and ":" not in task and config.data.task_object is None:
+    task = stored.data.task
+    if task and ":" not in task and config.data.task_object is None:
         raise ValueError(
             f"the task of the run in {path} was passed from Python, so resume it there: "
             f"train(task, Config(resume={str(path)!r}))"
@@ -129,7 +133,8 @@ def checked(stored: Resolved, config: Config) -> Config:
     changed = {name for name in intervals if config[name] != stored[name]}
     if len(changed) == 1:  # it replaces the other
         config = config.replace(**dict.fromkeys(intervals - changed))
-    total, has_same_steps = config["total_examples"], config["steps"] == stored["steps"]
+    total = config["total_examples"]
+    has_same_steps = config["steps"] == stored["steps"]
     if total and total != stored["total_examples"] and has_same_steps:  # as do the two lengths
         config = config.replace(steps=total // config["batch_size"])
     elif total == stored["total_examples"] and not has_same_steps:
@@ -174,9 +179,11 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
             f"{how_to_branch(path)}"
         )
     unit = "total_examples" if stored["total_examples"] and config["total_examples"] else unit
-    before, now = stored[unit], config[unit] or 0
+    before = stored[unit]
+    now = config[unit] or 0
     why_fixed = ""
-    if name := stored.scaled_to_length:
+    name = stored.scaled_to_length
+    if name:
         why_fixed = f"with {flag(name, stored[name])}"
     elif shares := [name for name in user_objects.RATES if "%" in str(config[name])]:
         why_fixed = f"since {flag(shares[0], config[shares[0]])} counts in shares of the run,"
@@ -189,7 +196,8 @@ def _check_length(stored: Resolved, config: Config, path: Path) -> None:
         )
     if now < before:
         raise ValueError(f"{differs}: it can only be made longer")
-    directory, epochs = RunDirectory(path), stored.training.epochs
+    directory = RunDirectory(path)
+    epochs = stored.training.epochs
     is_over = now == before and directory.has_result and (directory.ended_after() or epochs) >= epochs
     if is_over and config["if_exists"] == "fail":
         extend = f"give it more {flag(unit)} than {before} to continue it"

@@ -61,7 +61,8 @@ class Run:
         directory: RunDirectory | None = None,
     ):
         """Takes restored states. To start or resume a run, use `open` or `of_table`."""
-        self.journals, self.progress = [*journals], [*progress]
+        self.journals = list(journals)
+        self.progress = list(progress)
         self.directory = directory
         # A bound method would form a reference cycle, which keeps the states alive after the run.
         on_saved = functools.partial(directory.rewrite, journals[0]) if directory else lambda: None
@@ -84,7 +85,9 @@ class Run:
           ValueError: see `restore.one_run`; or the checkpoint is from a longer run, or is missing.
           OSError: a file cannot be read or written.
         """
-        is_new, group, config = not directory.has_config, setup.group, setup.config
+        is_new = not directory.has_config
+        group = setup.group
+        config = setup.config
         journal = Journal(setup, directory.checkpoints, has_directory=True)
 
         def hint(marks: tuple[str, ...]) -> str:
@@ -168,8 +171,10 @@ class Run:
             on_phase(phase)
             shown.enter(phase)
 
-        self.saver.interrupts, self.saver.should_stop = interrupts, should_stop
-        hooks, config = Hooks(enter, shown.step, self.saver.pause_request), self.setup.config
+        self.saver.interrupts = interrupts
+        self.saver.should_stop = should_stop
+        hooks = Hooks(enter, shown.step, self.saver.pause_request)
+        config = self.setup.config
         folders = log_folders or ([self.directory.path] if self.directory else [])
         records = list[Record]()
         with contextlib.ExitStack() as held:
@@ -201,7 +206,8 @@ class Run:
                     if self.epoch < config.training.epochs:  # steps need the mean's memory
                         self.progress = [one._replace(mean=None) for one in self.progress]
                         after.clear()
-            is_alone, size = self.setup.group.size == 1, loop.scored_at_once(self.setup)
+            is_alone = self.setup.group.size == 1
+            size = loop.scored_at_once(self.setup)
             with stoppable(lambda: is_alone and hooks.must_stop(), size):
                 records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
@@ -259,7 +265,8 @@ class Run:
         if self.setup.config.asynchrony.asynchronous:
             assert source is not None
             assert self.directory is not None
-            (journal,), (progress,) = self.journals, self.progress
+            (journal,) = self.journals
+            (progress,) = self.progress
             return source(journal, progress, self.directory.path, is_saved, hooks.on_phase)
         recover = functools.partial(nonfinite.recover, self.journals)
         return loop.epochs([one.setup for one in self.journals], self.progress, recover, hooks)
@@ -269,9 +276,11 @@ class Run:
         config = self.setup.config
         self.saver.confirm_first()
         # A callback has stopped the run, or it was resumed after its last step.
-        if is_open := self.progress[0].exchange is not None:
+        is_open = self.progress[0].exchange is not None
+        if is_open:
             on_phase("scoring")
-            (journal,), ended = self.journals, loop.end(self.setup, self.progress[0])
+            (journal,) = self.journals
+            ended = loop.end(self.setup, self.progress[0])
             self.progress = [ended.progress]
             journal.add(*ended)
         if self.epoch < config.training.epochs or (is_open and config.output.checkpoint_every != 0):
@@ -282,7 +291,7 @@ class Run:
         setups = [journal.setup for journal in self.journals]
         tested = run_groups.evaluate(setups, self.progress, [setup.test for setup in setups])
         results = map(_checked_result, setups, self.progress, tested)
-        records = [*map(Journal.record, self.journals, self.progress, results)]
+        records = list(map(Journal.record, self.journals, self.progress, results))
         on_phase("saving")
         self.saver.confirm()
         if self.directory is not None:
@@ -292,7 +301,8 @@ class Run:
 
     def _collect_models(self, on_phase: OnPhase) -> None:
         """Gives every disk the final mean replica, and process 0 the final and the best models."""
-        (journal,), (progress,) = self.journals, self.progress
+        (journal,) = self.journals
+        (progress,) = self.progress
         on_phase("saving")
         self.progress = [progress._replace(mean=mean_replica.of(self.setup, progress))]
         if self.setup.config.output.checkpoint_every == 0:

@@ -70,7 +70,7 @@ class Changes(NamedTuple):
         """Returns their union."""
         changed, unknown = zip(cls(), *several, strict=True)
         return cls(
-            *((*dict.fromkeys(one for some in kind for one in some),) for kind in (changed, unknown))
+            *(tuple(dict.fromkeys(one for some in kind for one in some)) for kind in (changed, unknown))
         )
 
     def refusal(self, subject: str, otherwise: str) -> str:
@@ -114,7 +114,8 @@ def warning(identity: Identity) -> str | None:
     if identity.data.has_version and identity.is_own:
         return None
     parts = identity.parts(identity.config.training.micro_batch)
-    if not (found := differences({}, parts, parts)):
+    found = differences({}, parts, parts)
+    if not found:
         return None
     return f"{found}. Otherwise resuming, or a table's next start, needs {flag('accept_changes', True)}"
 
@@ -142,11 +143,16 @@ def since(
       any_order: whether a built-in dataset's examples may come in another order.
       replays: whether to read the data again, and to ask the controller and `finish` again.
     """
-    starts, workers = [{**start, **start.get(_LATER, {})} for start in starts], {*workers}
-    found, left, by_checksum, is_described = list[Changes](), {*workers}, {*workers}, True
+    starts = [{**start, **start.get(_LATER, {})} for start in starts]
+    workers = set(workers)
+    found = list[Changes]()
+    left = set(workers)
+    by_checksum = set(workers)
+    is_described = True
     for start in reversed(starts):
         for stored in start.get("identity", ()):
-            if own := left & {*stored.get("workers", workers)}:
+            own = left & set(stored.get("workers", workers))
+            if own:
                 left -= own
                 found.append(_of_identity(start, stored, now))
                 if stored.get("about") is not None:
@@ -208,9 +214,12 @@ def differences(
     start: Start, stored: Mapping[str, str | None], now: Parts, has_version: bool = False
 ) -> Changes:
     """Compares the parts of a provenance entry with the present ones. A version completes a digest."""
-    changed, unknown = list[str](), list[tuple[str, str]]()
+    changed = list[str]()
+    unknown = list[tuple[str, str]]()
     for name in {**stored, **now}:
-        before, after, words = stored.get(name, ""), now.get(name, ""), _WORDS.get(name, name)
+        before = stored.get(name, "")
+        after = now.get(name, "")
+        words = _WORDS.get(name, name)
         is_missing = before is None or INCOMPLETE in (before, after)
         if before == after and (has_version or not after.startswith(INCOMPLETE)):
             continue
@@ -279,7 +288,8 @@ def _reads_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -
     own = {worker: stored[worker] for worker in sorted(workers & stored.keys())}
     if not (own and now.data.needs_readings):
         return True
-    if level := max(reading.level for reading in own.values()):
+    level = max(reading.level for reading in own.values())
+    if level:
         log.info(f"comparing an even sample of the training data: one step in {2**level}")
     for worker, reading in own.items():
         verdict = now.data.has_read(worker, reading)
@@ -305,7 +315,8 @@ def _require_same_rounding(starts: Sequence[Start], read: Sketch, again: Sketch)
 
 
 def _decides_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
-    if not (found := answers(starts, now)):
+    found = answers(starts, now)
+    if not found:
         return True
     accepted = _latest(starts, "answers")
     decided = [[one["p"], one["alpha"]] for one in starts[-1]["decisions"][len(accepted) :]]
@@ -422,7 +433,8 @@ def _other_software(start: Start) -> str:
 
 def _has_other_data(starts: Sequence[Start], now: Identity, workers: set[int], any_order: bool) -> bool:
     """Compares the checksums of `Dataset.about`."""
-    count, before = now.config.training.workers, dict[str, str]()
+    count = now.config.training.workers
+    before = dict[str, str]()
     for start in starts:
         if "data" in start:
             data = earlier.with_checksum(start["data"], now.about)

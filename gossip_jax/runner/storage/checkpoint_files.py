@@ -35,7 +35,9 @@ FORMAT = 7
 
 _FORMAT_FILE = "format.json"
 _CHECKSUMS_FILE = "xxh128.json"
-_NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE = "notes.json", "arrays.json", "arrays.bin"
+_NOTES_FILE = "notes.json"
+_LAYOUT_FILE = "arrays.json"
+_ARRAYS_FILE = "arrays.bin"
 CONFIRMED = "confirmed"  # an empty file
 _FILES = (_FORMAT_FILE, _NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE, CONFIRMED)
 _OF_THE_SYSTEM = (".DS_Store", "._", ".nfs")  # prefixes of files that macOS and NFS add
@@ -57,7 +59,9 @@ class MetricBlocks:
 
     def without_earlier(self, notes: dict[str, Any]) -> tuple[dict[str, Any], Callable[[], None]]:
         """Returns the notes to store, and a function that writes the files that they newly need."""
-        metrics, names, new = notes.get("metrics", []), list[str](), list[Any]()
+        metrics = notes.get("metrics", [])
+        names = list[str]()
+        new = list[Any]()
         for start in range(0, len(metrics) - _BLOCK, _BLOCK):  # the last entry may yet be replaced
             entries = metrics[start : start + _BLOCK]
             name, written = self._written.get(start, ("", []))
@@ -79,9 +83,11 @@ class MetricBlocks:
 
     def with_earlier(self, notes: dict[str, Any]) -> dict[str, Any]:
         """Inverts `without_earlier`. The note `gaps` names the files that are missing or damaged."""
-        if not (names := notes.pop("metric_blocks", None)):
+        names = notes.pop("metric_blocks", None)
+        if not names:
             return notes
-        metrics, gaps = list[Any](), list[str]()
+        metrics = list[Any]()
+        gaps = list[str]()
         for name in filter(_BLOCK_NAME.fullmatch, names):
             text = path.read_bytes() if (path := self.path / name).is_file() else b""
             if _block_name(text) == name:
@@ -151,7 +157,8 @@ def verify(path: Path, with_arrays: bool = True) -> int:
       OSError: a file cannot be read.
     """
     skipped = () if with_arrays else (_ARRAYS_FILE,)
-    files, number = files_below(path), _declared_format(path)
+    files = files_below(path)
+    number = _declared_format(path)
     listing = _checksums_file(path, number)
     kind = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
     found = {
@@ -175,7 +182,8 @@ def verify(path: Path, with_arrays: bool = True) -> int:
 
 def foreign_files(path: Path) -> list[Path]:
     """Returns the files in a checkpoint's folder that it does not list. Raises OSError."""
-    listing, names = _checksums_file(path, FORMAT), {*_FILES, _CHECKSUMS_FILE, earlier.SHA256_FILE}
+    listing = _checksums_file(path, FORMAT)
+    names = {*_FILES, _CHECKSUMS_FILE, earlier.SHA256_FILE}
     with contextlib.suppress(ValueError):
         names |= _written_checksums(listing).keys()
     files = (file for file in files_below(path) if not file.name.startswith(_OF_THE_SYSTEM))
@@ -202,7 +210,8 @@ def read_leaves(path: Path, prefixes: tuple[str, ...], row: int | None = None) -
     if _declared_format(path) in earlier.IN_ORBAX:
         stored = earlier.orbax_leaves(path, prefixes)
         return stored if row is None else {name: leaf[row, ...] for name, leaf in stored.items()}
-    layout, found = strict_json.read(path / _LAYOUT_FILE), dict[str, np.ndarray]()
+    layout = strict_json.read(path / _LAYOUT_FILE)
+    found = dict[str, np.ndarray]()
     if packing.size(layout) != (path / _ARRAYS_FILE).stat().st_size:
         raise ValueError(f"{_LAYOUT_FILE} does not describe {_ARRAYS_FILE}")
     with (path / _ARRAYS_FILE).open("rb") as file:
@@ -234,7 +243,8 @@ def _written_checksums(listing: Path) -> dict[str, str]:
     if not os.path.lexists(listing):
         raise ValueError(f"its file {listing.name} is missing")
     with contextlib.suppress(ValueError):
-        if isinstance(written := strict_json.read(listing), dict):
+        written = strict_json.read(listing)
+        if isinstance(written, dict):
             return written
     raise ValueError(f"its file {listing.name} is damaged")
 

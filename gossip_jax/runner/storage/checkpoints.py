@@ -116,7 +116,8 @@ class Checkpoints:
     """
 
     def __init__(self, path: Path, is_owner: bool = True):
-        self.path, self.is_owner = path.absolute(), is_owner
+        self.path = path.absolute()
+        self.is_owner = is_owner
         self.seconds = 0.0
         self._damaged: dict[str, int] = {}  # the inodes of folders that failed verification, by name
         self._blocks = MetricBlocks(self.path)
@@ -139,7 +140,8 @@ class Checkpoints:
 
     def finish(self) -> None:
         """Waits for a save in progress. Raises OSError if it failed; earlier checkpoints are intact."""
-        writing, self._writing = self._writing, None
+        writing = self._writing
+        self._writing = None
         if writing is not None:
             writing.result()
 
@@ -178,7 +180,7 @@ class Checkpoints:
     def contents(self) -> list[tuple[Position, str]]:
         """Returns the position and the name of every part, in order. Raises like `positions`."""
         self.finish()
-        return sorted({*self._folders().values()})
+        return sorted(set(self._folders().values()))
 
     def start_save_parts(
         self,
@@ -204,7 +206,8 @@ class Checkpoints:
         self.finish()
         position = _position(position)
         notes, write_blocks = self._blocks.without_earlier(notes)
-        text, is_whole = strict_json.dumps(notes).encode(), WHOLE in parts
+        text = strict_json.dumps(notes).encode()
+        is_whole = WHOLE in parts
         left = {folder_name(position, part): arrays for part, arrays in parts.items()}
         has_read = self._has_read = threading.Event()
 
@@ -308,7 +311,8 @@ class Checkpoints:
 
     def move(self, name: str, directory: Path) -> None:
         """Moves a folder into a directory, on any disk. It stays here if that raises OSError."""
-        source, unfinished = self._locate(name), directory / f"{name}.unfinished"
+        source = self._locate(name)
+        unfinished = directory / f"{name}.unfinished"
         self._delete_replaced(name)
         self._blocks.copy_to(directory)
         try:
@@ -361,7 +365,8 @@ class Checkpoints:
 
     def _locate(self, name: str) -> Path:
         """Returns the folder to read, which has another name if a kill interrupted its replacement."""
-        path, replaced = self.path / name, self.path / f"{name}{_REPLACED}"
+        path = self.path / name
+        replaced = self.path / f"{name}{_REPLACED}"
         return replaced if not os.path.lexists(path) and os.path.lexists(replaced) else path
 
     def _delete_replaced(self, name: str) -> None:
@@ -371,7 +376,7 @@ class Checkpoints:
 
     def _write(self, folders: dict[str, leaves.Arrays], notes: bytes) -> None:
         """Writes all folders, emptying the argument as it goes, and then commits them."""
-        names, name = [*reversed(folders)], ""  # whoever finds a worker's part then finds the mean
+        names, name = list(reversed(folders)), ""  # whoever finds a worker's part then finds the mean
         try:
             for name in names:
                 self._remove_unfinished(f"{name}.unfinished")
@@ -388,7 +393,8 @@ class Checkpoints:
 
     def _commit(self, name: str) -> None:
         """Flushes a folder, and only then gives it its name, and flushes that."""
-        path, unfinished = self.path / name, self.path / f"{name}.unfinished"
+        path = self.path / name
+        unfinished = self.path / f"{name}.unfinished"
         sync(unfinished)  # some file systems report a full disk only now
         self._delete_replaced(name)
         replaced = self._set_aside(name, "damaged" if name in self._damaged else "replaced")
@@ -422,7 +428,8 @@ class Checkpoints:
 
     def _set_aside(self, name: str, suffix: str) -> Path | None:
         """Renames a folder, if it exists, and returns its new path."""
-        path, number = self.path / name, 1
+        path = self.path / name
+        number = 1
         while os.path.lexists(new := self.path / f"{name}.{suffix}{f'-{number}' * (number > 1)}"):
             number += 1
         with contextlib.suppress(FileNotFoundError):  # another process has just renamed it

@@ -57,7 +57,8 @@ def is_file(task: Task | None, path: Path | None) -> bool:
 
 def require_free(config: Resolved) -> None:
     """Raises ValueError or OSError, before a run trains, if its `--export` could not be written."""
-    data, path = config.data, config.output.export
+    data = config.data
+    path = config.output.export
     assert path is not None
     source = data.task and Source(data.task, data.task_args, data.task_dir, data.task_object)
     is_folder = not is_file(source.load() if source else None, path)
@@ -87,7 +88,8 @@ def is_writer(path: Path | None, group: ProcessGroup) -> bool:
 
     All processes must call it.
     """
-    token, target = secrets.token_hex(8), path and path.resolve()
+    token = secrets.token_hex(8)
+    target = path and path.resolve()
     prefix = target and f"{target.parent}/.{target.name}."
     if target:
         with contextlib.suppress(OSError):  # the export will report it
@@ -200,7 +202,8 @@ def write_folder(
 
 def metadata(model: TrainedModel) -> dict[str, str]:
     """Returns the origin and the scores of a model, as the strings that safetensors stores."""
-    settings, unread = public(model.config.settings()), model.config.unused | model.config.idle
+    settings = public(model.config.settings())
+    unread = model.config.unused | model.config.idle
     values = {
         _WRITER: gossip_jax.__version__,
         "replica": "mean" if model.worker is None else f"worker {model.worker}",
@@ -255,7 +258,8 @@ def _is_replaceable(path: Path) -> bool:
 
 def _is_unedited(path: Path) -> bool:
     """Returns whether a file is empty, or an export that has its checksum."""
-    if (is_empty := not path.stat().st_size) or not _is_replaceable(path):
+    is_empty = not path.stat().st_size
+    if is_empty or not _is_replaceable(path):
         return is_empty
     with path.open("rb") as file:
         _, stored, found = _checksums(file)

@@ -55,12 +55,14 @@ class Journal:
     """
 
     def __init__(self, setup: Setup, checkpoints: Checkpoints, has_directory: bool = False):
-        self.setup, self.checkpoints = setup, checkpoints
+        self.setup = setup
+        self.checkpoints = checkpoints
         self.metrics: list[EpochMetrics] = []
         self._flat: list[dict[str, Any]] = []  # the same, as they are stored
         self.provenance: list[dict[str, Any]] = []
         self.faults: list[dict[str, Any]] = []
-        self.confirmed, self.is_unsaved = Position(), False
+        self.confirmed = Position()
+        self.is_unsaved = False
         self.has_directory = has_directory
         self._last_saved: Position | None = None
         self._held: tuple[Progress, leaves.Arrays, int] | None = None  # with its number of faults
@@ -91,17 +93,19 @@ class Journal:
           OSError: the previous save failed. Earlier checkpoints are intact.
         """
         self._save_held(progress)
-        group, saved = self.setup.group, self.checkpoints.positions()
+        group = self.setup.group
+        saved = self.checkpoints.positions()
         group.barrier(f"the checkpoint of {progress.position}")
         # If the run ends here with an exchange to complete, this epoch gets another score.
         rivals = [*saved, progress.position] if progress.exchange is None else saved
         epochs = [epoch for epoch, offset in rivals if not offset]
-        spared = [*map(Position, self.ranking.worth_keeping(epochs))]
+        spared = list(map(Position, self.ranking.worth_keeping(epochs)))
         spared += filter(self.is_kept, saved)
         if group.size > 1:  # until a save is confirmed, any earlier one may be the last that all have
             spared += saved if self._last_saved is None else [self._last_saved]
         self.confirmed = self._last_saved or self.confirmed
-        self._last_saved, self.is_unsaved = progress.position, False
+        self._last_saved = progress.position
+        self.is_unsaved = False
         parts.start_save(self.setup, self.checkpoints, progress, self.notes(progress), spared)
 
     def is_kept(self, position: Position) -> bool:
@@ -114,7 +118,8 @@ class Journal:
     def _save_held(self, now: Progress) -> None:
         if self._held is None:
             return
-        (held, arrays, num_faults), self._held = self._held, None
+        (held, arrays, num_faults) = self._held
+        self._held = None
         is_final = not now.offset and now.exchange is None
         is_beaten = is_final and self.ranking.best([held.epoch, now.epoch]) != held.epoch
         if held.position < now.position and not is_beaten:
@@ -143,7 +148,7 @@ class Journal:
             self.metrics.append(metrics)
             self._flat.append(metrics.flat())
         if progress.shares is not None:
-            self.provenance[-1]["shares"] = [[step, [*own]] for step, own in progress.shares.history]
+            self.provenance[-1]["shares"] = [[step, list(own)] for step, own in progress.shares.history]
 
     def notes(self, progress: Progress) -> dict[str, Any]:
         """Returns everything that resuming needs besides the workers' state, as JSON values."""
@@ -166,7 +171,7 @@ class Journal:
             "isolated": self._inactive(progress, are_present=True),
             "lost": self._inactive(progress, are_present=False),
             "faults": self.faults,
-            "metrics": [*self._flat],
+            "metrics": list(self._flat),
             "provenance": self._with_totals(),
         }
 
@@ -192,7 +197,10 @@ class Journal:
         A run that begins again keeps its `name`.
         """
         progress = initial_progress(self.setup)
-        self.metrics, self._flat, self.provenance, self.faults = [], [], [], []
+        self.metrics = []
+        self._flat = []
+        self.provenance = []
+        self.faults = []
         self._add_provenance(progress)
         if name is not None:
             self.provenance[0][parts.RUN_ID] = name
@@ -205,7 +213,8 @@ class Journal:
         starts = changes.starts_in(notes)
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
         self._flat = [metrics.flat() for metrics in self.metrics]
-        self.provenance, self.faults = notes["provenance"], notes["faults"]
+        self.provenance = notes["provenance"]
+        self.faults = notes["faults"]
         self.confirmed = position
         self.setup.control.restore(notes["decisions"])
         if notes["other_bytes"] is not None:
@@ -219,7 +228,8 @@ class Journal:
 
     def progress(self, position: Position, notes: dict[str, Any]) -> Progress:
         """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
-        setup, (epoch, offset) = self.setup, position
+        setup = self.setup
+        (epoch, offset) = position
         next_step = setup.steps_after(epoch) + offset + 1
         isolated = {int(worker): int(step) for worker, step in notes["isolated"].items()}
         for worker in range(setup.config.training.workers):
@@ -265,7 +275,8 @@ class Journal:
 
     def _with_totals(self) -> list[dict[str, Any]]:
         """Returns the provenance, with the latest totals of a task's `finish`."""
-        if recorded := self.setup.identity.totals.recorded:
+        recorded = self.setup.identity.totals.recorded
+        if recorded:
             self.provenance[-1]["totals"] = recorded
         return self.provenance
 
@@ -294,7 +305,8 @@ class Journal:
             entry["runs_at_once"] = setup.runs_at_once
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
-        if every := setup.config.output.keep_every:
+        every = setup.config.output.keep_every
+        if every:
             entry["keep_every"] = every
         entry["identity"] = self._identities()
         corrected = corrections.since(self.provenance, setup.program.step)
@@ -304,9 +316,11 @@ class Journal:
             entry["corrected"] = corrected
         if accepted:
             entry["accepted_changes"] = accepted
-        if (task := setup.config.data.task) and (source := digest_of(task, setup.config.data.task_dir)):
+        task = setup.config.data.task
+        if task and (source := digest_of(task, setup.config.data.task_dir)):
             entry["source"] = source
-        if passed := factory_arguments.of(setup.config):
+        passed = factory_arguments.of(setup.config)
+        if passed:
             entry["arguments"] = passed
         entry["validation_examples"] = number_of(setup.validation)
         if not setup.has_validation:
@@ -325,9 +339,10 @@ class Journal:
 
     def _identities(self) -> list[dict[str, Any]]:
         """Returns those of all processes. Each names its workers, unless it stands for all."""
-        setup, own = self.setup, changes.described(self.setup.identity)
+        setup = self.setup
+        own = changes.described(self.setup.identity)
         every = setup.group.gather(
-            (own, [*setup.local_workers]), tuple[dict[str, Any], list[int]], "the identities"
+            (own, list(setup.local_workers)), tuple[dict[str, Any], list[int]], "the identities"
         )
         if setup.are_all_there and all(one == own for one, _ in every):
             return [own]
@@ -367,7 +382,8 @@ class Ranking:
         by_epoch = {
             one.epoch: one for one in self.metrics if not one.diverged and one.epoch > since.epoch
         }
-        if not (epochs := [epoch for epoch in epochs if epoch in by_epoch]):
+        epochs = [epoch for epoch in epochs if epoch in by_epoch]
+        if not epochs:
             return None
         held_out = held_out or self.held_out(max(epochs))
         rivals = [by_epoch[epoch] for epoch in epochs if self.held_out(epoch) == held_out]

@@ -77,9 +77,11 @@ def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:
     expected = by_name(like)
     empty = {name: np.zeros(one.shape, one.dtype) for name, one in expected.items() if 0 in one.shape}
     found: dict[str, Any] = empty | dict(leaves)
-    if missing := sorted(expected.keys() - found.keys()):
+    missing = sorted(expected.keys() - found.keys())
+    if missing:
         raise ValueError(f"the structures do not match: {missing[0]} is missing")
-    if unexpected := sorted(found.keys() - expected.keys()):
+    unexpected = sorted(found.keys() - expected.keys())
+    if unexpected:
         raise ValueError(f"the structures do not match: {unexpected[0]} is unexpected")
     for name, wanted in expected.items():
         leaf = found[name]

@@ -38,14 +38,16 @@ class Log:
 
     def __init__(self, name: LogName | None, journal: Journal, progress: Progress, directory: Path):
         self._name = name if journal.setup.group.is_first else None
-        self._journal, self._directory = journal, directory
+        self._journal = journal
+        self._directory = directory
         self._previous = journal.setup.steps_done(progress), progress.seconds
         self._opened = contextlib.ExitStack()
         self._write: Write | None = None
         self._has_failed = False
 
     def __enter__(self) -> Log:
-        journal, directory = self._journal, self._directory
+        journal = self._journal
+        directory = self._directory
         with self._guarded():
             if self._name == "tensorboard":
                 writer = _tensorboard(directory / self._name, self._previous[0])
@@ -91,7 +93,8 @@ class Log:
 
 def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[str, float]:
     """Returns an epoch's scalars by tag. `previous` is the step and time of the last logged epoch."""
-    steps, seconds = metrics.updates - previous[0], metrics.seconds - previous[1]
+    steps = metrics.updates - previous[0]
+    seconds = metrics.seconds - previous[1]
     scalars = {
         "training/loss": metrics.training_loss,
         **{name.replace("_", "/", 1): score for name, score in metrics.scores.items()},

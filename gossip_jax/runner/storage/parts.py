@@ -86,7 +86,8 @@ def start_save(
     if len(setup.local_workers) == setup.config.training.workers:
         checkpoints.start_save_parts(progress.position, {WHOLE: stacked}, notes, spared)
         return
-    own, parts = states.split(stacked, setup.local_workers), dict[str, leaves.Arrays]()
+    own = states.split(stacked, setup.local_workers)
+    parts = dict[str, leaves.Arrays]()
     is_gathered = setup.config.output.checkpoints == "gathered"
     for worker in setup.workers if is_gathered else setup.local_workers:
         arrays = own.get(worker)
@@ -94,8 +95,10 @@ def start_save(
             arrays = states.send(setup, arrays, setup.rank_of(worker), 0)
         if arrays is not None:
             parts[of_worker(worker)] = arrays
-    if (mean := progress.mean) is not None and checkpoints.is_owner:
-        if equal := next((own[worker] for worker in mean.equals if worker in own), None):
+    mean = progress.mean
+    if mean is not None and checkpoints.is_owner:
+        equal = next((own[worker] for worker in mean.equals if worker in own), None)
+        if equal:
             parts[MEAN] = {
                 name: equal[name] for name in equal if name.startswith((PARAMS, MODEL_STATE))
             }
@@ -108,7 +111,8 @@ def start_save(
 
 def local_arrays(setup: Setup, progress: Progress) -> leaves.Arrays:
     """Returns the stacked state of this process's workers, in memory that no step overwrites."""
-    if snapshots := setup.group.snapshots:
+    snapshots = setup.group.snapshots
+    if snapshots:
         assert snapshots.position == progress.position
         arrays = snapshots.arrays()
     else:
@@ -131,11 +135,14 @@ def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) 
       checkpoints: those of this process.
       epoch: the checkpoint, or None for none. Only process 0's counts.
     """
-    group, saved, request = setup.group, None, None
+    group = setup.group
+    saved = None
+    request = None
     if group.is_first and epoch is not None and (saved := _intact(checkpoints, epoch)):
         trained = [worker for worker in setup.workers if str(worker) not in saved.notes.get("lost", {})]
         request = epoch, origin(saved), [worker for worker in trained if not saved.holds(worker)]
-    if (request := group.barrier("the replicas to collect", request)[0]) is None or not request[2]:
+    request = group.barrier("the replicas to collect", request)[0]
+    if request is None or not request[2]:
         return
     epoch, wanted, missing = request
     assert epoch is not None

@@ -104,7 +104,8 @@ def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _
         content = strict_json.read(path)
     except ValueError as error:
         raise ValueError(f"{path} is damaged: {brief(error)}; {_REMEDY}") from error
-    if other := upgraded(content):
+    other = upgraded(content)
+    if other:
         content = with_checksum(other)
     try:
         if content["format"] != FORMAT:
@@ -126,7 +127,8 @@ def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _
 
 def require_equal(path: Path, found: dict[str, Any], expected: dict[str, Any]) -> None:
     """Raises a ValueError that lists the differences, if the settings in a file are not as expected."""
-    if differences := strict_json.differences(found, expected, "here"):
+    differences = strict_json.differences(found, expected, "here")
+    if differences:
         raise ValueError(
             f"{path} belongs to a run with other settings: {'; '.join(differences)}. Use another "
             f"directory, or {_REMEDY}"

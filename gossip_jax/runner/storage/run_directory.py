@@ -107,7 +107,8 @@ class RunDirectory:
     """
 
     def __init__(self, path: Path, writes: bool = True):
-        self.path, self.writes = path, writes
+        self.path = path
+        self.writes = writes
         self._is_stale = True  # the files still describe the run as it was before it was resumed
 
     @property
@@ -338,8 +339,10 @@ class RunDirectory:
 
     def _keep_edits(self, journal: "Journal") -> None:
         """Sets aside the files that were edited since the run stopped, before they are rewritten."""
-        config, metrics = self.path / "config.json", self.path / "metrics.jsonl"
-        known, unsaved = [*journal.metrics], journal.provenance[-1]["from_epoch"]
+        config = self.path / "config.json"
+        metrics = self.path / "metrics.jsonl"
+        known = list(journal.metrics)
+        unsaved = journal.provenance[-1]["from_epoch"]
         if self.has_result:
             try:
                 known += [one for one in self.read_result().metrics if one.epoch >= unsaved]
@@ -389,6 +392,7 @@ def sign(config: Config) -> str | None:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 file.write(secrets.token_bytes(32))
-        if key := path.read_bytes():
+        key = path.read_bytes()
+        if key:
             return hmac.new(key, named.encode(), "sha256").hexdigest()
     return None

@@ -35,12 +35,15 @@ class Saver:
         keeps_last: bool = True,
         on_saved: Callable[[], object] = lambda: None,
     ):
-        self._journals, self._config = journals, journals[0].setup.config
-        self._keeps_last, self._on_saved = keeps_last, on_saved
+        self._journals = journals
+        self._config = journals[0].setup.config
+        self._keeps_last = keeps_last
+        self._on_saved = on_saved
         self._group = journals[0].setup.group
         self.interrupts: Interrupts | None = None
         self.should_stop: Callable[[], bool] = lambda: False
-        self.signal, self.is_stopped = 0, False
+        self.signal = 0
+        self.is_stopped = False
         self._decision = Position(), False  # a position, and whether it is saved
         self._began = self._decided_at = time.monotonic()
         self._training_since: float | None = None  # without a pause
@@ -58,7 +61,8 @@ class Saver:
         """Returns whether this process wants to pause within an epoch. Every such pause is saved."""
         if (self.interrupts is not None and self.interrupts.received) or self.should_stop():
             return PauseRequest.STOP
-        output, now = self._config.output, time.monotonic()
+        output = self._config.output
+        now = time.monotonic()
         self._training_since = self._training_since or now
         is_early = output.checkpoint_seconds is None and now - self._training_since < _WITHIN_AN_EPOCH
         is_due = output.checkpoint_every is None and not is_early and self._is_time()
@@ -79,14 +83,16 @@ class Saver:
                 (received, stops, insists, vote), f"whether {position} is saved"
             )
             signals, stopping, insisting, votes = zip(*every, strict=True)
-            self.signal, self.is_stopped = max(signals), any(stopping)
+            self.signal = max(signals)
+            self.is_stopped = any(stopping)
             self._decided_at = time.monotonic()
             self._decision = position, self.is_stopped or any(insisting) or all(votes)
         return self._decision[1]
 
     def __call__(self, runs: Sequence[Progress]) -> None:
         """Saves the runs if that is due. OSError if a save failed; earlier checkpoints are intact."""
-        position, is_first_save = runs[0].position, self._saved_at is None
+        position = runs[0].position
+        is_first_save = self._saved_at is None
         self._training_since = None
         faults = (fault for journal in self._journals for fault in journal.faults)
         # Each process runs the task's `finish` itself, so they may differ on which epoch is the best.
@@ -136,7 +142,8 @@ class Saver:
     def _start_save(self, runs: Sequence[Progress], began: float) -> None:
         for journal, progress in zip(self._journals, runs, strict=True):
             journal.start_save(progress)
-        self._saved_at, self._saved = began, runs[0].position
+        self._saved_at = began
+        self._saved = runs[0].position
         self._blocked = time.monotonic() - began
 
     def _is_needless(self, position: Position) -> bool:
@@ -166,7 +173,8 @@ class Saver:
 
     def _is_time(self) -> bool:
         checkpoints = [journal.checkpoints for journal in self._journals]
-        if (interval := self._config.output.checkpoint_seconds) is None:
+        interval = self._config.output.checkpoint_seconds
+        if interval is None:
             interval = (self._blocked + sum(one.seconds for one in checkpoints)) / _TIME_SHARE
         is_time = time.monotonic() - (self._saved_at or self._began) >= interval
         return is_time and not any(one.is_writing for one in checkpoints)

@@ -97,12 +97,15 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
     """
     if not workers:
         return states
-    kept, like, found = setup.config.spec.kept_at_restart, setup.worker_state, dict(states)
+    kept = setup.config.spec.kept_at_restart
+    like = setup.worker_state
+    found = dict(states)
     own = (to_host(setup, _kept_of(initial_progress(setup).state, kept)) if kept else {}) | states
     for worker in sorted(workers):
         donor = donor_of(worker, healthy)
         given = leaves.views(states[donor]) if donor in states else None
-        if (copy := send(setup, given, setup.rank_of(donor), setup.rank_of(worker))) is not None:
+        copy = send(setup, given, setup.rank_of(donor), setup.rank_of(worker))
+        if copy is not None:
             state = leaves.to_tree(copy, like)
             own_keys = worker_keys.derived(worker_keys.select(state, setup.own_keys), worker)
             state = worker_keys.replaced(state, own_keys)

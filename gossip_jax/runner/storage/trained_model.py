@@ -64,7 +64,8 @@ class TrainedModel:
         self.path = run
         self._directory = RunDirectory(run, writes=False)
         self.config = self._directory.read_config()
-        self.worker, self._accepts_changes = worker, accept_changes
+        self.worker = worker
+        self._accepts_changes = accept_changes
         self.warnings: list[str] = []
         self._source = _task_source(self.config, task, task_dir)
         self._is_foreign = not (task or self._may_import(task_dir))
@@ -162,10 +163,12 @@ class TrainedModel:
         It needs the memory of a few replicas, however many workers there are.
         """
         yield None, self._mean_replica()
-        saved, count = self._checkpoint, self.config.training.workers
-        lost = {*map(int, saved.notes.get("lost", {}))}
+        saved = self._checkpoint
+        count = self.config.training.workers
+        lost = set(map(int, saved.notes.get("lost", {})))
         held = [worker for worker in range(count) if worker not in lost and saved.holds(worker)]
-        if absent := sorted({*range(count)} - lost - {*held}):
+        absent = sorted(set(range(count)) - lost - set(held))
+        if absent:
             self.warnings.append(f"this machine lacks worker {', '.join(map(str, absent))}")
         for worker in held:
             yield worker, saved.model(worker, count)
@@ -174,7 +177,8 @@ class TrainedModel:
         """Returns the run's settings with its task where it is now. ValueError if that is unknown."""
         if self.config.data.task is None:
             return self.config
-        if (source := self._source) is None:
+        source = self._source
+        if source is None:
             unnamed = f"the run's task was passed from Python: pass it again with {flag('task')}"
             raise ValueError(self._not_imported("it cannot be run") if self._is_foreign else unnamed)
         return self.config.replace(
@@ -253,7 +257,8 @@ class TrainedModel:
             )
         self.warnings += notes.get("gaps", ())
         ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
-        if (best := ranking.best(saved)) is None:
+        best = ranking.best(saved)
+        if best is None:
             raise ValueError(
                 f"no checkpoint of {self._directory.path} has a validation score, or all have diverged"
             )
@@ -276,7 +281,8 @@ class TrainedModel:
         return best
 
     def _select_workers(self, lost: Mapping[str, int], isolated: Mapping[str, int]) -> list[int]:
-        total, worker = self.config.training.workers, self.worker
+        total = self.config.training.workers
+        worker = self.worker
         active = [one for one in range(total) if str(one) not in {*lost, *isolated}]
         if worker is None:
             for how, since in (("lost", lost), ("isolated", isolated)):
@@ -321,7 +327,8 @@ class TrainedModel:
     @functools.cached_property
     def _arrays(self) -> dict[str, np.ndarray]:
         """The replica's leaves, by their names in the checkpoint."""
-        saved, settings = self._checkpoint, self.config.training
+        saved = self._checkpoint
+        settings = self.config.training
         if self.worker is None and saved.mean is not None:
             replica = saved.mean.arrays(PARAMS, MODEL_STATE)
         else:
@@ -388,7 +395,8 @@ class TrainedModel:
 
     def require_same_model(self) -> None:
         """Raises ValueError if the task's file now computes another model. That may load its data."""
-        source, stored = self._source, self.provenance.get("identity")
+        source = self._source
+        stored = self.provenance.get("identity")
         if not (source and stored and source.is_edited(self.provenance.get("source"))):
             return
         try:
@@ -441,7 +449,7 @@ def _is_being_saved(saved: Saved, previous: Position, checkpoints: Checkpoints) 
         {worker_in(part) for part in checkpoints.parts(one) if part.startswith("worker")}
         for one in (previous, saved.position)
     )
-    lost = {*map(int, saved.notes.get("lost", {}))}
+    lost = set(map(int, saved.notes.get("lost", {})))
     return not saved.is_whole and saved.mean is None and bool(before - now - lost)
 
 

@@ -46,7 +46,8 @@ class Download:
 
     def __init__(self, dataset: str, data_dir: Path | None, results: Path, command: str):
         self.error: Exception | None = None
-        self.control, self._claims = published.Control(), Claims(command)
+        self.control = published.Control()
+        self._claims = Claims(command)
         folder = results / "checkpoints" / f".{dataset}-{digest(str(data_dir))}.claims"
         # A daemon that nobody waits for, since a server may keep it in a system call.
         self._thread = threading.Thread(target=self._run, args=(dataset, data_dir, folder), daemon=True)
@@ -66,7 +67,8 @@ class Download:
         claim = None
         try:
             while not (claim := self._claims.take(folder)):
-                if (cause := self._claims.failure(folder)) is not None:
+                cause = self._claims.failure(folder)
+                if cause is not None:
                     raise OSError(cause)
                 if self.control.stop.wait(claims.POLL_INTERVAL):
                     raise OSError("the download was stopped")
@@ -110,8 +112,11 @@ class Backlog:
         self.missing: dict[Key, PlannedRun] = {}
         self.expected: Sequence[PlannedRun] = ()
         self.datasets: Datasets = dict(datasets)
-        self._results, self._tables, self._claims = results, tables, held
-        self._report, self._skipped = report, skipped
+        self._results = results
+        self._tables = tables
+        self._claims = held
+        self._report = report
+        self._skipped = skipped
         self.kinds: dict[Key, tuple[Hashable | None, int]] = {}
         self.known: set[Key] = set()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
@@ -131,7 +136,8 @@ class Backlog:
             data, or no dataset can be read.
           OSError: a file cannot be read or written.
         """
-        results, is_first = self._results, not self.known
+        results = self._results
+        is_first = not self.known
         new = {run.key for run in runs} - self.known
         if not (new or any(self._is_unchecked(run) and not self.awaited(run) for run in runs)):
             return
@@ -195,12 +201,13 @@ class Backlog:
     @property
     def has_news(self) -> bool:
         """Whether a download has ended since `collect_downloads`."""
-        return any(one.has_ended for one in {*self._downloads.values()} - self._collected)
+        return any(one.has_ended for one in set(self._downloads.values()) - self._collected)
 
     def give_up_downloads(self, is_idle: bool) -> None:
         """At the deadline, fails the runs whose download is in trouble or has kept the process idle."""
         for run in self.missing.values():
-            if (download := self.awaited(run)) and download.has_ended:
+            download = self.awaited(run)
+            if download and download.has_ended:
                 error = download.error
             elif download and ((trouble := download.control.trouble) or is_idle):
                 trouble = f" ({trouble})" if trouble else ""
@@ -258,7 +265,8 @@ class Backlog:
 
     def _check(self, runs: Sequence[PlannedRun]) -> tuple[list[str], _Errors]:
         """Returns the warnings about missing runs, and the seeds that cannot start, with the reason."""
-        warnings, errors = list[str](), _Errors()
+        warnings = list[str]()
+        errors = _Errors()
         rows: dict[tuple[str, str], list[PlannedRun]] = {}
         for run in runs:
             rows.setdefault((run.group, run.name), []).append(run)
@@ -278,7 +286,8 @@ class Backlog:
                 continue
             for run in seeds:
                 try:
-                    if (checkpoints := run.checkpoints(self._results)).positions():
+                    checkpoints = run.checkpoints(self._results)
+                    if checkpoints.positions():
                         with redirected(log, lambda text: None):  # the run itself warns
                             restore.latest([Journal(self.set_up(run), checkpoints)])
                 except Exception as error:  # another process may have deleted a checkpoint meanwhile
@@ -308,6 +317,7 @@ class Backlog:
 
     def _give_up_unreadable(self) -> None:
         for source, error in self._unreadable.items():
-            if runs := [run for run in self.missing.values() if run.config.source == source]:
+            runs = [run for run in self.missing.values() if run.config.source == source]
+            if runs:
                 label = f"the runs on {runs[0].config.task.name}"
                 self.give_up(runs, Failure.before_training(error, label))

@@ -57,8 +57,11 @@ class Claim:
     """Work that this process may do, until it calls `release`, `fail` or `finish`."""
 
     def __init__(self, file: Path, holder: Holder):
-        self._file, self._holder, self._beaten_at = file, holder, awake_clock.seconds()
-        self._lock, self._has_ended = threading.Lock(), threading.Event()
+        self._file = file
+        self._holder = holder
+        self._beaten_at = awake_clock.seconds()
+        self._lock = threading.Lock()
+        self._has_ended = threading.Event()
         threading.Thread(target=self._beat, name="claim", daemon=True).start()
 
     @property
@@ -144,7 +147,7 @@ class Claims:
 
     def close(self) -> None:
         """Releases any claim that an interrupt has left held. In a notebook, it would beat for ever."""
-        for claim in [*self._taken]:
+        for claim in list(self._taken):
             claim.release()
 
     def take(self, folder: Path) -> Claim | None:
@@ -181,11 +184,13 @@ class Claims:
         return None
 
     def _take(self, folder: Path) -> Claim | None:
-        if number := _last_number(folder):
+        number = _last_number(folder)
+        if number:
             last, heartbeat = _read(folder / str(number))
             if self._is_alive(folder, last, heartbeat) or (last and self._has_failed(last)):
                 return None
-        file, holder = folder / str(number + 1), Holder(_machine(), os.getpid(), self.command)
+        file = folder / str(number + 1)
+        holder = Holder(_machine(), os.getpid(), self.command)
         folder.mkdir(parents=True, exist_ok=True)
         try:
             opened = file.open("xb")

@@ -87,12 +87,15 @@ def train_here(
     should_stop: Callable[[], bool] = lambda: False,
 ) -> Outlook:
     """Like `train` with one job, in any thread, and without touching signals. See `Sweep`."""
-    outlook, said, cell = Outlook(), set[str](), cell_of(console)
+    outlook = Outlook()
+    said = set[str]()
+    cell = cell_of(console)
 
     def report(event: Event) -> None:
         outlook.add(event)
         if cell is not None:
-            cell.table, cell.most_messages = (outlook.share_done, outlook.summary()), 1
+            cell.table = (outlook.share_done, outlook.summary())
+            cell.most_messages = 1
         match event:
             case Note(text):
                 console.print(text, soft_wrap=True)
@@ -122,7 +125,8 @@ def _shares(options: SweepOptions, start: Callable[[], Plan]) -> list[Share]:
         try:
             # The jobs print the same again.
             with contextlib.redirect_stdout(io.StringIO()), redirected(progress, lambda text: None):
-                plan, devices = start(), Devices.of_jax()
+                plan = start()
+                devices = Devices.of_jax()
                 return devices, _needs(options, plan, devices)
         except Exception as error:
             return Failure.before_training(error)
@@ -165,7 +169,8 @@ def _train_in_jobs(
 
     def work(job: Job, skipped: Collection[Path], send: Report) -> None:
         os.environ.update(job.share.variables)
-        own, quiet = make_console(), Console(quiet=True, force_terminal=False)
+        own = make_console()
+        quiet = Console(quiet=True, force_terminal=False)
         try:
             options.prepare(max_workers)
             job.share.require_obeyed()
@@ -191,8 +196,9 @@ def _train_in_jobs(
             ).run()
 
     outlook = Outlook()
-    Pool(work, [*map(Job, shares)], outlook, console, deadline).run()
+    Pool(work, list(map(Job, shares)), outlook, console, deadline).run()
     outlook.look_for_records(asks_server=True)
-    if stopped := [one for one in outlook.failures if not one.runs and one.is_final]:
+    stopped = [one for one in outlook.failures if not one.runs and one.is_final]
+    if stopped:
         raise Failed(stopped)
     return outlook

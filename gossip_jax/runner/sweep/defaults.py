@@ -41,9 +41,11 @@ def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
                     f"row {escaping.one_line(row.label)}: a batch_size of {size} would leave out "
                     f"{total % size} of the {total} total_examples: make those a multiple of each value"
                 )
-        if names := tuned if is_in_steps else tuned - {"batch_size"}:
+        names = tuned if is_in_steps else tuned - {"batch_size"}
+        if names:
             remedy = "expand it instead"
-            if (name := max(names)) == "batch_size":
+            name = max(names)
+            if name == "batch_size":
                 remedy = f"give the length as total_examples, without {flag('steps')}; or {remedy}"
             raise ValueError(
                 f"row {escaping.one_line(row.label)}: {name} cannot be tuned here, since its runs "
@@ -56,12 +58,14 @@ def require_equal_defaults(table: Table, options: SweepOptions, num_steps: _Step
 
     A table that an earlier release began in this results folder may go on, with the returned warning.
     """
-    num_steps, wanted = functools.cache(num_steps), {row.label: row for row in table.rows}
+    num_steps = functools.cache(num_steps)
+    wanted = {row.label: row for row in table.rows}
 
     def shortened(row: Row) -> int | None:
         return None if options.epochs and row.config["steps"] else num_steps(options.config_of(row))
 
-    if not (unequal := _of_table(table, lambda row: num_steps(row.config))):
+    unequal = _of_table(table, lambda row: num_steps(row.config))
+    if not unequal:
         is_shortened = options.epochs or options.steps or options.train_examples
         if not (is_shortened and (unequal := _of_table(table, shortened))):
             return []

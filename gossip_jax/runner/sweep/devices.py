@@ -44,7 +44,8 @@ class Devices(NamedTuple):
     @classmethod
     def of_jax(cls) -> Devices:
         """Asks JAX, which then holds the accelerators until this process ends."""
-        platform, devices = jax.default_backend(), jax.local_devices()
+        platform = jax.default_backend()
+        devices = jax.local_devices()
         if platform == "cpu":
             return cls(platform, _cores())
         chips = {tuple(getattr(device, "coords", [device.id])) for device in devices}
@@ -82,10 +83,13 @@ class Devices(NamedTuple):
             return [Share(self, {}, f"all {self}")]
         if self.platform == "cpu":  # jobs are not pinned to cores, whose number changes the rounding
             return [Share(self, {}, f"job {number + 1}") for number in range(jobs)]
-        each, select = self.chips // jobs, _gpu_variables
+        each = self.chips // jobs
+        select = _gpu_variables
         if self.platform == "tpu":
-            each, select = max(size for size in _TPU_BOUNDS if size <= each), _tpu_variables
-        devices, shares = self._replace(number=each * self.per_chip), list[Share]()
+            each = max(size for size in _TPU_BOUNDS if size <= each)
+            select = _tpu_variables
+        devices = self._replace(number=each * self.per_chip)
+        shares = list[Share]()
         for variables in map(select, equal_parts(jobs * each, jobs)):
             listed, *_ = variables.values()
             shares.append(Share(devices, variables, f"{unit}{'s' * (each > 1)} {listed}"))
@@ -101,7 +105,8 @@ class Share(NamedTuple):
 
     def require_obeyed(self) -> None:
         """Raises ValueError if JAX has other devices in this process, which may be another job's."""
-        if (found := Devices.of_jax()) != self.devices:
+        found = Devices.of_jax()
+        if found != self.devices:
             given = " ".join(f"{name}={value}" for name, value in self.variables.items())
             raise ValueError(
                 f"a job should have {self.devices}, but JAX finds {found} with {given}. Check those "
@@ -127,9 +132,11 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
         with contextlib.suppress(Exception):
             if config.source not in loaded:
                 loaded[config.source] = _load(config)
-            setup, training = set_up(config, loaded[config.source]), config.training
+            setup = set_up(config, loaded[config.source])
+            training = config.training
             model = config.source, *config.select(config.task.options).values()
-            if (key := (*model, training.batch_size // training.workers)) not in activations:
+            key = (*model, training.batch_size // training.workers)
+            if key not in activations:
                 activations[key] = _activations(setup)
             each = _STATES * num_bytes(setup.worker_state) + activations[key]
             most = max(
@@ -152,9 +159,11 @@ def _load(config: Resolved) -> Dataset:
 
 def _activations(setup: Setup) -> int:
     """Returns the temporary bytes of one worker's gradient and of its evaluation."""
-    program, model = setup.program, setup.program.initial_model.result
+    program = setup.program
+    model = setup.program.initial_model.result
     size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
-    score, total = program.trace("score", *model, data.batch_shapes(setup.test, size)), 0
+    score = program.trace("score", *model, data.batch_shapes(setup.test, size))
+    total = 0
     for trace in (program.gradient(setup.batches.batch), score):
         sizes = trace.staged().lower().compile(xla.quick_to_compile()).memory_analysis()
         total += sizes.temp_size_in_bytes if sizes else 0

@@ -105,9 +105,11 @@ class SweepOptions:
         if any(first >= end for first, end in spans):
             listed = either("or seeds such as 2,4 or 5-9", "or a list of whole numbers from 0")
             raise ValueError(f"table: {flag('seeds')} must be a number of runs, {listed}; got {text}")
-        if (count := sum(end - first for first, end in spans)) > MAX_SEEDS:
+        count = sum(end - first for first, end in spans)
+        if count > MAX_SEEDS:
             raise ValueError(f"table: {flag('seeds')} must be {MAX_SEEDS} or less; got {count}")
-        if (last := max(end for _, end in spans) - 1) >= 2**32:
+        last = max(end for _, end in spans) - 1
+        if last >= 2**32:
             raise ValueError(f"table: {flag('seeds')} must be below 2^32; got {last}")
         return tuple(sorted({seed for span in spans for seed in range(*span)}))
 
@@ -141,20 +143,23 @@ class SweepOptions:
                 f"table: {len(rows):,} rows with {len(seeds):,} seeds are more than the limit of "
                 f"{MAX_RUNS:,} runs; use {flag('rows')}, or fewer {flag('seeds')}"
             )
-        found, rows = list[PlannedRun](), table.with_sources(rows)
+        found = list[PlannedRun]()
+        rows = table.with_sources(rows)
         # The trials of a tuned row need their source with the same seed.
         tuned = {one.label for one in table.with_sources(row for row in rows if row.grid)}
         for row in rows:
             if not guess and (source := table.source_of(row)) and not self._chosen(table, source):
                 continue
             found += self._trials(table, row) if row.label in tuned else []
-            if chosen := self._chosen(table, row) or (guess and row.at(row.choices[0])):
+            chosen = self._chosen(table, row) or (guess and row.at(row.choices[0]))
+            if chosen:
                 found += [self._run(table, chosen, seed) for seed in seeds]
         return [run for run in found if guess or run.source is None or run.source.exists()]
 
     def source_run(self, table: Table, row: Row, seed: int) -> PlannedRun | None:
         """Returns the run that a row starts from. While that row is tuned, this is a guess."""
-        if (source := table.source_of(row)) is None:
+        source = table.source_of(row)
+        if source is None:
             return None
         return self._run(table, self._chosen(table, source) or source.at(source.choices[0]), seed)
 
@@ -174,9 +179,11 @@ class SweepOptions:
     def _run(self, table: Table, row: Row, seed: int) -> PlannedRun:
         run = self._planned(table, row)
         config = run.config.with_seed(seed)
-        if (source := self.source_run(table, row, seed)) is None:
+        source = self.source_run(table, row, seed)
+        if source is None:
             return run._replace(config=config)
-        record, step = source.record_path(self.out), self._step_of(row, source.config)
+        record = source.record_path(self.out)
+        step = self._step_of(row, source.config)
         folder = os.path.abspath(model_path(record)) + f"@{step}" * bool(step)
         return run._replace(config=Resolved.unchecked(config, init_folders=(folder,)), source=record)
 
@@ -185,7 +192,8 @@ class SweepOptions:
 
         If the flags shorten the source, it may end earlier. Otherwise that raises ValueError.
         """
-        step, length = split_step(row.config["init_from"])[1], source.training.steps
+        step = split_step(row.config["init_from"])[1]
+        length = source.training.steps
         is_beyond = bool(step and length and step > length)
         if is_beyond and self.steps is None:
             raise ValueError(f"row {row.label} starts from step {step} of a run of {length} steps")
@@ -207,19 +215,24 @@ class SweepOptions:
         name, *old_names = row.names(config)
         values = row.tuned_values(row.choice_of(config.settings()))
         choice = "".join(f" {setting} = {value}" for setting, value in values.items())
-        config, label = self.placed(config, **dict(row.kept)), escaping.one_line(row.label)
+        config = self.placed(config, **dict(row.kept))
+        label = escaping.one_line(row.label)
         branches = [one for one in table.rows if (of := table.source_of(one)) and of.label == row.label]
         steps = {step for one in branches if (step := self._step_of(one, config))}
         config = Resolved.unchecked(
             config, keep_steps=sorted(steps), init_folders=self.folders_of(table, row)
         )
-        return PlannedRun(label, table.group, name, config, choice, (*old_names,), None, bool(branches))
+        return PlannedRun(
+            label, table.group, name, config, choice, tuple(old_names), None, bool(branches)
+        )
 
     def folders_of(self, table: Table, row: Row) -> tuple[str, ...]:
         """Returns the folders with the one checkpoint that a row's `init_from` stands for."""
-        if not (given := table.folders_of(row)) or table.source_of(row):
+        given = table.folders_of(row)
+        if not given or table.source_of(row):
             return given
-        if (key := (given, self.out / "sources" / table.group)) not in self._held:
+        key = (given, self.out / "sources" / table.group)
+        if key not in self._held:
             self._held[key] = held_for_table(row.config, *key)
         return self._held[key]
 
@@ -248,7 +261,8 @@ class SweepOptions:
 
     def warnings(self, rows: Sequence[Row]) -> list[str]:
         """Describes the flags and the table's settings that do not take effect in these rows."""
-        found, tasks = [one for row in rows for one in row.warnings], [row.config.task for row in rows]
+        found = [one for row in rows for one in row.warnings]
+        tasks = [row.config.task for row in rows]
         if self.data_dir and not any(task.uses_data_dir for task in tasks):
             found.append(f"without an effect on these rows: {flag('data_dir')}")
         if self.download and not any("download" in task.reads for task in tasks):

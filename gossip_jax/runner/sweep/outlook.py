@@ -112,7 +112,8 @@ class Failed(Stopped):
     """
 
     def __init__(self, failures: Sequence[Failure]):
-        self.failures, self.exit_code = failures, max(one.exit_code for one in failures)
+        self.failures = failures
+        self.exit_code = max(one.exit_code for one in failures)
         super().__init__("\n".join(self.messages))
 
     @property
@@ -123,7 +124,7 @@ class Failed(Stopped):
             by_cause.setdefault(failure.cause, {})[failure.label] = None
         messages = list[str]()
         for cause, found in by_cause.items():
-            labels = [*filter(None, found)]
+            labels = list(filter(None, found))
             more = f" and {len(labels) - _MOST_LABELS} more" * (len(labels) > _MOST_LABELS)
             messages.append(f"{', '.join(labels[:_MOST_LABELS])}{more}: {cause}" if labels else cause)
         return messages
@@ -142,7 +143,8 @@ class Outlook:
 
     def __init__(self, processes: int = 1):
         self.training: dict[int, Training] = {}
-        self.processes, self._total = processes, 0
+        self.processes = processes
+        self._total = 0
         self._failures: list[Failure] = []
         self._last_failures: dict[Path, Failure] = {}  # by record, until the run trains again
         self._missing: list[Entry] = []
@@ -153,7 +155,8 @@ class Outlook:
         """Notes an event."""
         match event:
             case Expected(runs):
-                self._total, self._missing = len(runs), runs
+                self._total = len(runs)
+                self._missing = runs
                 self.look_for_records()
             case Training(_, runs, status):
                 self.training[process] = event
@@ -178,7 +181,8 @@ class Outlook:
 
     def require_success(self) -> None:
         """Raises Failed if there are `failures`."""
-        if failures := self.failures:
+        failures = self.failures
+        if failures:
             raise Failed(failures)
 
     @property
@@ -217,9 +221,11 @@ class Outlook:
             for key in ((run.group, run.row), (run.group,)):
                 timed.setdefault(key, []).append(seconds)
         means = {key: statistics.fmean(values) for key, values in timed.items()}
-        left, untimed = list[float](), collections.Counter[str]()
+        left = list[float]()
+        untimed = collections.Counter[str]()
         for run in self._missing:
-            if (whole := means.get((run.group, run.row), means.get((run.group,)))) is None:
+            whole = means.get((run.group, run.row), means.get((run.group,)))
+            if whole is None:
                 untimed[run.group] += 1
             else:
                 left.append(self._left.get(run, whole))

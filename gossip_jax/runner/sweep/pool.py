@@ -84,9 +84,15 @@ class Pool:
         console: Console,
         deadline: float,
     ):
-        self._work, self._outlook, self._console, self._deadline = work, outlook, console, deadline
-        self._request, self._signals, self._said = StopRequest(), list[int](), set[str]()
-        self._jobs, self._running = jobs, dict[Job, Process]()
+        self._work = work
+        self._outlook = outlook
+        self._console = console
+        self._deadline = deadline
+        self._request = StopRequest()
+        self._signals = list[int]()
+        self._said = set[str]()
+        self._jobs = jobs
+        self._running = dict[Job, Process]()
         self._skipped: set[Path] = set()  # the records of the runs that no new process tries
         self._killed: set[Path] = set()  # of those whose process has died once
         self._ended: dict[Job, Failure] = {}  # the jobs that get no more runs, with the reason
@@ -106,7 +112,7 @@ class Pool:
                 while self._running:
                     wait([pipe for one in self._running.values() for pipe in one.pipes], POLL_INTERVAL)
                     self._pass_signals_on()
-                    for job in [*self._running]:
+                    for job in list(self._running):
                         self._follow(job)
                     training = [one for _, one in sorted(self._outlook.training.items())]
                     shown.show([(one.label, one.status) for one in training], self._outlook.summary)
@@ -128,7 +134,8 @@ class Pool:
 
     def _follow(self, job: Job) -> None:
         """Takes a process's events. If it has ended, its job ends too or starts another."""
-        process, number = self._running[job], self._jobs.index(job)
+        process = self._running[job]
+        number = self._jobs.index(job)
         code = process.exitcode  # before the pipes are read, so that nothing is missed
         for event in process.read():
             self._take(job, event)
@@ -201,7 +208,8 @@ class Pool:
 
     def _pass_signals_on(self) -> None:
         while self._signals:
-            number, is_first = self._signals.pop(0), self._request.signal is None
+            number = self._signals.pop(0)
+            is_first = self._request.signal is None
             if self._request.add(number):
                 lost = "stopped at once: progress since the last checkpoints is lost"
                 raise Failed([Failure("", (), f"{lost}; {RESUME_HINT}", 128 + number)])
@@ -216,7 +224,9 @@ class Process(ForkProcess):
 
     def __init__(self, work: Callable[[Report], object]):
         super().__init__()
-        self._work, self._parent, self._output = work, os.getpid(), children.Output()
+        self._work = work
+        self._parent = os.getpid()
+        self._output = children.Output()
         self._messages, self._sender = multiprocessing.Pipe(duplex=False)
         children.flush_output()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())  # until it has its own handlers
@@ -252,7 +262,7 @@ class Process(ForkProcess):
         numbers = stop_signals()
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {*numbers} - {signal.SIGINT})
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, set(numbers) - {signal.SIGINT})
         for descriptor in (1, 2):
             os.dup2(self._output.writer.fileno(), descriptor)
         sys.stdout = sys.stderr = os.fdopen(1, "w", buffering=1, encoding="utf-8", closefd=False)

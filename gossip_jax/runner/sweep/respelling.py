@@ -38,7 +38,7 @@ def respelled(table: Table, stored: Iterable[tuple[str, Mapping[str, Any]]]) -> 
     if not any(row.config[name] for row in table.rows for name in ARGUMENTS):
         return table
     folders = [
-        _Folder(name, {key: (*settings[key],) for key in ARGUMENTS}) for name, settings in stored
+        _Folder(name, {key: tuple(settings[key]) for key in ARGUMENTS}) for name, settings in stored
     ]
     chosen = [row.at(choice) for row in table.rows for choice in row.choices] if folders else []
     free = [folder for folder in folders if not any(folder.holds(one, one.config) for one in chosen)]

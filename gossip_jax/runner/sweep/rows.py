@@ -68,7 +68,7 @@ ENTRY_NAME = "name"
 
 _ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
 _DERIVED = {"validate_every", "task_info", "protocol_info", "origin"}
-SETTINGS = {*names_of("result")} - {"seed"} - _DERIVED - _ASYNCHRONOUS
+SETTINGS = set(names_of("result")) - {"seed"} - _DERIVED - _ASYNCHRONOUS
 """Those that a table may give."""
 
 _OF_THE_PROBLEM = {
@@ -115,7 +115,8 @@ def expansions(expand: Settings, row: Settings) -> list[Expansion]:
             lists.append(Expansion(replacing, replacing[0].settings, is_size))
     lists += [Expansion(entries, entries[0].settings, is_size=False) for entries in own]
     names = [name for expansion in lists for name in expansion.applied]
-    if twice := [name for name in names if names.count(name) > 1]:
+    twice = [name for name in names if names.count(name) > 1]
+    if twice:
         raise ValueError(f"expand has {twice[0]} in two lists")
     return lists
 
@@ -249,11 +250,13 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     merged |= _protocol_args((merged | dict(expanded)).get("protocol"), shared, own, place)
     merged = {key: value for key, value in merged.items() if key not in dict(expanded)}
     grid = {name: values for name, values in grid_of(merged).items() if name not in dict(expanded)}
-    if (count := math.prod(map(len, grid.values()))) > MAX_CHOICES:
+    count = math.prod(map(len, grid.values()))
+    if count > MAX_CHOICES:
         raise ValueError(f"its grid has {count:,} combinations of values; the limit is {MAX_CHOICES:,}")
     given = {key: _typed(key, value) for key, value in merged.items() if key not in grid}
     given = _with(given, (*((name, values[0]) for name, values in grid.items()), *expanded)) | {**place}
-    if isinstance(task := given.get("task"), Given):
+    task = given.get("task")
+    if isinstance(task, Given):
         given |= {"task": str(task), "task_object": task.value}
     given["task_dir"] = table_directory(given.get("text_file"), place["task_dir"])
 
@@ -266,14 +269,14 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     grid = {name: values for name, values in grid.items() if name.partition(".")[0] in given}
     expanded = tuple((name, one) for name, one in expanded if name.partition(".")[0] in given)
     configure = functools.cache(functools.partial(_resolved, given, grid))
-    kinds = [*map(configure, _kinds(grid))]
+    kinds = list(map(configure, _kinds(grid)))
     require_effect(min(kinds, key=lambda one: len(one.unused)))
     return Row(
         label_of(origin, expanded),
         kinds[0],
         _published(row.get("published", {}), kinds[0].task.metric),
         (*own, *(name.partition(".")[0] for name, _ in expanded)),
-        (*grid.items(),),
+        tuple(grid.items()),
         configure,
         origin,
         expanded,
@@ -397,7 +400,7 @@ def _typed_values(name: str, values: list[Any]) -> Choice:
     if "." in name and name.partition(".")[0] not in ARGUMENTS:
         raise ValueError(f"there is no {name!r}: only {', '.join(ARGUMENTS)} have entries")
     found = tuple(_text(one) if "." in name else _typed(name, one) for one in values)
-    if len({*found}) < len(found):
+    if len(set(found)) < len(found):
         raise ValueError(f"{name} must have different values; got {values}")
     return found
 
@@ -424,7 +427,7 @@ def _kinds(grid: Mapping[str, Choice]) -> list[Choice]:
         values if "." not in name and any(isinstance(one, str | bool) for one in values) else values[:1]
         for name, values in grid.items()
     )
-    return [*itertools.product(*lists)]
+    return list(itertools.product(*lists))
 
 
 def _entries(settings: Settings, key: str) -> dict[str, Any]:
@@ -445,7 +448,8 @@ def _protocol_args(protocol: Any, shared: Settings, own: Settings, place: Settin
         return {}
     for settings in (shared, own):
         _typed("protocol_args", settings.get("protocol_args", []))
-    offered, mine = _entries(shared, "protocol_args"), _entries(own, "protocol_args")
+    offered = _entries(shared, "protocol_args")
+    mine = _entries(own, "protocol_args")
     taken = {name: one for name, one in offered.items() if name in names or ANY_ARGUMENT in names}
     is_unchanged = taken.keys() <= mine.keys() if "protocol_args" in own else taken == offered
     return {} if is_unchanged else {"protocol_args": taken | mine}

@@ -90,9 +90,15 @@ class Sweep:
         skipped: Collection[Path] = (),
         jobs: int = 1,
     ):
-        self._plan, self._results, self._console, self._report = plan, options.out, console, report
-        self._options, self._deadline, self._should_stop = options, deadline, should_stop
-        self._jobs, self._most_that_fit = jobs, dict[Hashable, int]()
+        self._plan = plan
+        self._results = options.out
+        self._console = console
+        self._report = report
+        self._options = options
+        self._deadline = deadline
+        self._should_stop = should_stop
+        self._jobs = jobs
+        self._most_that_fit = dict[Hashable, int]()
         self._claims = Claims(command or secrets.token_hex(8))
         self._backlog = Backlog(options.out, plan.tables, plan.datasets, self._claims, report, skipped)
 
@@ -123,7 +129,8 @@ class Sweep:
 
     def _go_through_stages(self) -> None:
         """Trains what it can of each stage. It ends when data arrives, which changes the order."""
-        backlog, queue = self._backlog, dict[Key, None]()
+        backlog = self._backlog
+        queue = dict[Key, None]()
         backlog.collect_downloads()
         backlog.expected = distinct(self._plan.expected())
         self._report(Expected(backlog.entries(backlog.expected)))
@@ -137,14 +144,16 @@ class Sweep:
 
     def _wait(self) -> bool:
         """Waits until a run has ended, or there is one to train. Returns False if it is stopped."""
-        backlog, count = self._backlog, len(self._backlog.missing)
+        backlog = self._backlog
+        count = len(self._backlog.missing)
         runs = backlog.missing.values()
         for name in dict.fromkeys(run.config.task.name for run in runs if backlog.awaited(run)):
             self._report(Note(f"waiting for the download of {name}", is_common=True))
-        if others := len(backlog.missing.keys() & backlog.kinds.keys()):
+        others = len(backlog.missing.keys() & backlog.kinds.keys())
+        if others:
             text = f"waiting for {others} run{'s' * (others > 1)} of other processes"
             self._report(Note(text, is_common=True))
-        while len(runs) == count and not (backlog.has_news or self._train_next([*backlog.missing])):
+        while len(runs) == count and not (backlog.has_news or self._train_next(list(backlog.missing))):
             if self._is_stopped():
                 return False
             time.sleep(claims.POLL_INTERVAL)
@@ -152,7 +161,8 @@ class Sweep:
 
     def _train_next(self, queue: Iterable[Key]) -> bool:
         """Trains the first runs that no process holds, and returns whether there were any."""
-        backlog, results = self._backlog, self._results
+        backlog = self._backlog
+        results = self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
         awaited = set[Download]()  # by more urgent runs
 
@@ -165,7 +175,8 @@ class Sweep:
                 awaited.add(download)
             if self._is_stopped() or backlog.has_news:
                 continue
-            if held := {run: claim for run in batch if (claim := self._claim(run))}:
+            held = {run: claim for run in batch if (claim := self._claim(run))}
+            if held:
                 try:
                     self._train_or_give_up(held, must_stop)
                 finally:
@@ -209,9 +220,11 @@ class Sweep:
         self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]
     ) -> None:
         """Trains runs together. If that fails, those that may be healthy resume from a checkpoint."""
-        backlog, batches = self._backlog, [[*held]]
+        backlog = self._backlog
+        batches = [list(held)]
         while batches and not must_stop():
-            batch, is_finished = batches.pop(0), False
+            batch = batches.pop(0)
+            is_finished = False
             label = backlog.label(batch)
             self._report(Training(label, backlog.entries(batch)))
             try:
@@ -252,8 +265,11 @@ class Sweep:
 
     def _train(self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]) -> bool:
         """Trains a run or a group to its records. Returns False if they are stopped and saved."""
-        backlog, results, runs = self._backlog, self._results, [*held]
-        label, entries = backlog.label(runs), backlog.entries(runs)
+        backlog = self._backlog
+        results = self._results
+        runs = list(held)
+        label = backlog.label(runs)
+        entries = backlog.entries(runs)
 
         def note(text: str) -> None:
             self._report(Note(f"{label}: {text}"))
@@ -271,12 +287,13 @@ class Sweep:
         with redirected(log, note):
             if len(runs) > 1:
                 log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
-            group = Run.of_table([*map(backlog.set_up, runs)], checkpoints)
+            group = Run.of_table(list(map(backlog.set_up, runs)), checkpoints)
             for line in factory_arguments.describe(group.setup.config):
                 log.info(line)
             shown = EpochProgress(self._console, label, group.setup, group.step, show)
             watch = Stopwatch("compiling")
-            if not (finished := group.train(shown, None, watch.enter, must_stop, callback, folders)):
+            finished = group.train(shown, None, watch.enter, must_stop, callback, folders)
+            if not finished:
                 return False
         ended = zip(runs, finished, checkpoints, group.journals, group.progress, strict=True)
         for run, record, saved, journal, progress in ended:
@@ -309,7 +326,8 @@ def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress
     directory = RunDirectory(path.with_name(f".{path.name}.partial"))
     shutil.rmtree(directory.path, ignore_errors=True)
     directory.make()
-    saved, journal.checkpoints = journal.checkpoints, directory.checkpoints
+    saved = journal.checkpoints
+    journal.checkpoints = directory.checkpoints
     journal.checkpoints.path.mkdir()
     for name in map(folder_name, filter(journal.is_kept, saved.positions())):
         copy_contents(saved.path / name, journal.checkpoints.path / name)

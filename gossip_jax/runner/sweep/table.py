@@ -49,7 +49,9 @@ class Length(NamedTuple):
     @classmethod
     def of(cls, settings: Resolved | Mapping[str, Any]) -> Length:
         """Returns the length in a config, or in the settings of a record."""
-        steps, size, total = settings["steps"], settings["train_examples"], settings["total_examples"]
+        steps = settings["steps"]
+        size = settings["train_examples"]
+        total = settings["total_examples"]
         return cls(None if steps else settings["epochs"], size, None if total else steps, total)
 
     @property
@@ -202,7 +204,7 @@ class Row:
     @property
     def choices(self) -> list[Choice]:
         """All combinations in the grid; without a grid, one empty choice."""
-        return [*itertools.product(*(values for _, values in self.grid))]
+        return list(itertools.product(*(values for _, values in self.grid)))
 
     def choice_of(self, settings: Mapping[str, Any]) -> Choice:
         """Returns the choice with which a run was made, spelled as in the grid."""
@@ -250,7 +252,7 @@ class Row:
             parts += [f"tau{config.options.period}"]
         if config.spec.has("alpha"):
             parts += [f"alpha{_in_name('alpha', config['alpha'])}"]
-        for name in sorted({*self.own_settings} - {*_IN_EVERY_NAME, *Length._fields}):
+        for name in sorted(set(self.own_settings) - {*_IN_EVERY_NAME, *Length._fields}):
             # --on-nan does not rename a run: its record says what was done.
             parts += [name + _in_name(name, (self.config if name == "on_nan" else config)[name])]
         parts += filter(None, (self.suffix, self.version))
@@ -298,7 +300,7 @@ class Table:
     @property
     def baselines(self) -> list[str]:
         """The labels or origins of all rows that others are compared with."""
-        return [*filter(None, dict.fromkeys([self.baseline, *(row.baseline for row in self.rows)]))]
+        return list(filter(None, dict.fromkeys([self.baseline, *(row.baseline for row in self.rows)])))
 
     def baseline_of(self, row: Row) -> str | None:
         """Returns the label of a row's baseline: of an expanded one, that with the row's values."""
@@ -342,9 +344,11 @@ class Table:
         Raises:
           ValueError: a record lacks the score that the table is `chosen_by`.
         """
-        name, found = f"validation_{self.metric.name}_{self.chosen_by}", {}
+        name = f"validation_{self.metric.name}_{self.chosen_by}"
+        found = {}
         for record in records:
-            choice, last = row.choice_of(record.settings), record.metrics[-1].scores
+            choice = row.choice_of(record.settings)
+            last = record.metrics[-1].scores
             if row.grid and name not in last:
                 raise ValueError(
                     f"table {self.name}: the run of {row.label} with {row.tuned_values(choice)} has no "
@@ -363,7 +367,8 @@ class Table:
         """
         if labels is None:
             return self.rows
-        wanted, known = list(labels), [row.label for row in self.rows]
+        wanted = list(labels)
+        known = [row.label for row in self.rows]
         if not wanted:
             raise ValueError(f"name a row of {self.name}; its rows are {', '.join(known)}")
         for label in wanted:

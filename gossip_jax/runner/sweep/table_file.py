@@ -26,7 +26,8 @@ MAX_ROWS = 1_000
 MAX_LABEL = 1_000
 """Characters in the title or in a row's label."""
 
-_THESIS, _INSTALLED = "thesis:", Path(__file__).parent / "thesis"
+_THESIS = "thesis:"
+_INSTALLED = Path(__file__).parent / "thesis"
 _RESOLVED = "resolved"
 """The section of a copy with what came from outside the file: its name, other tables and tasks."""
 _VERSIONS = f"[{_RESOLVED}.versions]"
@@ -65,7 +66,8 @@ def installed() -> list[str]:
 
 def locate(table: Path) -> Path:
     """Returns the file that a name or a path stands for. Raises ValueError for an unknown name."""
-    name, names = str(table), installed()
+    name = str(table)
+    names = installed()
     if name in names:
         return _INSTALLED / f"{name.removeprefix(_THESIS)}.toml"
     is_meant_as_name = name.startswith(_THESIS) or name == "thesis" or _THESIS + name in names
@@ -122,11 +124,12 @@ def stored_versions(table: Table, results: Path) -> dict[str, str]:
 
 def with_stored_versions(table: Table, results: Path) -> Table:
     """Returns a table whose rows have the runs that were trained last, with the seeds asked for."""
-    versions, copy = stored_versions(table, results), _stored(table, results)
+    versions = stored_versions(table, results)
+    copy = _stored(table, results)
     found = (
         dataclasses.replace(row, version=versions.get(row.label, row.version)) for row in table.rows
     )
-    return dataclasses.replace(table, rows=(*found,), seeds=copy.seeds if copy else ())
+    return dataclasses.replace(table, rows=tuple(found), seeds=copy.seeds if copy else ())
 
 
 def copies(results: Path) -> list[Path]:
@@ -151,8 +154,11 @@ class Source:
         content: dict[str, Any] | None = None,
     ):
         """Parses the text of the file `where`, unless Python gives its `content`."""
-        self.name, self._text, self.directory = name, text, directory
-        self._where, self._file = f"table {where or name}", where or ""
+        self.name = name
+        self._text = text
+        self.directory = directory
+        self._where = f"table {where or name}"
+        self._file = where or ""
         with prefixed(self._where):
             content = _loads(text) if content is None else dict(content)
             self._is_copy = _RESOLVED in content
@@ -164,7 +170,7 @@ class Source:
             seeds = self._command.get("seeds", [])
             if not (isinstance(seeds, list) and all(type(seed) is int for seed in seeds)):
                 raise ValueError(f"seeds must be a list of whole numbers; got {seeds!r}")
-            self.seeds: tuple[int, ...] = (*seeds,)
+            self.seeds: tuple[int, ...] = tuple(seeds)
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
@@ -200,7 +206,8 @@ class Source:
         """Returns the validated table, or raises ValueError."""
         content = self._content
         made = self._rows(import_tasks)
-        found, shared = [*{row.label: row for row in made.values()}.values()], self._shared()
+        found = list({row.label: row for row in made.values()}.values())
+        shared = self._shared()
         for row in found:
             with prefixed(f"{self._where}, row {row.label}"):
                 rows.check_choices(row, import_tasks)
@@ -213,7 +220,8 @@ class Source:
             }
             across = {name: one for name, one in named.items() if name not in ARGUMENTS}
             found = rows.with_warnings(found, shared | across, content["rows"])
-        if len(metrics := {row.config.task.metric for row in found}) > 1:
+        metrics = {row.config.task.metric for row in found}
+        if len(metrics) > 1:
             labels = " and ".join(sorted(metric.label for metric in metrics))
             raise ValueError(f"{self._where}: all rows must be scored by one metric; got {labels}")
         allowed = dict.fromkeys([*content["rows"], *(row.label for row in found)])
@@ -267,7 +275,8 @@ class Source:
                 rows.require_whole_label(origin, row)
                 self._lists[origin] = rows.expansions(self._content.get("expand", {}), row)
                 lists = [expansion.entries for expansion in self._lists[origin]]
-                if (count := len(found) + math.prod(map(len, lists))) > MAX_ROWS:
+                count = len(found) + math.prod(map(len, lists))
+                if count > MAX_ROWS:
                     raise ValueError(
                         f"expand makes {count:,} rows up to here; the limit is {MAX_ROWS:,}"
                     )
@@ -287,10 +296,14 @@ class Source:
 
     def _rows(self, import_tasks: bool) -> dict[str, Row]:
         """Returns each row by a label with all its expanded values, also those that it does not use."""
-        shared, made, by_label, choices = self._shared(), dict[str, Row](), dict[str, Row](), 0
+        shared = self._shared()
+        made = dict[str, Row]()
+        by_label = dict[str, Row]()
+        choices = 0
         for origin, entries in self._expanded:
             expanded = rows.values_of(self._lists[origin], entries)
-            own, label = self._content["rows"][origin], rows.label_of(origin, expanded)
+            own = self._content["rows"][origin]
+            label = rows.label_of(origin, expanded)
             with prefixed(f"{self._where}, row {label}"):
                 mine = own | dict(expanded)
                 replaced = ("task", "task_args") if "dataset" in mine and "task" not in mine else ()
@@ -416,9 +429,11 @@ def _check_keys(content: dict[str, Any]) -> None:
     for key, kind in KEYS.items():
         if type(content.get(key, kind())) is not kind:  # bool is a subclass of int
             raise ValueError(f"{key} must be {KINDS[kind]}; got {content[key]!r}")
-    if missing := [key for key in ("title", "group", "rows") if key not in content]:
+    missing = [key for key in ("title", "group", "rows") if key not in content]
+    if missing:
         raise ValueError(f"{' and '.join(missing)} must be given")
-    group, labels = content["group"], content["rows"]
+    group = content["group"]
+    labels = content["rows"]
     if not re.fullmatch(r"[a-z0-9_-]{1,255}", group):
         raise ValueError(
             f"group is a directory name, and may contain only a-z, 0-9, - and _; got {group!r}"
@@ -427,7 +442,8 @@ def _check_keys(content: dict[str, Any]) -> None:
         raise ValueError("it has no rows: add one under [rows]")
     if len(labels) > MAX_ROWS:
         raise ValueError(f"it has {len(labels):,} rows; the limit is {MAX_ROWS:,}")
-    if len(longest := max((content["title"], *labels), key=len)) > MAX_LABEL:
+    longest = max((content["title"], *labels), key=len)
+    if len(longest) > MAX_LABEL:
         raise ValueError(f"{longest[:20]!r}... is longer than the limit of {MAX_LABEL:,} characters")
     if content.get("chosen_by", "mean") not in CHOSEN_BY:
         raise ValueError(f"chosen_by must be {' or '.join(CHOSEN_BY)}; got {content['chosen_by']!r}")

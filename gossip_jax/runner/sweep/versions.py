@@ -60,7 +60,8 @@ class Matcher:
     def __init__(self, options: SweepOptions):
         self.datasets: Datasets = {}
         self.warnings: list[str] = []
-        self._options, self._absent = options, set[object]()
+        self._options = options
+        self._absent = set[object]()
         self._frozen: dict[object, Callable[[], PyTree]] = {}
 
     def matched(self, table: Table, labels: Collection[str] | None = None) -> Table:
@@ -70,8 +71,11 @@ class Matcher:
           ValueError: a record is damaged; or a row among `labels` cannot be compared with its runs.
           OSError: a record cannot be read or written.
         """
-        out, rows, notes = self._options.out, list[Row](), dict[str, list[str]]()
-        folders, latest = _folders(table, out), table_file.stored_versions(table, out)
+        out = self._options.out
+        rows = list[Row]()
+        notes = dict[str, list[str]]()
+        folders = _folders(table, out)
+        latest = table_file.stored_versions(table, out)
         table = respelled(table, _first_runs(out, table.group, folders))
         for row in table.rows:
             row = dataclasses.replace(row, version="")
@@ -86,7 +90,7 @@ class Matcher:
             length = Length.of(config) if is_selected else None
             runs = [run for run in stored.get(version, ()) if Length.of(run.settings) == length]
             kept = {name: value for run in runs for name, value in run.kept.items()}
-            rows.append(dataclasses.replace(row, version=version, kept=(*kept.items(),)))
+            rows.append(dataclasses.replace(row, version=version, kept=tuple(kept.items())))
             starts = [start for run in runs for start in run.provenance]
             for text in filter(None, (note, describe_kept(kept, config, starts))):
                 notes.setdefault(text, []).append(row.label)
@@ -94,7 +98,7 @@ class Matcher:
             labelled = "all rows" if len(named) == len(rows) > 1 else ", ".join(named)
             self.warnings.append(f"{labelled}: {text}")
         self._frozen.clear()
-        return dataclasses.replace(table, rows=(*rows,))
+        return dataclasses.replace(table, rows=tuple(rows))
 
     def num_steps(self, config: Resolved) -> int | None:
         """Returns the length of a run, or None if it depends on data that cannot be read now."""
@@ -105,7 +109,8 @@ class Matcher:
 
     def _with_source_compared(self, table: Table, row: Row, run: _Stored) -> _Stored:
         """Notes whether the row now starts from something else than a stored run did."""
-        if source := self._options.source_run(table, row, run.config["seed"]):
+        source = self._options.source_run(table, row, run.config["seed"])
+        if source:
             # The flags may give both rows another length, which names other folders.
             then = Path(run.provenance[0]["started_from"]["folder"]).parent.name
             now = source.record_path(self._options.out).parent.name
@@ -128,7 +133,8 @@ class Matcher:
         if latest is None or latest not in stored:
             began = {one: max(run.provenance[-1]["began"] for run in stored[one]) for one in stored}
             latest = max(began, key=began.__getitem__)
-        if not (found := Changes.of_all(map(self._changes, stored[latest]))):
+        found = Changes.of_all(map(self._changes, stored[latest]))
+        if not found:
             return latest, ""
         for version, runs in stored.items():
             if version != latest and not any(map(self._changes, runs)):
@@ -153,7 +159,8 @@ class Matcher:
         ):
             return ""
         parts = None
-        if now := self._traced(config):
+        now = self._traced(config)
+        if now:
             described = changes.described(now)["parts"], now.data.first_batches()
             parts = [*described, now.about.get("sha256"), config["task_info"]]
         version = digest(repr(parts))
@@ -169,7 +176,8 @@ class Matcher:
         if _has_other_info(run):
             return Changes(("task's metrics or defaults",))
         try:
-            if (now := self._identity(run.config)) is None:
+            now = self._identity(run.config)
+            if now is None:
                 return Changes()
             return changes.since(run.provenance, now, range(run.config["workers"]), any_order=True)
         except (ValueError, OSError) as error:
@@ -177,11 +185,13 @@ class Matcher:
 
     def _identity(self, config: Resolved) -> Identity | None:
         """Returns None for a published dataset that is not here. Raises ValueError or OSError."""
-        if (source := config.source) not in self.datasets:
+        source = config.source
+        if source not in self.datasets:
             if source in self._absent:
                 return None
             log.info(f"reading {config.task.name}")
-            if (dataset := changes.load(config)) is None:
+            dataset = changes.load(config)
+            if dataset is None:
                 self._absent.add(source)
                 return None
             self.datasets[source] = dataset, Programs(dataset)
@@ -192,7 +202,8 @@ class Matcher:
     def _traced(self, config: Resolved) -> Identity | None:
         """Like `_identity`, but None if the task fails. Its runs report that, and spare the others."""
         try:
-            if now := self._identity(config):
+            now = self._identity(config)
+            if now:
                 _ = changes.described(now), now.data.first_batches()
         except ValueError, OSError:
             return None
@@ -220,20 +231,23 @@ class Matcher:
 
 def _has_other_info(run: _Stored) -> bool:
     """Returns whether the task has other metrics now, or another default that the run would get."""
-    then, now = typed("task_info", run.settings["task_info"]), run.config["task_info"]
+    then = typed("task_info", run.settings["task_info"])
+    now = run.config["task_info"]
     if then is None or now is None:
         return then != now
-    edited = {name for name, _ in {*then.defaults} ^ {*now.defaults}} - run.config.named
+    edited = {name for name, _ in set(then.defaults) ^ set(now.defaults)} - run.config.named
     return then.scored != now.scored or bool(edited)
 
 
 def _folders(table: Table, out: Path) -> dict[str, list[tuple[str, str]]]:
     """Returns the versions and names of a group's folders, by what precedes version and length."""
     places = (out / kind / table.group for kind in ("runs", "checkpoints"))
-    found, suffixes = dict[str, list[tuple[str, str]]](), {row.suffix for row in table.rows}
+    found = dict[str, list[tuple[str, str]]]()
+    suffixes = {row.suffix for row in table.rows}
     for name in sorted({name for place in places if place.is_dir() for name in os.listdir(place)}):
         found.setdefault(stem := LENGTH_IN_NAME.sub("", name), []).append(("", name))
-        if (match := _VERSIONED.fullmatch(stem)) and match[2] not in suffixes:
+        match = _VERSIONED.fullmatch(stem)
+        if match and match[2] not in suffixes:
             found.setdefault(match[1], []).append((match[2], name))
     return found
 

@@ -133,7 +133,8 @@ def classes_of(
     """
     if not isinstance(examples, LazyExamples):
         return classify(take(examples, indices))
-    if (key := getattr(classify, "func", classify)) not in examples.classes:
+    key = getattr(classify, "func", classify)
+    if key not in examples.classes:
         parts = (classify(one.fetch(np.asarray(one.indices), False)) for one in examples.parts())
         first = next(parts)
         examples.classes[key] = None if first is None else np.concatenate([first, *parts])  # type: ignore

@@ -96,7 +96,8 @@ class Metric:
 
 def with_directions(metrics: Sequence[Metric]) -> tuple[Metric, ...]:
     """Returns a task's metrics as a run stores them. ValueError if the first has no direction."""
-    if (first := metrics[0]).is_higher_better is None and first.name != "loss":
+    first = metrics[0]
+    if first.is_higher_better is None and first.name != "loss":
         raise ValueError(
             f"the task's first metric selects the best model and tuned values, so say which way is "
             f"better: Metric(name={first.name!r}, is_higher_better=True), or False"

@@ -72,7 +72,8 @@ def parts(
             "Task.from_nnx: make_model must be a function of nnx.Rngs that makes the model, so that "
             f"each seed gets its own; got a {type(make_model).__name__}"
         )
-    if taken := given.keys() & {"init", "frozen"}:
+    taken = given.keys() & {"init", "frozen"}
+    if taken:
         raise ValueError(
             f"Task.from_nnx: {min(taken)} comes from make_model; wrt chooses what is frozen"
         )
@@ -128,8 +129,9 @@ def parts(
         # The frozen values are the first model's. So are their copies, or the parts would not fit.
         traced, like = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
         leaves = jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key)
-        frozen = {*range(len(jax.tree.leaves(like[:2])), len(leaves))}
-        if related := shared_randomness.related(traced.jaxpr, frozen):
+        frozen = set(range(len(jax.tree.leaves(like[:2])), len(leaves)))
+        related = shared_randomness.related(traced.jaxpr, frozen)
+        if related:
             first = jax.tree.leaves(initial(first_model()))
             leaves = [first[index] if index in related else one for index, one in enumerate(leaves)]
         return jax.tree.unflatten(jax.tree.structure(like), leaves)[:2]
@@ -151,7 +153,8 @@ def parts(
         result = keywords.call(function, model, batch, key=spare)
         # If make_model has called the model, the state holds sown values, which the function must not
         # see. Only a call tells them from other state, so the call is repeated without them.
-        if sown := _sown(model, shapes().state):
+        sown = _sown(model, shapes().state)
+        if sown:
             model, spare = merge(params, state, frozen, key, trains)
             nnx.pop(model, lambda path, _: path in sown)
             result = keywords.call(function, model, batch, key=spare)
@@ -220,10 +223,12 @@ def parts(
 def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
     """Returns the streams' keys and counts as `nnx.reseed` sets them, and the next key."""
     leaves, structure = jax.tree.flatten(streams)
-    fresh, number = [], 0
+    fresh = []
+    number = 0
     for leaf in leaves:
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-            own, number = jax.random.fold_in(key, number), number + 1
+            own = jax.random.fold_in(key, number)
+            number = number + 1
             fresh.append(jax.random.split(own, leaf.shape) if leaf.shape else own)  # stacked layers
         else:
             fresh.append(jnp.zeros(leaf.shape, leaf.dtype))
@@ -247,9 +252,10 @@ def _sown(model: Any, before: PyTree) -> set[_Path]:
     """Returns the paths in an `nnx.State` of the variables that a call has grown or popped."""
     from flax import nnx
 
-    nodes, found = dict(nnx.iter_graph(model)), set[_Path]()
+    nodes = dict(nnx.iter_graph(model))
+    found = set[_Path]()
     for path, variable in nnx.to_flat_state(before):
-        old, new = ([*map(jnp.shape, jax.tree.leaves(one))] for one in (variable, nodes.get(path)))
+        old, new = (list(map(jnp.shape, jax.tree.leaves(one))) for one in (variable, nodes.get(path)))
         if len(old) != len(new) or (old != new and isinstance(variable, nnx.Intermediate)):
             found.add(path)
     return found

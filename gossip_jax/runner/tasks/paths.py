@@ -40,7 +40,8 @@ def files(folder: Path, parents: frozenset[Path] = frozenset()) -> Iterator[Path
     Raises:
       OSError: a folder cannot be read, or a link is broken.
     """
-    if (real := folder.resolve()) in parents:
+    real = folder.resolve()
+    if real in parents:
         return
     for path in entries(folder):
         path.stat()

@@ -11,7 +11,9 @@ from gossip_jax.runner.tasks.data import Dataset, take
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 
-_NUM_CLASSES, _CLASS_SIZE, _DIMENSION = 16, 64, 10
+_NUM_CLASSES = 16
+_CLASS_SIZE = 64
+_DIMENSION = 10
 
 DISTANCE = Metric(name="distance", label="distance to the optimum", is_higher_better=False)
 

@@ -76,7 +76,8 @@ def divide_unequally[T](
     Raises:
       ValueError: a worker would have no example.
     """
-    random, (names, index) = _generator(key), np.unique(ids, return_inverse=True)
+    random = _generator(key)
+    (names, index) = np.unique(ids, return_inverse=True)
     available, unit = (
         (len(names), "groups") if shards == "by_group" else (len(ids) // 2, "pairs of examples")
     )
@@ -85,7 +86,8 @@ def divide_unequally[T](
             f"with {flag('shards', shards)}, {flag('workers')} must be at most the {available} {unit} "
             f"in the training set; got {num_workers}"
         )
-    owner, by_class = index % num_workers, np.argsort(index, kind="stable")
+    owner = index % num_workers
+    by_class = np.argsort(index, kind="stable")
     if shards == "two_pieces":
         piece = np.arange(len(ids)) * 2 * num_workers // len(ids)
         owner[by_class] = random.permutation(2 * num_workers)[piece] // 2
@@ -113,7 +115,8 @@ def _dirichlet_counts(
     for _ in range(_MOST_DRAWS):
         proportions = random.dirichlet(np.full(num_workers, alpha), len(class_sizes))
         ends = np.rint(proportions.cumsum(axis=1) * class_sizes[:, None]).astype(int)
-        if (counts := np.diff(ends, prepend=0)).any(axis=0).all():
+        counts = np.diff(ends, prepend=0)
+        if counts.any(axis=0).all():
             return counts
     raise ValueError(
         f"{flag('shards', 'dirichlet_unequal')} left a worker without examples in each of "
@@ -127,9 +130,11 @@ def _dirichlet_order(
 ) -> np.ndarray:
     """Returns the indices of the first worker's examples, then the second's, and so on: int [n]."""
     left = [list(np.flatnonzero(class_index == number)) for number in range(num_classes)]
-    size, taken = len(class_index) // num_workers, list[int]()
+    size = len(class_index) // num_workers
+    taken = list[int]()
     for _ in range(num_workers):
-        wanted, needed = random.dirichlet(np.full(num_classes, alpha)), size
+        wanted = random.dirichlet(np.full(num_classes, alpha))
+        needed = size
         while needed:
             available = np.array([len(examples) for examples in left])
             proportions = np.where(available > 0, wanted, 0.0)

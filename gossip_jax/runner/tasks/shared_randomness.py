@@ -15,7 +15,8 @@ def related(jaxpr: Jaxpr, chosen: set[int]) -> set[int]:
       jaxpr: takes one typed key.
       chosen: indices of its results.
     """
-    draws, found = _draws(jaxpr), set[int]()
+    draws = _draws(jaxpr)
+    found = set[int]()
     shared = {draw for index in chosen for draw in draws[index]}
     while more := {index for index, own in enumerate(draws) if own & shared} - found:
         found |= more
@@ -28,7 +29,8 @@ def _draws(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
 
     Keys that are derived in the same way get the same number, as in two calls of `nnx.Rngs(key)`.
     """
-    numbers, described = dict[Var, int](), dict[Hashable, int]()
+    numbers = dict[Var, int]()
+    described = dict[Hashable, int]()
     draws = dict.fromkeys(jaxpr.invars, frozenset[Hashable]())  # of all that depends on the key
 
     def number(variable: Var | Literal) -> Hashable:

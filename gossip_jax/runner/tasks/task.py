@@ -157,7 +157,8 @@ class Task:
     def __post_init__(self) -> None:
         if not self.metrics or not all(isinstance(metric, Metric) for metric in self.metrics):
             raise ValueError(f"Task: metrics must hold at least one Metric; got {self.metrics!r}")
-        if unknown := self.defaults.keys() - _MAY_HAVE_DEFAULTS.keys():
+        unknown = self.defaults.keys() - _MAY_HAVE_DEFAULTS.keys()
+        if unknown:
             raise ValueError(
                 f"Task: defaults can be given for {', '.join(_MAY_HAVE_DEFAULTS)}; got "
                 f"{', '.join(sorted(unknown))}"

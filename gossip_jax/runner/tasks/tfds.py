@@ -49,7 +49,8 @@ def version_in(folder: Path) -> Path | None:
         return None
     if exists(folder / _INFO) and _VERSION.fullmatch(folder.resolve().name):
         return folder
-    if versions := _versions(folder):
+    versions = _versions(folder)
+    if versions:
         return versions[-1]
     configs = {path.name: found[-1] for path in paths.entries(folder) if (found := _versions(path))}
     if len(configs) < 2:
@@ -84,7 +85,8 @@ class Prepared:
         logging.getLogger("absl").setLevel(logging.CRITICAL)  # it lists optional packages it misses
         import tensorflow_datasets
 
-        self._name, self._files = name, [*paths.files(folder)]
+        self._name = name
+        self._files = list(paths.files(folder))
         for file in self._files:  # the library would take a forbidden file for an absent one
             file.open("rb").close()
         with self._failures_explained():
@@ -94,7 +96,8 @@ class Prepared:
     def examples(self, split: str) -> Iterator[dict[str, Any]]:
         """Yields the decoded examples of a split, in their stored order. Raises like the class."""
         with self._failures_explained():
-            count, total = 0, self.info.splits[split].num_examples
+            count = 0
+            total = self.info.splits[split].num_examples
             for count, example in enumerate(self._decoded(split), 1):
                 if count > total:
                     break
@@ -103,7 +106,8 @@ class Prepared:
                 raise ValueError(f"{split} does not have the {total} examples of its description")
 
     def _decoded(self, split: str) -> Iterator[dict[str, Any]]:
-        if (kind := getattr(self.info.file_format, "value", "tfrecord")) == "tfrecord":
+        kind = getattr(self.info.file_format, "value", "tfrecord")
+        if kind == "tfrecord":
             for file in self.info.splits[split].filepaths:
                 yield from map(self.info.features.deserialize_example_np, _tf_records(Path(file)))
             return

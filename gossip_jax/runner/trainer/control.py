@@ -21,7 +21,9 @@ from gossip_jax.runner.util.messages import log
 SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one bucket
 
 # Random exchanges make the distance jump. So p aims well below the target, and falls slowly.
-_AIM, _LEAST_FACTOR, _LARGEST_FACTOR = 0.6, 0.85, 4.0
+_AIM = 0.6
+_LEAST_FACTOR = 0.85
+_LARGEST_FACTOR = 4.0
 _LEAST_P = 2**-10  # from which p can grow again
 _ROUNDING = 1e-6  # by which a schedule that ends at 0 or 1 may miss it
 _CHECKED_AT_FIRST = 2**20  # steps, spread over the run; the others are checked when they are planned
@@ -96,7 +98,8 @@ def consensus_control(now: Measurement, target: float, budget: float | None = No
     p = min(max(now.p * factor if now.step else now.p, _LEAST_P), 1.0)
     if budget is None:
         return {"p": p}
-    intervals, measuring = -(-(now.num_steps - now.step) // now.every), now.cost(0.0)
+    intervals = -(-(now.num_steps - now.step) // now.every)
+    measuring = now.cost(0.0)
     left = budget - now.bytes_sent - intervals * measuring
     if math.isnan(left):
         raise ValueError("a budget needs a protocol whose bytes can be counted in advance")
@@ -119,14 +122,17 @@ class Control:
 
     def __init__(self, config: Resolved, num_steps: int):
         """Imports the user's schedules and controller. Raises ValueError if a value is out of range."""
-        self._config, self._num_steps, self.decisions = config, num_steps, list[Decision]()
+        self._config = config
+        self._num_steps = num_steps
+        self.decisions = list[Decision]()
         names = [
             name for name in user_objects.RATES if isinstance(config[name], str) and config.varies(name)
         ]
         self._schedules = {name: self._schedule(name) for name in names}
         self._controller: Controller | None = None
         self._has_warned = False
-        if (reference := config.communication.controller) is not None:
+        reference = config.communication.controller
+        if reference is not None:
             self._controller = user_objects.function("controller", reference, config.data.task_dir)
         elif (target := config.communication.target_distance) is not None:
             budget = config.communication.byte_budget
@@ -199,7 +205,7 @@ class Control:
         costs = dict[float, float]()
         answer = self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
         p, alpha = agreed(answer)
-        earlier.append(measured._replace(p=p, alpha=alpha, costs=(*costs.items(),)))
+        earlier.append(measured._replace(p=p, alpha=alpha, costs=tuple(costs.items())))
 
     def answers(self) -> list[list[float]]:
         """Gives the controller the measurements of all decisions again, and returns each p and α.
@@ -209,7 +215,8 @@ class Control:
         """
 
         def cost(decision: Decision, p: float) -> float:
-            if (found := dict(decision.costs).get(float(p))) is None:
+            found = dict(decision.costs).get(float(p))
+            if found is None:
                 raise UserCodeError(f"it asks for the cost of p = {p}, which was not recorded")
             return found
 
@@ -253,14 +260,14 @@ class Control:
                 **values,
             )
             values |= self._ask(self._controller, now)
-        return [*values.values()]
+        return list(values.values())
 
     def _ask(self, controller: Controller, now: Measurement) -> dict[str, float]:
         name = "target_distance" if self._config.communication.controller is None else "controller"
         with user_code(what := flag(name, self._config[name])):
             found = controller(now)
         allowed = [rate for rate in user_objects.RATES if self._config.varies(rate)]
-        if not (isinstance(found, Mapping) and found.keys() <= {*allowed}):
+        if not (isinstance(found, Mapping) and found.keys() <= set(allowed)):
             raise ValueError(
                 f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
                 f"got {found!r:.80}"
@@ -278,14 +285,16 @@ class Control:
     def _check_extremes(self, name: str, counts: np.ndarray, values: np.ndarray) -> None:
         """Checks those of a schedule's values that lie outside the range checked so far."""
         for extreme in (values.argmin(), values.argmax()):
-            (least, largest), value = self._checked[name], values[extreme].item()
+            (least, largest) = self._checked[name]
+            value = values[extreme].item()
             if not least <= value <= largest:
                 what = f"{flag(name, self._config[name])} after {counts[extreme]} steps"
                 self._check(name, what, value)
                 self._checked[name] = min(least, value), max(largest, value)
 
     def _check(self, name: str, what: str, value: object) -> float:
-        config, number = self._config, checks.in_range("train", what, value, "[0, 1]")
+        config = self._config
+        number = checks.in_range("train", what, value, "[0, 1]")
         if name == "alpha" and number:  # it may make replicas diverge
             round = jax.eval_shape(config.draw, keys.run_key(0), 1)
             config.spec.check(round, **config.protocol_options | {name: number})
@@ -309,7 +318,8 @@ def sketch(params: PyTree, key: Array) -> Array:
     rows = [jnp.where((wide := row.astype(jnp.float32)) <= lowest, 0, wide) for row in rows]
     if sum(map(len, rows)) <= SKETCH_SIZE:
         return jnp.concatenate(rows)
-    total, offset = jnp.zeros(SKETCH_SIZE, jnp.float32), 0
+    total = jnp.zeros(SKETCH_SIZE, jnp.float32)
+    offset = 0
     for row, own_key in zip(rows, jax.random.split(key, len(rows)), strict=True):
         signed = row * jax.random.rademacher(own_key, row.shape, jnp.float32)
         padded = jnp.pad(signed, (offset, -(offset + len(row)) % SKETCH_SIZE))

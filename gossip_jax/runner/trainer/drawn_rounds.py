@@ -134,7 +134,8 @@ def _schedule_of(
     setup: Setup, steps: np.ndarray, p: float | None
 ) -> tuple[gj.CommunicationSchedule, np.ndarray | None]:
     """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
-    config, own_p = setup.config, setup.config.communication.p
+    config = setup.config
+    own_p = setup.config.communication.p
     each = setup.control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
     peers = config.communication.peers
     has_random_turns = peers == "graph" and config.communication.routes == "at_random"
@@ -173,27 +174,35 @@ def of_next_epoch(
     setups: Sequence[Setup], runs: Sequence[Progress], muted: Muted | None = None
 ) -> list[Plan]:
     """Returns the plan of each run. A shorter last epoch gets a whole one, which compiles nothing."""
-    workers, config, plans = setups[0].workers, setups[0].config, list[Plan]()
+    workers = setups[0].workers
+    config = setups[0].config
+    plans = list[Plan]()
     isolated = [progress.isolated.keys() & workers for progress in runs]  # the lost have no rows
-    setup, epoch = setups[0], runs[0].epoch + 1
-    began, length, last = setup.steps_after(epoch - 1), setup.steps_after(1), setup.steps_after(epoch)
+    setup = setups[0]
+    epoch = runs[0].epoch + 1
+    began = setup.steps_after(epoch - 1)
+    length = setup.steps_after(1)
+    last = setup.steps_after(epoch)
     first = began
     if config.is_controlled:  # the p of later steps is not decided yet
-        first, length = setup.steps_done(runs[0]), min(length, config.communication.control_every)
+        first = setup.steps_done(runs[0])
+        length = min(length, config.communication.control_every)
         last = int(min(last, setup.control.next_decision(first)))
     for setup, progress, rounds in zip(
         setups, runs, _draw_each(setups, first, 1 + length), strict=True
     ):
         absent = None
         if muted is not None:
-            is_muted = np.isin(np.arange(rounds.num_workers), [*muted.workers])[None]
+            is_muted = np.isin(np.arange(rounds.num_workers), list(muted.workers))[None]
             rounds = mask_workers(rounds, is_muted & (rounds.step == muted.step)[:, None])
         if config.skips_steps or any(isolated):  # some protocols refuse masked rounds
             absent = _absent(setup, progress, np.asarray(rounds.step))
-            rounds, absent = mask_workers(rounds, absent), absent[:, list(workers)]
+            rounds = mask_workers(rounds, absent)
+            absent = absent[:, list(workers)]
         if config.communication.participation < 1:
             absent = ~sampled(setup.config, workers, np.asarray(rounds.step))
-            rounds, absent = rounds.replace(inactive=absent), absent[:, list(workers)]
+            rounds = rounds.replace(inactive=absent)
+            absent = absent[:, list(workers)]
         if not setup.are_all_there:
             rounds = restrict_to(rounds, workers)
         if len(runs) == 1 and progress.isolated:  # runs that train together share their graph
@@ -201,14 +210,16 @@ def of_next_epoch(
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, away))
         rounds = jax.device_get(rounds)
         active = np.array([one for one in workers if progress.isolated.get(one, math.inf) > began])
-        acts, varying = communicates(setup, rounds), _varying(setup, progress, np.asarray(rounds.step))
+        acts = communicates(setup, rounds)
+        varying = _varying(setup, progress, np.asarray(rounds.step))
         plans.append(Plan(rounds, absent, acts, epoch, last, active, varying))
     return plans
 
 
 def communicates(setup: Setup, rounds: gj.Round) -> np.ndarray:
     """Returns whether the protocol acts in each of stacked rounds."""
-    if (turns := setup.turns) is not None:
+    turns = setup.turns
+    if turns is not None:
         return np.asarray(turns.is_due(rounds))
     if setup.config.spec.needs_schedule and 0 in rounds.num_routes:
         return np.any(np.asarray(rounds.routes if rounds.peer is None else rounds.peer >= 0), axis=1)
@@ -219,7 +230,7 @@ def own_steps(setup: Setup, shares: Shares | None, steps: np.ndarray) -> np.ndar
     """Returns int [n, W]: how many of the run's first `steps` each present worker has read."""
     if shares is None:
         return np.broadcast_to(steps[:, None], (len(steps), len(setup.workers)))
-    return shares.own_steps(steps)[:, [*setup.workers]]
+    return shares.own_steps(steps)[:, list(setup.workers)]
 
 
 def trains(
@@ -240,23 +251,27 @@ def sent(setup: Setup, plan: Plan, steps: Sequence[int]) -> Traffic:
 
 def _varying(setup: Setup, progress: Progress, steps: np.ndarray) -> dict[str, np.ndarray]:
     """Returns the value at each step of the traced settings that may change."""
-    config, control = setup.config, setup.control
+    config = setup.config
+    control = setup.control
     found = {} if (alpha := control.at("alpha", steps)) is None else {"alpha": alpha}
     if "gain" not in config.spec.traced:
         return found
-    if (value := config["gain"]) is None:
-        if (p := control.at("p", steps)) is None:
+    value = config["gain"]
+    if value is None:
+        p = control.at("p", steps)
+        if p is None:
             p = cast(float, config.communication.p)
         value = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
     # Contacts with lost and isolated workers are dropped, so the others exchange less often.
-    gone = (steps[:, None] >= [*progress.isolated.values()]).sum(axis=1)
+    gone = (steps[:, None] >= list(progress.isolated.values())).sum(axis=1)
     remaining = 1 - gone / max(config.training.workers - 1, 1)
     return found | {"gain": (value * remaining).astype(np.float32)}
 
 
 def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:
     """Returns who skips which step: bool [T, W]."""
-    num_workers, faults = setup.config.training.workers, setup.config.faults
+    num_workers = setup.config.training.workers
+    faults = setup.config.faults
     dropped = draw_absences(setup.key, steps[0], len(steps), num_workers, faults.drop_rate)
     since = np.array([progress.isolated.get(worker, 2**31 - 1) for worker in range(num_workers)])
     pace = np.array(faults.pace or (1,) * num_workers)

@@ -50,10 +50,14 @@ class Feed:
     """
 
     def __init__(self, setups: Sequence[Setup]):
-        self._setups, self._setup = setups, setups[0]
-        setup, program, common = setups[0], setups[0].program, Traced()
-        self.plans, self.batch = list[drawn_rounds.Plan](), setup.batches.batch
-        self._batches = [*dict.fromkeys(one.batches for one in setups)]  # runs may share arrays
+        self._setups = setups
+        self._setup = setups[0]
+        setup = setups[0]
+        program = setups[0].program
+        common = Traced()
+        self.plans = list[drawn_rounds.Plan]()
+        self.batch = setup.batches.batch
+        self._batches = list(dict.fromkeys(one.batches for one in setups))  # runs may share arrays
         self._source_of_run = [self._batches.index(one.batches) for one in setups]
         is_read = not setup.batches.is_in_memory
         self._ahead = ReadAhead(self._batches, setup.identity.data.needs_readings) if is_read else None
@@ -61,7 +65,8 @@ class Feed:
         self._is_sampled = setup.config.communication.participation < 1
         is_balanced = setup.config.communication.balance
         self.is_stoppable = setup.group.size == 1 and not (self._is_sampled or is_balanced)
-        self._length, self._rows = 0, None
+        self._length = 0
+        self._rows = None
         self._first_step: int | None = None
         self._block: Block | None = None
         self._next: Future[Block] | None = None
@@ -83,14 +88,17 @@ class Feed:
         Raises:
           ValueError: the task's source or stream failed.
         """
-        step, shares = self._setup.steps_done(runs[0]), runs[0].shares
-        self.plans, self._block, self._next = [*plans], None, None
+        step = self._setup.steps_done(runs[0])
+        shares = runs[0].shares
+        self.plans = list(plans)
+        self._block = None
+        self._next = None
         self._first_step = step if self._first_step is None else self._first_step
         done = self._steps_done(step, shares)
         if self._ahead is None:
             for batches in self._batches:
                 epochs = {worker: batches.order.epoch_of(own + 1) for worker, own in done.items()}
-                for epoch in {*epochs.values()}:
+                for epoch in set(epochs.values()):
                     batches.order.shuffle((one for one in epochs if epochs[one] == epoch), epoch)
             return
         self._ahead.readings = [progress.readings for progress in runs]
@@ -123,17 +131,19 @@ class Feed:
         if self._ahead is None or not self._setup.identity.is_own:
             return [{} for _ in self._setups]
         self._read_ahead(carry.step, carry.shares)
-        local, group = self._setup.local_workers, self._setup.group
+        local = self._setup.local_workers
+        group = self._setup.group
         found = [dict(of_run) for of_run in self._ahead.readings]  # a lost worker keeps its own
         for of_run in found:
             own = [(worker, of_run[worker]) for worker in local if worker in of_run]
             for of_process in group.gather(own, list[tuple[int, Reading]], "the digests of the data"):
                 of_run.update(of_process)
-        return [*found]
+        return list(found)
 
     def use(self, blocks: BlockLayout) -> bool:
         """Sets the layout of the next blocks. Returns False if resident shards do not fit."""
-        self._rows, self._block = self._resident_rows() if blocks.is_resident else None, None
+        self._rows = self._resident_rows() if blocks.is_resident else None
+        self._block = None
         each = 4 * number_of(self.batch) if blocks.is_resident else num_bytes(self.batch)
         each *= len(self._setups)
         fitting = blocks.max_bytes // each or 1
@@ -177,13 +187,15 @@ class Feed:
 
     def _pieces(self, start: int, stop: int, shares: Shares | None) -> Iterator[PieceKey]:
         """Yields the pieces that the steps from `start` to `stop` read, in the order of those steps."""
-        setup, workers = self._setup, self._setup.local_workers
+        setup = self._setup
+        workers = self._setup.local_workers
         steps = np.arange(start, min(stop, setup.batches.num_steps) + 1)
         own = drawn_rounds.own_steps(setup, shares, steps)[:, self._local]
         reads = np.diff(own, axis=0) > 0
         if self._is_sampled:
-            reads &= sampled(setup.config, setup.workers, steps[1:])[:, [*workers]]
-        rows, count = np.nonzero(reads)[1], len(workers)
+            reads &= sampled(setup.config, setup.workers, steps[1:])[:, list(workers)]
+        rows = np.nonzero(reads)[1]
+        count = len(workers)
         found = list[tuple[int, PieceKey]]()
         for run, batches in enumerate(self._batches):
             numbers = batches.piece_of(own[1:][reads]) * count + rows
@@ -194,10 +206,12 @@ class Feed:
 
     def _from(self, step: int) -> Block:
         """Returns the block that begins after a number of steps."""
-        steps, part = range(step, self._end(step)), slice(1 + step - self.plans[0].first_step, None)
+        steps = range(step, self._end(step))
+        part = slice(1 + step - self.plans[0].first_step, None)
         communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
         trains = drawn_rounds.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
-        trains, rows = trains.max(axis=0)[:, self._local], np.arange(len(self._local))
+        trains = trains.max(axis=0)[:, self._local]
+        rows = np.arange(len(self._local))
         inputs = None if self._is_sampled else self._send(steps, rows, trains)
         return Block(steps, communicates, trains, inputs)
 
@@ -218,7 +232,9 @@ class Feed:
 
     def _send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
         """Puts the inputs of some of this process's workers on the devices. See `Block`."""
-        setup, program, (key, settings, common) = self._setup, self._setup.program, self._constants
+        setup = self._setup
+        program = self._setup.program
+        (key, settings, common) = self._constants
         numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)
         at = numbers - self.plans[0].first_step
         planned = [(one.rounds, one.absent, one.varying) for one in self.plans]
@@ -271,7 +287,8 @@ class Feed:
             return
         pieces = batches.piece_of(steps)
         for piece in np.unique(pieces).tolist():
-            found, chosen = self._ahead.get(PieceKey(run, worker, piece)), pieces == piece
+            found = self._ahead.get(PieceKey(run, worker, piece))
+            chosen = pieces == piece
             _require_like(self.batch, found)
             yield chosen, data.take(found, steps[chosen] - batches.steps_of(piece).start)
 
@@ -281,8 +298,10 @@ class Feed:
 
     def _resident_rows(self) -> Rows | None:
         """Returns the shards of this process's workers on the devices, if they can stay there."""
-        setup, local = self._setup, self._setup.program.local
-        if (rows := setup.resident.get(*self._batches)) is not None:
+        setup = self._setup
+        local = self._setup.program.local
+        rows = setup.resident.get(*self._batches)
+        if rows is not None:
             return rows
         if self._ahead or self._is_sampled or setup.config.training.devices_per_worker > 1:
             return None
@@ -313,14 +332,15 @@ class Feed:
 
 def _require_like(batch: PyTree, batches: PyTree) -> None:
     """Raises ValueError unless each step's batch in `batches` has the shapes and dtypes of `batch`."""
-    expected, found = jax.tree.leaves(batch), jax.tree.leaves(batches)
+    expected = jax.tree.leaves(batch)
+    found = jax.tree.leaves(batches)
     if jax.tree.structure(batch) != jax.tree.structure(batches) or not all(
         one.shape == other.shape[1:]
         and (one.dtype == other.dtype or indexed.holds(one.dtype, other.dtype))
         for one, other in zip(expected, found, strict=True)
     ):
-        first = ", ".join(f"{one.dtype}{[*one.shape]}" for one in expected)
-        later = ", ".join(f"{one.dtype}{[*one.shape[1:]]}" for one in found)
+        first = ", ".join(f"{one.dtype}{list(one.shape)}" for one in expected)
+        later = ", ".join(f"{one.dtype}{list(one.shape[1:])}" for one in found)
         raise UserCodeError(
             f"the task's stream gives batches of the shapes {first} and {later}: pad them to one shape "
             f"for all workers and all steps between two validations, and with {flag('balance', True)} "

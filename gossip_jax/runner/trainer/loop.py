@@ -100,7 +100,8 @@ def epochs(
     """
     timesheet = setups[0].timesheet
     setups = [setup._replace(timesheet=timesheet) for setup in setups]
-    loop, last = Loop(setups, hooks, evaluates=True), setups[0].config.training.epochs
+    loop = Loop(setups, hooks, evaluates=True)
+    last = setups[0].config.training.epochs
     while runs[0].epoch < last:
         checkpoints = (one.config.next_kept(one.steps_done(runs[0])) for one in setups)
         until = min(filter(None, checkpoints), default=None)
@@ -167,7 +168,8 @@ def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
 
 def train_to(setup: Setup, progress: Progress, step: int) -> Progress:
     """Replays a run up to a step, without validating. --balance uses the shares in `progress`."""
-    loop, progress = Loop([setup], is_replay=True), _closed(setup, progress)
+    loop = Loop([setup], is_replay=True)
+    progress = _closed(setup, progress)
     while setup.steps_done(progress) < step:
         (progress,) = loop.train([progress], step)
     return progress
@@ -195,7 +197,9 @@ class Loop:
           is_replay: makes --balance keep the recorded shares instead of following the measured speeds.
           evaluates: includes validation in the check that the programs fit in memory.
         """
-        self._setups, self._setup, self._hooks = setups, setups[0], hooks
+        self._setups = setups
+        self._setup = setups[0]
+        self._hooks = hooks
         self.feed, self._polls = Feed(setups), Polls(self._setup.group, hooks.pause_request)
         on_compile = functools.partial(hooks.on_phase, "compiling")
         self._budget = MemoryBudget(self._setup, evaluates)
@@ -214,10 +218,13 @@ class Loop:
           ValueError: the task's source or stream failed, or the programs do not fit in memory.
           ReadingStopped: see `epochs`.
         """
-        setup, runs = self._setup, [progress.resumable for progress in runs]
+        setup = self._setup
+        runs = [progress.resumable for progress in runs]
         last = setup.steps_after(runs[0].epoch + 1)
-        last, request = min(last, until or last), PauseRequest.NONE
-        first, size = setup.steps_done(runs[0]), setup.config.training.local_batch
+        last = min(last, until or last)
+        request = PauseRequest.NONE
+        first = setup.steps_done(runs[0])
+        size = setup.config.training.local_batch
         while request is PauseRequest.NONE and (step := setup.steps_done(runs[0])) < last:
             ready = [
                 corrections.after_departure(one, controller.after_decision(one, run))
@@ -242,7 +249,9 @@ class Loop:
         Returns:
           The runs, and whether the processes have requested a stop or a checkpoint.
         """
-        setup, hooks, stopped = self._setup, self._hooks, threading.Event()
+        setup = self._setup
+        hooks = self._hooks
+        stopped = threading.Event()
         counts = list(map(reported_traffic.counts, self._setups, runs))
         steps, carry, compiled = self.prepare(runs, watch)
         plans = self.feed.plans
@@ -298,8 +307,13 @@ class Loop:
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
         """Compiles the steps, and adds a wrapper for each option, such as --overlap. See `prepare`."""
-        setup, program, feed, polls = self._setup, self._setup.program, self.feed, self._polls
-        config, planned, state = setup.config, feed.plans[0], carry.state
+        setup = self._setup
+        program = self._setup.program
+        feed = self.feed
+        polls = self._polls
+        config = setup.config
+        planned = feed.plans[0]
+        state = carry.state
         separate = averager = None
         if config.exchanges_apart:
             replicas, held = program.from_steps(exchanges.split(setup, state))
@@ -317,7 +331,8 @@ class Loop:
             steps = participation.Sampling(steps, program.cohorts, feed.for_cohort)
         if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
             steps = balance.Skipping(steps)
-        if is_timed := setup.group.size > 1 or carry.shares is not None:
+        is_timed = setup.group.size > 1 or carry.shares is not None
+        if is_timed:
             steps = balance.Timed(steps, self._balancer, polls)
         if separate is not None:
             steps = exchanges.Exchanging(steps, setup, planned, self._exchanging, separate)
@@ -329,12 +344,15 @@ class Loop:
 
     def _compile(self, carry: Carry, exchange: capacity.Exchange | None) -> Compiled:
         """Returns the fastest steps that fit in memory, and gives the feed's blocks their layout."""
-        feed, compiler, settings = self.feed, self._compiler, self._setup.config.training
+        feed = self.feed
+        compiler = self._compiler
+        settings = self._setup.config.training
         for launch in compiler.candidates(feed.batch, feed.plans[0].rounds):
             if not feed.use(launch.blocks):
                 continue
             shapes = jax.tree.map(jax.ShapeDtypeStruct.like, self._arguments(carry))
-            if steps := compiler.compile(launch, feed.batch, shapes, exchange):
+            steps = compiler.compile(launch, feed.batch, shapes, exchange)
+            if steps:
                 if not self._has_prepared and len(self._setups) == 1 and stays_on_devices(settings):
                     self._budget.place_validation()
                 return steps
@@ -343,7 +361,8 @@ class Loop:
 
     def _arguments(self, carry: Carry) -> Arguments:
         """Returns what the next launch gets. With --participation, that is the first cohort's part."""
-        block, cohorts = self.feed.next(carry), self._setup.program.cohorts
+        block = self.feed.next(carry)
+        cohorts = self._setup.program.cohorts
         if block.inputs is not None:
             return carry.state, carry.tally, block.inputs
         rows, block = next(participation.divided(block, cohorts, self.feed.for_cohort))
@@ -366,7 +385,9 @@ class Loop:
         Returns:
           The last carry, the time at which the steps ended, and the request for a pause, if any.
         """
-        polls, feed, request = self._polls, self.feed, PauseRequest.NONE
+        polls = self._polls
+        feed = self.feed
+        request = PauseRequest.NONE
         report = _LossReport(self._setup, feed.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
         while carry.step < end and not stopped.is_set():
@@ -405,21 +426,26 @@ class _LossReport:
         carry: Carry,
         on_step: Callable[[int, Sequence[float]], object],
     ):
-        self._setup, self._plans, self._on_step = setup, plans, on_step
+        self._setup = setup
+        self._plans = plans
+        self._on_step = on_step
         self._step, self._loss, self._sent_at = carry.step, self._total(carry), awake_clock.seconds()
 
     def send(self, carry: Carry, after: float = 0.0) -> None:
         """Reports the loss, unless the last report was less than `after` seconds ago."""
         if awake_clock.seconds() - self._sent_at < after:
             return
-        setup, loss = self._setup, self._total(carry)
+        setup = self._setup
+        loss = self._total(carry)
         trains = drawn_rounds.trains(setup, self._plans, carry.shares, self._step, carry.step)
         counts = trains[..., setup.rows(setup.local_workers)].sum(axis=(1, 2))
         if counts.all():
             with np.errstate(invalid="ignore"):  # a loss may be infinite
                 losses = (loss - self._loss) / counts
             self._on_step(carry.step, losses.tolist())
-        self._step, self._loss, self._sent_at = carry.step, loss, awake_clock.seconds()
+        self._step = carry.step
+        self._loss = loss
+        self._sent_at = awake_clock.seconds()
 
     def _total(self, carry: Carry) -> np.ndarray:
         """Returns the sum of each run's losses: float64 [runs]."""
@@ -430,8 +456,10 @@ class _LossReport:
 def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
     """Returns the first carry of runs that train together. The steps will donate their states."""
     assert len({progress.position for progress in runs}) == 1
-    setup, program, first = setups[0], setups[0].program, runs[0]
-    rows = [*setup.workers]
+    setup = setups[0]
+    program = setups[0].program
+    first = runs[0]
+    rows = list(setup.workers)
     totals = stack([_totals(setup, _loss_before(setup, one))[rows] for one in runs], axis=1)
     tally = Tally(totals)
     if is_watched:
@@ -458,7 +486,8 @@ def _progress_of(
     seconds: float,
 ) -> list[Progress]:
     """Returns the runs after their steps, given the present workers' `_local_totals`."""
-    program, after = setups[0].program, list[Progress]()
+    program = setups[0].program
+    after = list[Progress]()
     states = run_groups.unstacked(setups[0], program.from_steps(carry.state), len(runs))
     start = setups[0].steps_done(runs[0])
     taken = drawn_rounds.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
@@ -467,7 +496,7 @@ def _progress_of(
     for run, (setup, before) in enumerate(zip(setups, runs, strict=True)):
         earlier = _loss_before(setup, before)
         of_all = _totals(setup, earlier)  # a lost worker keeps its row
-        of_all[[*setup.workers]] = totals[:, run]
+        of_all[list(setup.workers)] = totals[:, run]
         examples = int(taken[run]) * number_of(setup.batches.batch)
         units = float(of_all[:, Column.UNITS].sum())
         work = Work(carry.step - start, examples, units, seconds / len(runs))
@@ -516,4 +545,4 @@ def loss_of(setup: Setup, totals: np.ndarray, steps: int) -> EpochLoss:
     columns = [tuple(column) for column in totals.T.astype(str).tolist()]
     measured = dict(zip(setup.program.measured, columns[len(Column) :], strict=True))
     of_workers = map(WorkerLoss, *columns[Column.OWN_LOSS : len(Column)])
-    return EpochLoss(columns[Column.LOSS], steps, measured or None, (*of_workers,))
+    return EpochLoss(columns[Column.LOSS], steps, measured or None, tuple(of_workers))

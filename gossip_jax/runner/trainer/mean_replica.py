@@ -64,7 +64,9 @@ def is_final_coded(setup: Setup) -> bool:
 def _form(setup: Setup, progress: Progress, is_final: bool) -> MeanReplica | None:
     """Forms the mean replica. Before the run's end, returns None if the run cannot afford its bytes."""
     may_skip = not is_final and setup.config.training.evaluate_mean == "auto"
-    placement, state, rows = setup.program.placement, progress.state, setup.rows(progress.workers)
+    placement = setup.program.placement
+    state = progress.state
+    rows = setup.rows(progress.workers)
     compare = _common_on_host if _uses_host(setup) else _common
     common, are_states_equal = compare(setup, (state.params, state.model_state), progress.workers)
     is_first_state = are_states_equal or not setup.config.averages_statistics
@@ -73,7 +75,8 @@ def _form(setup: Setup, progress: Progress, is_final: bool) -> MeanReplica | Non
     if may_skip and cost and not setup.other_bytes.can_afford(cost, progress.traffic):
         return None
     count_bytes(setup, sent._replace(params=()))
-    model_state, weights = state.model_state, setup.mean_weights(progress)
+    model_state = state.model_state
+    weights = setup.mean_weights(progress)
     weights = None if weights is None else weights[progress.workers]
     if placement.has_several_processes:  # in a few messages, however many leaves it has
         model_state = placement.gather(model_state)
@@ -84,7 +87,7 @@ def _form(setup: Setup, progress: Progress, is_final: bool) -> MeanReplica | Non
     model_state = _placed(setup, setup.program.local, model_state)
     if common is not None:
         equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
-        return MeanReplica(common, model_state, 0.0, (*equals,))
+        return MeanReplica(common, model_state, 0.0, tuple(equals))
     # An isolated worker's replica may be too far from the mean to decode it.
     may_code = is_final and is_final_coded(setup) and len(rows) == len(setup.workers)
     return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
@@ -120,10 +123,12 @@ def count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None
 
 def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
     """Returns each layer's consensus distance. All processes must call it."""
-    shapes, weights = setup.worker_state._replace(model_state={}), setup.mean_weights(progress)
+    shapes = setup.worker_state._replace(model_state={})
+    weights = setup.mean_weights(progress)
     active = select(progress.state.params, setup.rows(progress.workers))
     count_bytes(setup, shapes)
-    found, stacked = {}, setup.config.task.stacked(shapes.params)
+    found = {}
+    stacked = setup.config.task.stacked(shapes.params)
     for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
         center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
         found[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))
@@ -145,10 +150,13 @@ def _averaged(
     leaves, structure = jax.tree.flatten(progress.state.params)
     shapes = jax.tree.leaves(setup.worker_state.params)
     size = _buckets.part_bytes(leaves, _PART_BYTES * len(setup.workers))
-    means, distances, is_coded = dict[int, Array](), list[float](), False
+    means = dict[int, Array]()
+    distances = list[float]()
+    is_coded = False
     for part in map(sorted, _buckets.parts(leaves, size)):
         active = select([leaves[index] for index in part], setup.rows(progress.workers))
-        sent, found = WorkerState([shapes[index] for index in part], (), ()), None
+        sent = WorkerState([shapes[index] for index in part], (), ())
+        found = None
         if may_code and any(map(_lattice.is_coded, sent.params)):
             count_bytes(setup, sent, is_coded=True)
             found = _coded_mean(setup, active, weights)
@@ -188,7 +196,8 @@ def _coded_mean(
     setup: Setup, stacked: list[Array], weights: np.ndarray | None
 ) -> tuple[list[Array], float] | None:
     """Like `_exact_mean`, with fewer bytes. Returns None unless all workers decode the same bits."""
-    program, count = setup.program, len(setup.workers)
+    program = setup.program
+    count = len(setup.workers)
     weights = np.ones(count, np.float32) if weights is None else weights / weights.mean()
     mapped = program.placement.map(program.step.portable(_estimate), in_axes=(0, None))
     estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
@@ -201,7 +210,7 @@ def _estimate(leaves: list[Array], weights: Array) -> tuple[list[Array], Array]:
     floats = {index: x for index, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.inexact)}
     large = {index: leaf for index, leaf in floats.items() if _lattice.is_coded(leaf)}
     small = {index: at_least_float32(leaf) for index, leaf in floats.items() if index not in large}
-    coded = _lattice_mean.estimate([*large.values()], weights[axis.worker_index()], "workers")
+    coded = _lattice_mean.estimate(list(large.values()), weights[axis.worker_index()], "workers")
     found = exchange.mean(small, "workers", weights=weights) | dict(zip(large, coded, strict=True))
     mean = [found.get(index, leaf).astype(leaf.dtype) for index, leaf in enumerate(leaves)]
     return mean, metrics.consensus_distance(leaves, mean, axis_name="workers")
@@ -260,7 +269,7 @@ def _common_on_host(setup: Setup, models: Model, active: Sequence[int]) -> tuple
         digests = [None if leaves is None else digest(leaves) for leaves in local]
         every = zip(*setup.group.barrier("the checksums of the replicas", digests), strict=True)
         params, model_state = (
-            one if len({*of}) == 1 else None for one, of in zip(local, every, strict=True)
+            one if len(set(of)) == 1 else None for one, of in zip(local, every, strict=True)
         )
     if params is None:
         return None, False

@@ -30,7 +30,8 @@ def profile(setup: Setup, directory: Path) -> None:
     rounds = drawn_rounds.draw(setup, 1, min(_AMONG, setup.steps_after(setup.config.training.epochs)))
     communicates = drawn_rounds.communicates(setup, rounds)
     chosen = [np.flatnonzero(communicates == kind)[:_OF_EACH_KIND] for kind in (False, True)]
-    loop, start = Loop([setup]), initial_progress(setup)
+    loop = Loop([setup])
+    start = initial_progress(setup)
     (warm,) = loop.train([start], until=1)
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest

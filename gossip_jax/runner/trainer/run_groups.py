@@ -147,7 +147,8 @@ def _counts_all_workers_equally(setup: Setup, progress: Progress) -> bool:
 
 def _rows(setup: Setup, sets: Sequence[PyTree]) -> Rows | None:
     """Returns sets of examples laid end to end on the devices, if they can stay there."""
-    if (rows := setup.resident.get(sets[0], *sets)) is not None:
+    rows = setup.resident.get(sets[0], *sets)
+    if rows is not None:
         return rows
     if isinstance(sets[0], data.LazyExamples) or setup.config.training.devices_per_worker > 1:
         return None

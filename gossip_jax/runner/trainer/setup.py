@@ -98,13 +98,14 @@ class Setup(NamedTuple):
     @property
     def has_own_data(self) -> bool:
         """Whether other processes may have read other data than this one."""
-        checksums = {*self.about.get("by_worker", {}).values()}
+        checksums = set(self.about.get("by_worker", {}).values())
         return self.batches.is_streamed and self.group.size > 1 and len(checksums) != 1
 
     @property
     def local_workers(self) -> tuple[int, ...]:
         """The workers of this process."""
-        counts, rank = self.group.worker_counts(len(self.workers)), self.group.rank
+        counts = self.group.worker_counts(len(self.workers))
+        rank = self.group.rank
         return self.workers[sum(counts[:rank]) :][: counts[rank]]
 
     def rank_of(self, worker: int) -> int:
@@ -185,7 +186,8 @@ def set_up(
     Raises:
       ValueError: the settings do not fit the dataset, the devices or the memory.
     """
-    settings, key = config.training, keys.run_key(config.training.seed)
+    settings = config.training
+    key = keys.run_key(config.training.seed)
     inspection.check_options(config, key)
     programs = programs or Programs(dataset, group)
     batches = programs.batches(config, group.local_workers(settings.workers)[0])
@@ -195,7 +197,8 @@ def set_up(
     program_for = functools.partial(programs, present, batches.updates_per_epoch)
     program = program_for()
     identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, batches)
-    about, is_weighted = dataset.about, config.communication.worker_weights == "examples"
+    about = dataset.about
+    is_weighted = config.communication.worker_weights == "examples"
     if batches.is_streamed:  # each process may have read its own file
         _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
@@ -254,7 +257,8 @@ def set_up(
 
 def with_derived(config: Resolved, num_steps: int, group: ProcessGroup) -> Resolved:
     """Returns the settings with the outer optimizer's defaults. All processes must call it."""
-    if not (names := (*outer.open_defaults(config),) or config.communication.derived_defaults):
+    names = tuple(outer.open_defaults(config)) or config.communication.derived_defaults
+    if not names:
         return config
     # A process that joins a run takes the run's values, since the run may have been extended.
     every = group.barrier("the outer optimizer's defaults", config.select(names))
@@ -267,7 +271,8 @@ def _count_examples(batches: Batches, num_workers: int, group: ProcessGroup) -> 
     """Returns float32 [W]. Each process asks its own stream, so lost workers have none."""
     if batches.shards is not None:
         return sizes_of(batches.shards).astype(np.float32)
-    if (count := getattr(batches.train, "num_examples", None)) is None:
+    count = getattr(batches.train, "num_examples", None)
+    if count is None:
         raise ValueError(
             f"the task streams its training data, so {flag('worker_weights', 'examples')} needs its "
             "method num_examples(worker, num_workers)"
@@ -287,7 +292,7 @@ def _count_examples(batches: Batches, num_workers: int, group: ProcessGroup) -> 
 def _require_same_kind(examples: PyTree, group: ProcessGroup) -> None:
     """Raises ValueError unless the examples of all processes consist of equally many arrays."""
     num_arrays = len(jax.tree.leaves(batch_shapes(examples, 1)))
-    if len({*group.all_gather(num_arrays, "the kind of the data")}) > 1:
+    if len(set(group.all_gather(num_arrays, "the kind of the data"))) > 1:
         raise ValueError(
             "the processes have read different kinds of data, such as plain text and chats: give all "
             "the same kind"
@@ -308,7 +313,7 @@ def _with_data_by_worker(
 def _require_same_code(identity: Identity, group: ProcessGroup) -> None:
     """Raises ValueError unless all processes communicate alike. Their tasks may name other paths."""
     for name, digest in identity.of_communication().items():
-        if len({*group.all_gather(str(digest), f"the code of the {name}")}) > 1:
+        if len(set(group.all_gather(str(digest), f"the code of the {name}"))) > 1:
             raise ValueError(
                 f"the {name} differs between the processes: give all the same files, and seed what is "
                 f"random in them"
@@ -317,7 +322,8 @@ def _require_same_code(identity: Identity, group: ProcessGroup) -> None:
 
 def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     """Traces a user's functions, and returns the setup with a program that suits them."""
-    config, scored = setup.config, (setup.validation, setup.test)
+    config = setup.config
+    scored = (setup.validation, setup.test)
     found = inspection.inspect(config, setup.program, setup.batches.batch, *scored)
     setup.batches.require(used_columns.used(setup.program, setup.batches.batch, setup.test))
     used = optimizer_needs.find(config, setup.updates_per_epoch, found.params, found.loss)
@@ -345,7 +351,8 @@ def initial_progress(setup: Setup) -> Progress:
     num_workers = setup.config.training.workers
     state = setup.program.init(*init_arguments(setup))
     if setup.own_keys:
-        placement, common = setup.program.placement, worker_keys.select(state, setup.own_keys)
+        placement = setup.program.placement
+        common = worker_keys.select(state, setup.own_keys)
         workers = placement.scatter(np.array(setup.workers, np.int32))
         own = placement.map(worker_keys.initial)(common, workers)
         state = worker_keys.replaced(state, own)
@@ -357,9 +364,13 @@ def initial_progress(setup: Setup) -> Progress:
 
 def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """Counts what the workers of stacked rounds send: for the protocol, and their shared statistics."""
-    config, state = setup.config, setup.worker_state
-    step, steps, sending = setup.program.step, np.asarray(rounds.step), rounds
-    if (averages := steps <= step.sums_until).any():
+    config = setup.config
+    state = setup.worker_state
+    step = setup.program.step
+    steps = np.asarray(rounds.step)
+    sending = rounds
+    averages = steps <= step.sums_until
+    if averages.any():
         sending = traffic.select_rounds(rounds, ~averages | step.completes_gradient(steps))
     found = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
     if config.communication.share_statistics and (turns := setup.turns):
@@ -374,5 +385,6 @@ def count_traffic(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """Counts the traffic of all W workers in stacked rounds of the present ones."""
     found = traffic_of(setup, rounds)
     sent, unneeded = np.zeros((2, setup.config.training.workers))  # a lost worker sends nothing
-    sent[[*setup.workers]], unneeded[[*setup.workers]] = found.bytes_sent, found.bytes_unneeded
+    sent[list(setup.workers)] = found.bytes_sent
+    unneeded[list(setup.workers)] = found.bytes_unneeded
     return traffic.Traffic(found.exchanges, sent, unneeded)

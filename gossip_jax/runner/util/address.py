@@ -62,7 +62,8 @@ def first_public(hosts: Iterable[str]) -> str | None:
 
 def require_private(owner: str, hosts: Iterable[str]) -> None:
     """Raises UntrustedNetworkError if one of the owner's IP addresses is public."""
-    if public := first_public(hosts):
+    public = first_public(hosts)
+    if public:
         raise UntrustedNetworkError(owner, public)
 
 
@@ -75,7 +76,8 @@ def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> l
     """
     found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     hosts = [plain(socket.getnameinfo(one[4][:4], socket.NI_NUMERICHOST)[0]) for one in found]
-    if usable := [one for one in hosts if trust_network or not first_public([one])]:
+    usable = [one for one in hosts if trust_network or not first_public([one])]
+    if usable:
         return usable
     raise UntrustedNetworkError(owner if host == hosts[0] else f"{owner} ({host})", hosts[0])
 
@@ -87,7 +89,7 @@ def listening_addresses(coordinator: Address, trust_network: bool) -> list[Addre
     know it by any of them. If it has none, as for the name of a service, the connections may arrive at
     any interface.
     """
-    own = [*filter(is_local, resolve(coordinator.host, trust_network))]
+    own = list(filter(is_local, resolve(coordinator.host, trust_network)))
     name = coordinator.host.partition(".")[0].lower()
     if name != "localhost" and name == socket.gethostname().partition(".")[0].lower():
         # Debian resolves the machine's own name to 127.0.1.1, but other machines do not.

@@ -22,7 +22,9 @@ class Clock:
     """
 
     def __init__(self, now: float = 0.0):
-        self.now, self.resumed_at, self._updated = now, -math.inf, time.monotonic()
+        self.now = now
+        self.resumed_at = -math.inf
+        self._updated = time.monotonic()
 
     def update(self, timeout: float, busy: float = 0.0) -> float:
         """Advances the clock and returns the time.
@@ -33,9 +35,11 @@ class Clock:
           busy: seconds of that gap in which the process is known to have run.
         """
         updated = time.monotonic()
-        elapsed, self._updated = updated - self._updated, updated
+        elapsed = updated - self._updated
+        self._updated = updated
         if elapsed - busy > max(timeout / 2, _SHORTEST_SUSPENSION):
-            self.resumed_at, elapsed = self.now, busy
+            self.resumed_at = self.now
+            elapsed = busy
         self.now += elapsed
         return self.now
 
@@ -49,14 +53,16 @@ class _Ticking:
     """A clock that a thread keeps updating."""
 
     def __init__(self) -> None:
-        self._clock, self._used = Clock(time.monotonic()), time.process_time()
+        self._clock = Clock(time.monotonic())
+        self._used = time.process_time()
         self._lock = threading.Lock()
         threading.Thread(target=self._tick, name="awake", daemon=True).start()
 
     def read(self) -> float:
         with self._lock:
             # A call that holds the interpreter's lock also delays the ticks, but it uses CPU time.
-            before, self._used = self._used, time.process_time()
+            before = self._used
+            self._used = time.process_time()
             return self._clock.update(timeout=4.0, busy=self._used - before)
 
     def _tick(self) -> None:
@@ -79,13 +85,15 @@ class Stopwatch:
 
     def __init__(self, phase: str):
         self.spent = defaultdict[str, float](float)
-        self.phase, self._since = phase, seconds()
+        self.phase = phase
+        self._since = seconds()
 
     def enter(self, phase: str) -> None:
         """Switches to another phase."""
         now = seconds()
         self.spent[self.phase] += now - self._since
-        self.phase, self._since = phase, now
+        self.phase = phase
+        self._since = now
 
     @contextlib.contextmanager
     def during(self, phase: str) -> Iterator[None]:

@@ -48,7 +48,8 @@ def use() -> None:
         _place = private_root()
     except OSError:
         return
-    if (programs := directory("programs")) is None:
+    programs = directory("programs")
+    if programs is None:
         return
     if jax.config.values["jax_compilation_cache_dir"] is not None:
         return
@@ -79,7 +80,8 @@ def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
       source: a JSON value that identifies the input. If it changes, the entry is made again.
       make: returns the arrays by name. Its exceptions propagate.
     """
-    if (folder := directory("arrays")) is None:
+    folder = directory("arrays")
+    if folder is None:
         return make()
     path = folder / name
     with contextlib.suppress(OSError, ValueError, EOFError):

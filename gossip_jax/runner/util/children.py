@@ -70,7 +70,8 @@ def ask_in_stages[T](function: Callable[[OnStage], T], stage: str, timeout: floa
     """
     reader, writer = multiprocessing.Pipe(duplex=False)
     flush_output()
-    if not (child := os.fork()):
+    child = os.fork()
+    if not child:
         reader.close()
         _answer(function, writer)
     writer.close()
@@ -144,7 +145,8 @@ class Output:
                 self.close()
         *lines, self._rest = b"".join(chunks).split(b"\n")
         if self.closed and self._rest:
-            lines, self._rest = [*lines, self._rest], b""
+            lines = [*lines, self._rest]
+            self._rest = b""
         return [line.decode(errors="backslashreplace") for line in lines]
 
     def close(self) -> None:

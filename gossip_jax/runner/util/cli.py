@@ -45,7 +45,8 @@ def make_console(quiet: bool = False) -> Console:
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # closed, as by >&-
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
-        if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
+        stream = getattr(sys, name)
+        if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
     stdout: Any = BrokenPipeSafeStream(sys.stdout)
     return Console(file=stdout, markup=False, emoji=False, highlight=False, quiet=quiet)
@@ -111,7 +112,8 @@ def require_devices() -> None:
         raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {brief(error)}") from error
     if platform == "gpu" and not jax.distributed.is_initialized():
         os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")  # it listens even for one process's GPUs
-    if warning := next(_fallback_warnings(), None):
+    warning = next(_fallback_warnings(), None)
+    if warning:
         log.warning(warning)
 
 

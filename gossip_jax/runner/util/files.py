@@ -86,7 +86,8 @@ def locked(file: Path, patience: float = -1) -> Iterator[bool]:
       OSError: the file cannot be created or locked.
     """
     # A soft lock would outlive a process that is killed on another machine.
-    lock, is_free = filelock.FileLock(file, fallback_to_soft=False), True
+    lock = filelock.FileLock(file, fallback_to_soft=False)
+    is_free = True
     try:
         lock.acquire(patience)
     except filelock.Timeout:
@@ -167,7 +168,8 @@ def require_renames(directory: Path, what: str) -> None:
 
     If the directory does not exist yet, its nearest parent is tried. The message begins with `what`.
     """
-    directory, remedy = directory.absolute(), ""
+    directory = directory.absolute()
+    remedy = ""
     try:
         nearest = next(place for place in (directory, *directory.parents) if exists(place))
         with tempfile.TemporaryDirectory(

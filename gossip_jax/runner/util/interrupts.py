@@ -75,7 +75,8 @@ class StopRequest:
         A warning never does, because SIGXCPU repeats every second, and neither does the SIGTERM after
         it.
         """
-        is_first, now = self.signal is None, time.monotonic()
+        is_first = self.signal is None
+        now = time.monotonic()
         self.signal = self.signal or number
         self.received.add(number)
         if number in WARNING_SIGNALS:
@@ -120,8 +121,12 @@ class Interrupts:
     """
 
     def __init__(self, console: Console, resume_hint: str, is_call: bool = False):
-        self._console, self._lost, self._is_call = console, f"{_LOST}; {resume_hint}", is_call
-        self._handled, self._watched, self._is_active = StopRequest(), StopRequest(), False
+        self._console = console
+        self._lost = f"{_LOST}; {resume_hint}"
+        self._is_call = is_call
+        self._handled = StopRequest()
+        self._watched = StopRequest()
+        self._is_active = False
 
     @property
     def received(self) -> int | None:
@@ -170,7 +175,8 @@ class Interrupts:
 
     def _watch(self) -> None:
         while arrived := self._reader.recv(1):
-            number, is_first = arrived[0], self._watched.signal is None
+            number = arrived[0]
+            is_first = self._watched.signal is None
             if number not in self._old_handlers:
                 continue
             if self._watched.add(number) and not self._is_call:

@@ -69,7 +69,8 @@ def require_as_given(setting: str, argument: str, read: object) -> None:
     """Raises ValueError if a function would get another value than Python or TOML gave for it."""
     if not isinstance(argument, Written) or are_equal(argument.value, read):
         return
-    name, given = argument.partition("=")[0], argument.value
+    name = argument.partition("=")[0]
+    given = argument.value
     if isinstance(given, str):
         remedy = f"to pass a string, annotate the parameter as `{name}: str`; else leave out the quotes"
     else:

@@ -15,7 +15,8 @@ from gossip_jax.runner.util import plugins
 _M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = 1, -1, -3, -8  # from malloc.h
 LARGEST_KEPT = 2**30  # bytes of a block: the temporary memory of the thesis's ResNet fits
 _LARGEST_KEPT_BEFORE_GLIBC_2_35 = 2**25
-_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_CGROUPS = Path("/sys/fs/cgroup")
+_OWN_CGROUPS = Path("/proc/self/cgroup")
 # With their controllers. Above memory.high, the kernel throttles a process almost to a standstill.
 _LIMIT_FILES = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
 
@@ -73,7 +74,8 @@ def cgroup_limits() -> dict[str, int]:
 
     The processes of a machine that have a key in common share that limit.
     """
-    namespace, limits = "", dict[str, int]()
+    namespace = ""
+    limits = dict[str, int]()
     with contextlib.suppress(OSError):
         namespace = os.readlink("/proc/self/ns/cgroup")  # each container has another root
     for controller, name in _LIMIT_FILES:
@@ -100,6 +102,7 @@ def host_limit() -> int:
     """Returns the bytes of memory that this process may use: physical, by cgroup and by rlimit."""
     limits = [physical(), *cgroup_limits().values()]
     for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
-        if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+        limit = resource.getrlimit(kind)[0]
+        if limit != resource.RLIM_INFINITY:
             limits.append(limit)
     return min(limits)

@@ -37,7 +37,8 @@ def write(path: Path, content: bytes) -> None:
     """
     if os.path.exists(path) and not path.is_file():
         raise OSError(f"{path} cannot be written: it exists, and is not a regular file")
-    found, marked = _read(path), _marked(path, content)
+    found = _read(path)
+    marked = _marked(path, content)
     if found not in (content, marked):
         if not is_ours(path):
             set_aside(path)

@@ -15,7 +15,7 @@ Layout = dict[str, tuple[str, list[int]]]
 
 def layout(arrays: Mapping[str, np.ndarray]) -> Layout:
     """Describes arrays."""
-    return {name: (array.dtype.name, [*array.shape]) for name, array in arrays.items()}
+    return {name: (array.dtype.name, list(array.shape)) for name, array in arrays.items()}
 
 
 def size(layout: Layout) -> int:
@@ -25,11 +25,14 @@ def size(layout: Layout) -> int:
 
 def pieces(arrays: Mapping[str, np.ndarray], length: int) -> Iterator[np.ndarray]:
     """Yields the bytes of all arrays, in order, in pieces of this length and a shorter last one."""
-    parts, room = list[np.ndarray](), length
+    parts = list[np.ndarray]()
+    room = length
     for rest in map(as_bytes, arrays.values()):
         while len(rest) >= room:
             yield np.concatenate([*parts, rest[:room]])
-            rest, parts, room = rest[room:], [], length
+            rest = rest[room:]
+            parts = []
+            room = length
         parts.append(rest)
         room -= len(rest)
     if room < length:
@@ -38,7 +41,8 @@ def pieces(arrays: Mapping[str, np.ndarray], length: int) -> Iterator[np.ndarray
 
 def split(content: np.ndarray, layout: Layout) -> dict[str, np.ndarray]:
     """Returns views of the arrays whose bytes follow each other in `content`."""
-    arrays, start = {}, 0
+    arrays = {}
+    start = 0
     for name, (dtype, shape) in layout.items():
         arrays[name] = np.ndarray(shape, jnp.dtype(dtype), content.data, start)
         start += arrays[name].nbytes

@@ -12,7 +12,8 @@ import jax
 def installed() -> list[str]:
     """Returns the names of the installed plugins, found as JAX finds them, without loading any."""
     names = {entry.value for entry in importlib.metadata.entry_points(group="jax_plugins")}
-    if namespace := importlib.util.find_spec("jax_plugins"):
+    namespace = importlib.util.find_spec("jax_plugins")
+    if namespace:
         modules = pkgutil.iter_modules(namespace.submodule_search_locations or [], "jax_plugins.")
         names |= {module.name for module in modules}
     if importlib.util.find_spec("libtpu"):

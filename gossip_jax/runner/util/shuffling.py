@@ -23,7 +23,8 @@ def permutations(key: Array, purpose: Purpose, indices: np.ndarray, size: int) -
     """Returns int [n, size]: the permutation of the key that is derived from each row of `indices`."""
     count = 1 << (len(indices) - 1).bit_length()  # few compilations
     padded = np.resize(indices.astype(np.int32), (count, indices.shape[1]))
-    order, places = np.tile(np.arange(size), (len(indices), 1)), np.arange(size, dtype=np.uint64)
+    order = np.tile(np.arange(size), (len(indices), 1))
+    places = np.arange(size, dtype=np.uint64)
     for numbers in jax.device_get(_sort_keys(purpose, size, count)(key, padded)):
         for own, row in zip(order, numbers, strict=False):
             # With its place in the low half, each number is unique, and the sort is stable.

@@ -60,7 +60,8 @@ class SnapshotStore:
           arrays: with their names. Only one is held at a time.
         """
         self.clear()
-        layout, end = packing.Layout(), _HEADER.size
+        layout = packing.Layout()
+        end = _HEADER.size
         for name, array in arrays:
             layout |= packing.layout({name: array})
             end = self._write_at(end, packing.as_bytes(array).data)

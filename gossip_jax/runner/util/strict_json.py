@@ -22,7 +22,8 @@ def dumps(content: Any, indent: int | None = None) -> str:
 def read(path: Path) -> Any:
     """Parses a JSON file. Raises OSError, or ValueError if it is too large, or as `loads` does."""
     with path.open("rb") as file:
-        if (size := os.fstat(file.fileno()).st_size) > MAX_BYTES:
+        size = os.fstat(file.fileno()).st_size
+        if size > MAX_BYTES:
             raise ValueError("it is larger than the limit, a quarter of this machine's memory")
         return loads(file.read(size))
 
@@ -58,7 +59,8 @@ def differences(found: Mapping[str, Any], expected: Mapping[str, Any], where: st
 
 def depth(content: Any) -> int:
     """Returns the levels of lists and dicts in a JSON value."""
-    levels, level = 0, [content]
+    levels = 0
+    level = [content]
     while containers := [value for value in level if isinstance(value, dict | list)]:
         levels += 1
         level = [

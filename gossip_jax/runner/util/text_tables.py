@@ -42,12 +42,12 @@ class Grid:
     def without_empty_columns(self) -> Grid:
         """Returns the table without the columns in which no line has a text."""
         kept = [any(cells) for cells in zip(*self.lines, strict=True)]
-        header, *lines = ((*itertools.compress(line, kept),) for line in (self.header, *self.lines))
+        header, *lines = (tuple(itertools.compress(line, kept)) for line in (self.header, *self.lines))
         return dataclasses.replace(self, header=header, lines=tuple(lines))
 
     def markdown(self) -> str:
         """Returns a GitHub-flavoured table, followed by the note."""
-        header, *lines = ([*map(escaping.markdown, line)] for line in (self.header, *self.lines))
+        header, *lines = (list(map(escaping.markdown, line)) for line in (self.header, *self.lines))
         for number, column in self.bold:
             lines[number][column] = f"**{lines[number][column]}**"
         for line, target in zip(lines, self.links, strict=False):
@@ -115,7 +115,8 @@ class Grid:
 
         Labels and headings are wrapped, so that no value is cut.
         """
-        pages, free = [[0]], 0
+        pages = [[0]]
+        free = 0
         for column in range(1, len(self.header)):
             needed = self._min_width(column) + _GAP
             if (free < needed and len(pages[-1]) > 1) or column == 1:
@@ -124,8 +125,10 @@ class Grid:
             pages[-1].append(column)
             free -= needed
         tables = [self._page(columns, width) for columns in pages]
-        tables[0].title, tables[0].title_justify = _text(self.title, "table.title"), "left"
-        tables[-1].caption, tables[-1].caption_justify = _text(self.note, "table.caption"), "left"
+        tables[0].title = _text(self.title, "table.title")
+        tables[0].title_justify = "left"
+        tables[-1].caption = _text(self.note, "table.caption")
+        tables[-1].caption_justify = "left"
         return Group(*tables)
 
     def _full_width(self, column: int) -> int:

@@ -47,7 +47,8 @@ def cpu_threads(spare: int) -> int:
     """
     counts = re.findall(r"--xla_force_host_platform_device_count=(\d+)", flags())
     devices = max([jax.config.values["jax_num_cpu_devices"], *map(int, counts)])
-    if (given := os.environ.get("PJRT_NPROC", "")).isdecimal():
+    given = os.environ.get("PJRT_NPROC", "")
+    if given.isdecimal():
         return max(int(given), devices)
     given = os.environ.get("NPROC", "")  # which XLA would read next
     return max(int(given) if given.isdecimal() else cores() or 1, devices) + spare

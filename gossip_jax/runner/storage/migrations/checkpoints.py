@@ -26,7 +26,8 @@ from gossip_jax.schedules.traffic import Traffic
 
 UNDECLARED = 1
 """The format that has no `format.json`."""
-IN_ORBAX, WITH_SHA256 = range(4), range(5)
+IN_ORBAX = range(4)
+WITH_SHA256 = range(5)
 """The formats that orbax wrote, and those whose checksums are in `SHA256_FILE`."""
 SHA256_FILE = "sha256.json"
 
@@ -80,19 +81,24 @@ def upgrade_notes(
 
 def upgrade_progress(setup: Setup, progress: Progress, notes: Mapping[str, Any]) -> Progress:
     """Adds the loop's state from the note `cursor` of format 4, which takes the run to interpret."""
-    if (cursor := notes.get("cursor")) is None:
+    cursor = notes.get("cursor")
+    if cursor is None:
         return progress
-    progress = progress._replace(loss=EpochLoss((*cursor.get("losses", ()),), cursor.get("counted", 0)))
+    progress = progress._replace(
+        loss=EpochLoss(tuple(cursor.get("losses", ())), cursor.get("counted", 0))
+    )
     if "shares" in cursor:
-        history = tuple((step, (*shares,)) for step, shares in cursor["shares"])
+        history = tuple((step, tuple(shares)) for step, shares in cursor["shares"])
         progress = progress._replace(shares=Shares(history, weigh_mean=False))
-    step, delay = setup.steps_done(progress), setup.config.communication.overlap
+    step = setup.steps_done(progress)
+    delay = setup.config.communication.overlap
     if delay and cursor["is_pending"]:
         return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
     if delay and step > cursor["exchanged"]:
         (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
         if planned.communicates_at(step):  # it was counted before it had started
-            total, early = progress.traffic, drawn_rounds.sent(setup, planned, [step])
+            total = progress.traffic
+            early = drawn_rounds.sent(setup, planned, [step])
             sent = Traffic(
                 total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
             )

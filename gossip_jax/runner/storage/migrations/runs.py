@@ -41,7 +41,7 @@ def upgrade_config(stored: Any, saved: Iterable[Mapping[str, Any]]) -> Any:
     """
     match stored:
         case {"shares": [[0, [*first]], *_]}:
-            given = first if len({*first}) > 1 else []  # measured ones start equal
+            given = first if len(set(first)) > 1 else []  # measured ones start equal
             return stored | {"shares": next((one["shares"] for one in saved), given)}
     return stored
 
@@ -52,9 +52,13 @@ def upgrade_result(content: Any, run: Path, config: Callable[[], Resolved]) -> d
         return None
     record = {"format": 1, "settings": config().settings(), "result": content}
     with prefixed(f"the run of release 0.1.0 in {run} is damaged", KeyError, TypeError, ValueError):
-        stored, lines = strict_json.read(run / "config.json"), (run / "metrics.jsonl").read_bytes()
+        stored = strict_json.read(run / "config.json")
+        lines = (run / "metrics.jsonl").read_bytes()
         starts = [{name: stored[name] for name in _PROVENANCE_OF_0_1_0}, *stored["resumed"]]
-        return record | {"metrics": [*map(strict_json.loads, lines.splitlines())], "provenance": starts}
+        return record | {
+            "metrics": list(map(strict_json.loads, lines.splitlines())),
+            "provenance": starts,
+        }
 
 
 def upgrade_claim(content: bytes) -> bytes:
@@ -87,14 +91,18 @@ def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
         now = rounding.Computed(Floats.of(frozen), device())
         known = (rounding.Computed.stored(start, one, "frozen parameters") for one in start["identity"])
         return any(rounding.explains(before, now) for before in known)
-    shapes, total, magnitude, stored = hashlib.sha256(), 0.0, 0.0, start["frozen"]
+    shapes = hashlib.sha256()
+    total = 0.0
+    magnitude = 0.0
+    stored = start["frozen"]
     for name, leaf in leaves.by_name(frozen).items():
         local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
         shapes.update(f"{name}{np.shape(leaf)}".encode())
         if jnp.issubdtype(local.dtype, jnp.number):
             sample = np.real(np.asarray(local[(slice(_CORNER),) * local.ndim])).astype(np.float64)
             sample = sample[np.abs(sample) < 1e30]  # not the infinities and extremes of masks
-            total, magnitude = total + sample.sum(), magnitude + np.abs(sample).sum()
+            total = total + sample.sum()
+            magnitude = magnitude + np.abs(sample).sum()
     return stored["shapes"] == shapes.hexdigest()[:16] and all(
         math.isclose(stored[name], found, abs_tol=_TOLERANCE * stored["magnitude"])
         for name, found in (("sum", total), ("magnitude", magnitude))
@@ -109,7 +117,8 @@ def with_checksum(stored: Mapping[str, Any], now: Mapping[str, Any]) -> Mapping[
 
 def _code(name: str, config: Resolved) -> str:
     """Returns the digest of a graph or a source file. That of an object is no longer made."""
-    value, directory = config[name], config.data.task_dir
+    value = config[name]
+    directory = config.data.task_dir
     if name == "graph":
         return f"{hash(user_objects.graph(value, directory, config['workers'])):08x}"
     if isinstance(value, user_objects.Given) or (

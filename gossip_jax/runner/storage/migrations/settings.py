@@ -193,7 +193,8 @@ def describe_kept(
     if config["steps"] is not None and not outer.is_short(config, config["steps"]):
         is_idle |= dict.fromkeys(outer.open_defaults(config), True)
     shown = [f"{name} = {json.dumps(one)}" for name, one in settings.items() if not is_idle.get(name)]
-    if not (listed := ", ".join(shown)):
+    listed = ", ".join(shown)
+    if not listed:
         return ""
     return f"the runs began with the defaults of an earlier release, and keep them: {listed}"
 

@@ -16,7 +16,8 @@ from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.interrupts import Stopped
 
 _TOLERANCE = 1e-5  # relative to an array's norm; for narrow dtypes, their resolution
-_PROJECTIONS, _BLOCK = 8, 1 << 14
+_PROJECTIONS = 8
+_BLOCK = 1 << 14
 _EXTREME = 1e30  # masks hold such values, which would hide all others
 
 Leaf = ArrayLike | jax.ShapeDtypeStruct
@@ -33,7 +34,8 @@ def refuse(group: ProcessGroup, message: str, culprits: Collection[int]) -> NoRe
 
     In that case the others wait, until the coordinator restarts them without those.
     """
-    if not (leaving := {*culprits} & {*group.newcomers}):
+    leaving = set(culprits) & set(group.newcomers)
+    if not leaving:
         raise RefusedError(message)
     while group.processes[group.rank] not in leaving:
         group.barrier("the refusal of a process")
@@ -60,14 +62,16 @@ def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> Non
     summaries = {name: _summary(leaf) for name, leaf in own.items()}
     every = group.gather(summaries, dict[str, tuple[str, int]], "the model's checksums")
     first = next(rank for rank, one in enumerate(group.processes) if one not in group.newcomers)
-    reference, remedy = f"process {group.processes[first]}", "give all the same task and weights"
+    reference = f"process {group.processes[first]}"
+    remedy = "give all the same task and weights"
     for process, found in zip(group.processes, every, strict=True):
         for name in every[first] | found:
             expected, kind = (one.get(name, ("missing",))[0] for one in (every[first], found))
             if kind != expected:
                 text = f"{name} is {kind} in process {process}, and {expected} in {reference}"
                 refuse(group, f"{text}: {remedy}", [process])
-    if not (unequal := [name for name in every[first] if len({one[name] for one in every}) > 1]):
+    unequal = [name for name in every[first] if len({one[name] for one in every}) > 1]
+    if not unequal:
         return
     sketches = [_sketch(on_host(own[name])) for name in unequal]
     gathered = group.gather(sketches, list[tuple[float, list[float]]], "the model's values")
@@ -81,9 +85,9 @@ def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> Non
 def _summary(leaf: Leaf) -> tuple[str, int]:
     """Returns the dtype and shape, and a checksum of the values."""
     if isinstance(leaf, jax.ShapeDtypeStruct):
-        return f"{leaf.dtype}{[*leaf.shape]}", 0
+        return f"{leaf.dtype}{list(leaf.shape)}", 0
     array = on_host(leaf)
-    return f"{array.dtype}{[*array.shape]}", xxhash.xxh32_intdigest(packing.as_bytes(array).data)
+    return f"{array.dtype}{list(array.shape)}", xxhash.xxh32_intdigest(packing.as_bytes(array).data)
 
 
 def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
@@ -94,7 +98,8 @@ def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
     flat = flat.view(np.real(flat).dtype)
     rng = np.random.RandomState(0)  # unlike a Generator's, its stream is the same in every NumPy
     directions = rng.standard_normal((_PROJECTIONS, min(flat.size, _BLOCK)))
-    projections, squares = np.zeros(_PROJECTIONS), 0.0
+    projections = np.zeros(_PROJECTIONS)
+    squares = 0.0
     for start in range(0, flat.size, _BLOCK):
         block = flat[start : start + _BLOCK].astype(np.float64)
         block[~(np.abs(block) < _EXTREME)] = -1.0

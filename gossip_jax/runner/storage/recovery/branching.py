@@ -52,15 +52,18 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
       OSError: a file cannot be read.
     """
     layout.release(initial.state)
-    source, config = Source(setup.config, setup.group), setup.config
-    divided, params = optimizer_state.divided(setup), leaves.by_name(setup.worker_state.params)
+    source = Source(setup.config, setup.group)
+    config = setup.config
+    divided = optimizer_state.divided(setup)
+    params = leaves.by_name(setup.worker_state.params)
     lasting = [name for name in divided.protocol if not _RESTARTED.search(_fields_of(name, params))]
-    of_optimizer, of_protocol = _shapes_of(setup, divided.optimizer), _shapes_of(setup, lasting)
+    of_optimizer = _shapes_of(setup, divided.optimizer)
+    of_protocol = _shapes_of(setup, lasting)
     # All-reduce never brings replicas together.
     needs_equal = config.spec.averages_gradients and source.config["protocol"] != "all_reduce"
     keeps_replicas = source.config["workers"] == config["workers"] and not needs_equal
     keepers = [one for one in setup.workers if keeps_replicas and one in source.active]
-    own, mean = _collect(setup, source, keepers, bool(of_protocol) or keepers != [*setup.workers])
+    own, mean = _collect(setup, source, keepers, bool(of_protocol) or keepers != list(setup.workers))
     stored = {worker: own.get(worker, mean) for worker in setup.local_workers}
     sample = stored[setup.local_workers[0]]
     _require_same_model(setup, source, sample)
@@ -95,7 +98,8 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
 
 def _shapes_of(setup: Setup, names: Collection[str]) -> Shapes:
     """Returns the stored leaves of the optimizer's state that have these names, in the tree's order."""
-    like, names = setup.worker_state, {*names}
+    like = setup.worker_state
+    names = set(names)
     stored = jax.eval_shape(leaves.raw, WorkerState((), like.opt_state, ()))
     return {name: stored[name] for name in leaves.by_name(like) if name in names and name in stored}
 
@@ -112,7 +116,7 @@ def _components(names: Iterable[str], params: Collection[str]) -> list[dict[str,
         fields = _fields_of(name, params)
         component = found.setdefault(_LAST_FIELD.sub("", fields), {})
         component[_POSITION.sub("", fields) + name.removeprefix(fields)] = name
-    return [*found.values()]
+    return list(found.values())
 
 
 def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str, str]:
@@ -124,9 +128,11 @@ def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str,
             field in old and _fits(stored[old[field]], wanted[name]) for field, name in new.items()
         )
 
-    left, found = _components(stored, params), dict[str, str]()
+    left = _components(stored, params)
+    found = dict[str, str]()
     for new in _components(wanted, params):
-        if (old := next((one for one in left if fits(new, one)), None)) is None:
+        old = next((one for one in left if fits(new, one)), None)
+        if old is None:
             return {}
         left.remove(old)
         found |= {name: old[field] for field, name in new.items()}
@@ -135,7 +141,8 @@ def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str,
 
 def _match_protocol(setup: Setup, source: Source, wanted: Shapes, stored: Arrays) -> dict[str, str]:
     """Like `_match`, for the state of the protocol."""
-    config, then = setup.config, source.config
+    config = setup.config
+    then = source.config
     is_same = portable(config.select(_OF_THE_PROTOCOL)) == portable(then.select(_OF_THE_PROTOCOL))
     # An invariant need not hold for other workers or weights, and a momentum would carry on the rate.
     if not is_same or config.spec.conserved or config.spec.follows_learning_rate:
@@ -164,11 +171,12 @@ def _model_shapes(setup: Setup) -> Shapes:
 
 
 def _require_same_model(setup: Setup, source: Source, stored: Arrays) -> None:
-    there, here = _of_model(stored), _model_shapes(setup)
+    there = _of_model(stored)
+    here = _model_shapes(setup)
     for name in sorted({*there, *here}):
         if not (name in there and name in here and _fits(there[name], here[name])):
             old, new = (
-                f"{side[name].dtype}{[*side[name].shape]}" if name in side else "missing"
+                f"{side[name].dtype}{list(side[name].shape)}" if name in side else "missing"
                 for side in (there, here)
             )
             message = (
@@ -180,7 +188,8 @@ def _require_same_model(setup: Setup, source: Source, stored: Arrays) -> None:
 
 def _initialised(setup: Setup, stored: Mapping[int, Arrays]) -> dict[int, Arrays]:
     """Returns the states that this process's workers have if they begin with these models."""
-    shapes, like = _model_shapes(setup), setup.worker_state._replace(opt_state=())
+    shapes = _model_shapes(setup)
+    like = setup.worker_state._replace(opt_state=())
 
     def model_of(arrays: Arrays) -> WorkerState:
         return leaves.to_tree({name: arrays[name].astype(shapes[name].dtype) for name in shapes}, like)
@@ -198,7 +207,8 @@ def _collect(
 
     The first process adds up the states one at a time, so it never holds all of them.
     """
-    homes, own = {worker: setup.rank_of(worker) for worker in keepers}, dict[int, Arrays]()
+    homes = {worker: setup.rank_of(worker) for worker in keepers}
+    own = dict[int, Arrays]()
     weights = np.array(source.notes.get("mean_weights") or [1] * source.config["workers"], np.float32)
     weights = weights if weights[source.active].any() else np.ones_like(weights)
     weights /= weights[source.active].sum()
@@ -240,7 +250,8 @@ def _describe(config: Resolved, source: Source, note: Mapping[str, Any]) -> list
     taken = ["all workers start from the mean replica"]
     if note["replicas"] == "own":
         taken = ["each worker keeps its replica"]
-        if gone := sorted({*range(config["workers"])} - {*source.active}):
+        gone = sorted(set(range(config["workers"])) - set(source.active))
+        if gone:
             taken[0] += f", but the lost or isolated ones ({', '.join(map(str, gone))}) get the mean"
     for part in note["kept"]:
         restarted = ", ".join(note["restarted"]) if part == "optimizer" else ""

@@ -31,7 +31,7 @@ def cut_short(setup: Setup, parts: Mapping[Part, Mapping[str, Any]]) -> list[Par
         steps = parts[part]["settings"].get("steps")
         return steps is not None and steps < setup.steps_after(position.epoch)
 
-    return [*filter(is_cut_short, parts)]
+    return list(filter(is_cut_short, parts))
 
 
 def how_to_branch(run: Path) -> str:
@@ -50,7 +50,9 @@ def is_extended(setup: Setup, stored: Mapping[str, Any]) -> bool:
 
 def refusal(setup: Setup, stored: Mapping[str, Any]) -> str | None:
     """Returns why the steps that were added to a run with the `stored` settings are useless, if so."""
-    config, before, now = setup.config, _steps_before(setup, stored), setup.batches.num_steps
+    config = setup.config
+    before = _steps_before(setup, stored)
+    now = setup.batches.num_steps
     if now <= before or config["schedule"] != OWN or (schedule := config.task.own().schedule) is None:
         return None
     counts = np.linspace(before, min(now, 2**31) - 1, min(now - before, _SAMPLED_STEPS))

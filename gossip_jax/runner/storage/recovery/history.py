@@ -37,7 +37,8 @@ class Mark(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Mark:
         """Inverts `text`, or raises ValueError."""
-        if not (match := re.fullmatch(r"([\w-]+)@([0-9]{1,18})(?:\+([0-9]{1,18}))?", text)):
+        match = re.fullmatch(r"([\w-]+)@([0-9]{1,18})(?:\+([0-9]{1,18}))?", text)
+        if not match:
             raise ValueError(
                 f"{flag('abandon')} takes START@EPOCH, as a refused run prints it; got {text!r}"
             )
@@ -80,7 +81,7 @@ class State(NamedTuple):
     @property
     def missing(self) -> set[int]:
         """The workers that trained it, and whose states no process holds."""
-        return {*self.parts[0].members} - self.workers if self.parts else set()
+        return set(self.parts[0].members) - self.workers if self.parts else set()
 
     @property
     def confirmed(self) -> History:
@@ -128,11 +129,12 @@ def choose(
     named = {(part.run, part.process) for part in parts if part.history}
     holders = {process for _, process in named}
     named |= {(run, process) for process, run in runs.items() if run and process not in holders}
-    if len(names := sorted({run for run, _ in named})) > 1:
+    names = sorted({run for run, _ in named})
+    if len(names) > 1:
         return OtherRuns({name: sorted(one for run, one in named if run == name) for name in names})
 
     def is_usable(state: State) -> bool:
-        is_held = bool(state.workers & {*workers}) and (can_copy or not state.missing & {*workers})
+        is_held = bool(state.workers & set(workers)) and (can_copy or not state.missing & set(workers))
         return is_held or not state.parts
 
     def is_kept(part: Part) -> bool:
@@ -140,12 +142,14 @@ def choose(
         is_abandoned = any(ends.get(start, Position()) > after for start, after in abandoned)
         return names in ([], [part.run]) and not is_abandoned
 
-    if not (states := states_of(filter(is_kept, parts))):
+    states = states_of(filter(is_kept, parts))
+    if not states:
         return State()
     # Of the histories that differ only in how far their last start came, the longest contains the rest.
     in_order = sorted(filter(None, (state.confirmed for state in states)), key=end_of)
-    confirmed = [*{(one[:-1], one[-1].start): one for one in in_order}.values()]
-    if not (viable := [one for one in states if not _beyond(one.history, confirmed)]):
+    confirmed = list({(one[:-1], one[-1].start): one for one in in_order}.values())
+    viable = [one for one in states if not _beyond(one.history, confirmed)]
+    if not viable:
         heads: list[State] = []
         for state in sorted(states, key=lambda one: end_of(one.confirmed), reverse=True):
             if not any(has_passed(head.history, state.confirmed) for head in heads):
@@ -153,11 +157,12 @@ def choose(
         return Undecided([(head, _beyond(head.history, confirmed)) for head in heads])
     newest = viable[0]
     # A first save was interrupted, unless a disk or a machine with its other parts may be absent.
-    is_everyone_here = len(runs) > 1 and all(runs.values()) and newest.missing <= {*workers}
+    is_everyone_here = len(runs) > 1 and all(runs.values()) and newest.missing <= set(workers)
     if not newest.history or (is_everyone_here and not confirmed):
         viable.append(State())
-    wanted = {*workers} & {*newest.parts[0].members}
-    if usable := [*filter(is_usable, viable)]:
+    wanted = set(workers) & set(newest.parts[0].members)
+    usable = list(filter(is_usable, viable))
+    if usable:
         return max(usable, key=lambda one: len(wanted & one.workers if one.parts else wanted))
     earlier = next(filter(is_usable, states), State())
     return Undecided([(earlier, _beyond(earlier.history, [one.history for one in states]))], newest)
@@ -184,7 +189,8 @@ def has_passed(history: History, other: History) -> bool:
 
 def _beyond(history: History, others: Iterable[History]) -> list[Mark]:
     """Returns the points at which other histories leave this one."""
-    ends, forks = dict(history), set[Mark]()
+    ends = dict(history)
+    forks = set[Mark]()
     for other in others:
         began = Position()
         for start, end in other:
@@ -197,7 +203,8 @@ def _beyond(history: History, others: Iterable[History]) -> list[Mark]:
 
 def in_memory(snapshots: SnapshotStore, process: int, num_workers: int) -> list[Part]:
     """Returns a process's snapshot, if it has one."""
-    if (position := snapshots.position) is None:
+    position = snapshots.position
+    if position is None:
         return []
     metadata = snapshots.metadata()
     return [_part(process, None, position, metadata["notes"], metadata["workers"], num_workers)]
@@ -216,11 +223,11 @@ def on_disk(
     except for damage, and for a part that its run deletes meanwhile.
     """
     held = {parts.of_worker(worker): [worker] for worker in range(num_workers)}
-    held[WHOLE] = [*range(num_workers)]
+    held[WHOLE] = list(range(num_workers))
     found = dict[Part, dict[str, Any]]()
     for position, name in checkpoints.contents():
         workers = held.get(name, [])
-        if not (checkpoints.is_owner or {*workers} & {*own}):
+        if not (checkpoints.is_owner or set(workers) & set(own)):
             continue
         try:
             notes = checkpoints.own_notes(position, name)
@@ -271,7 +278,8 @@ def _part(
 
 def _history(starts: Sequence[Mapping[str, Any]], position: Position) -> History:
     """Consecutive starts without a name count as one: a single process repeats the same training."""
-    ends, last_named = dict[str, Position](), "start"
+    ends = dict[str, Position]()
+    last_named = "start"
     for start, end in zip(starts, [*map(parts.began_at, starts[1:]), position], strict=True):
         if parts.began_at(start) < min(end, position):
             ends[start.get(parts.START_ID, f"after-{last_named}")] = min(end, position)

@@ -68,7 +68,8 @@ def recover(journals: Sequence[Journal], began: Position, after: list[Progress])
       Diverged: --on-nan is stop, or all workers of a run diverged.
       OSError: a checkpoint cannot be written.
     """
-    setup, pairs = journals[0].setup, zip(journals, after, strict=True)
+    setup = journals[0].setup
+    pairs = zip(journals, after, strict=True)
     if len(after) > 1 and not any(journal.faults for journal in journals):  # one check for the group
         together = after[0]._replace(state=run_groups.stacked(setup, after))
         if not _nonfinite_workers(setup, together):
@@ -77,7 +78,9 @@ def recover(journals: Sequence[Journal], began: Position, after: list[Progress])
 
 
 def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
-    setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after)
+    setup = journal.setup
+    epoch = began.epoch + 1
+    step = journal.setup.steps_done(after)
     diverged = _nonfinite_workers(setup, after)
     if diverged and setup.config.faults.on_nan != "continue":
         layout.release(after.state)  # the replay needs its memory
@@ -105,7 +108,8 @@ def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[P
     Raises:
       Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
     """
-    setup, epoch = journal.setup, began.epoch + 1
+    setup = journal.setup
+    epoch = began.epoch + 1
     if setup.group.snapshots:
         state = states.to_devices(setup, snapshots.read(journal))
         notes = snapshots.read_notes(journal)
@@ -152,7 +156,8 @@ def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
 
 
 def _unhealthy(setup: Setup, progress: Progress, expected: measurements.Infinite) -> list[int]:
-    local, state = setup.program.local, setup.program.to_local(progress.state)
+    local = setup.program.local
+    state = setup.program.to_local(progress.state)
     every = setup.group.barrier(
         "the check for NaN",
         measurements.healthy_workers(local, state, expected, setup.program.jit).tolist(),
@@ -166,9 +171,12 @@ class _Replay:
 
     def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, end: int):
         """Trains from `before` to the step `end`. If that `is_unsaved`, a stop saves it."""
-        self._journal, self._setup, self._is_unsaved = journal, journal.setup, is_unsaved
+        self._journal = journal
+        self._setup = journal.setup
+        self._is_unsaved = is_unsaved
         self._end = end
-        self._policy, self._epoch = journal.setup.config.faults.on_nan, before.epoch + 1
+        self._policy = journal.setup.config.faults.on_nan
+        self._epoch = before.epoch + 1
         # A run can be resumed from a non-finite state that --on-nan continue has saved.
         self._nonfinite_before = _nonfinite_workers(self._setup, before)
         if self._setup.group.snapshots:
@@ -198,7 +206,8 @@ class _Replay:
 
     def _train(self, muted: Muted | None = None) -> tuple[Progress, dict[int, int]]:
         """Returns the run, and the first non-finite step of each worker that newly diverged."""
-        setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
+        setup = self._setup
+        isolated = {**self._before.isolated, **self._excluded}
         start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
         after, steps = watched_epoch(setup, start, self._end, muted)
         found = zip(setup.workers, steps, strict=True)
@@ -242,8 +251,10 @@ class _Replay:
 
     def _stop(self, reason: str) -> NoReturn:
         if self._is_unsaved:
-            journal, state = self._journal, states.to_devices(self._setup, self._states)
-            shares, step = self._before.shares, self._setup.steps_done(self._before)
+            journal = self._journal
+            state = states.to_devices(self._setup, self._states)
+            shares = self._before.shares
+            step = self._setup.steps_done(self._before)
             journal.start_save(self._before._replace(state=state, shares=shares and shares.up_to(step)))
             journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after {self._before.position}"
@@ -254,11 +265,11 @@ def _restart(journal: Journal, progress: Progress) -> Progress:
     """Restarts the workers that wait for it, at the epoch's end: other pauses depend on timing."""
     setup = journal.setup
     faults = [Fault(**one) for one in journal.faults if one["epoch"] == progress.epoch]
-    waiting = {one.worker for one in faults if one.action.startswith("restarted")} & {*setup.workers}
+    waiting = {one.worker for one in faults if one.action.startswith("restarted")} & set(setup.workers)
     if progress.offset or not waiting:
         return progress
     # If one was non-finite before this epoch, what it keeps for itself may be so too.
-    nonfinite = waiting & {*_nonfinite_workers(setup, progress._replace(isolated={}))}
+    nonfinite = waiting & set(_nonfinite_workers(setup, progress._replace(isolated={})))
     own = {
         one: state
         for one, state in states.to_host(setup, progress.state).items()

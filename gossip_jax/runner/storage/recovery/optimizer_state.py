@@ -50,7 +50,8 @@ class _Local(NamedTuple):
 
 def divided(setup: Setup) -> Divided:
     """Divides the state of a run's optimizer. It traces a step of that, without the protocol."""
-    like, step = setup.worker_state, setup.program.step
+    like = setup.worker_state
+    step = setup.program.step
     whole = jax.tree.map_with_path(lambda path, _: keystr(path), like).opt_state
     value = jax.ShapeDtypeStruct((), step.usage.value_dtype or jnp.float32)
 
@@ -71,19 +72,20 @@ def divided(setup: Setup) -> Divided:
     bare = jax.eval_shape(lambda value, params: made(value).init(params), value, like.params)
     trained, joined = whole if isinstance(whole, Trained) else ((), whole)
     named = jax.tree.map(without_protocol, bare, joined, is_leaf=lambda node: isinstance(node, _Local))
-    shapes, count = leaves.by_name(like), jax.ShapeDtypeStruct((), jnp.int32)
+    shapes = leaves.by_name(like)
+    count = jax.ShapeDtypeStruct((), jnp.int32)
     trace = Trace(update, value, count, like.params, like.params, jax.tree.map(shapes.get, named))
     restarted = _restarted(trace, named, shapes)
 
     pending = [one.correction for one in nodes_of(joined, lambda node: isinstance(node, SeparateState))]
     counts = [one.step_count for one in optimizer.schedule_free_states(named)]
     left_out = {*jax.tree.leaves((pending, counts, nodes_of(joined, _is_schedule))), *restarted}
-    own = {*jax.tree.leaves((trained, named))}
+    own = set(jax.tree.leaves((trained, named)))
     lasting = [name for name in jax.tree.leaves(whole) if name not in left_out]
     return Divided(
         [name for name in lasting if name in own],
         [name for name in lasting if name not in own],
-        [*dict.fromkeys(restarted.values())],
+        list(dict.fromkeys(restarted.values())),
     )
 
 
@@ -95,8 +97,10 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
       named: that state, with each leaf's name in its place.
       shapes: the leaves by name.
     """
-    names, params = jax.tree.leaves(named), jax.tree.structure(trace.result[0])
-    trace, first = _without_bias_corrections(trace), 2 + 2 * params.num_leaves
+    names = jax.tree.leaves(named)
+    params = jax.tree.structure(trace.result[0])
+    trace = _without_bias_corrections(trace)
+    first = 2 + 2 * params.num_leaves
 
     def reads(with_updates: bool, wanted: set[str]) -> list[bool]:
         marks = jax.tree.structure(trace.result[1]).unflatten(name in wanted for name in names)
@@ -107,7 +111,7 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
         return not (leaves.is_key(shapes[name]) or any(reads(False, {name})[2:first]))
 
     steering = set[str]()  # a clock may reach the updates only in a later step
-    while more := {*itertools.compress(names, reads(True, steering)[first:])} - steering:
+    while more := set(itertools.compress(names, reads(True, steering)[first:])) - steering:
         steering |= more
 
     def is_like_params(node: PyTree) -> bool:
@@ -116,7 +120,8 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
     def is_part(state: PyTree, node: PyTree) -> bool:
         return node is not state and (isinstance(node, tuple | str) or is_like_params(node))
 
-    found, states = dict[str, str](), [named]
+    found = dict[str, str]()
+    states = [named]
     for state in states:
         parts = nodes_of(state, functools.partial(is_part, state))
         states += [one for one in parts if isinstance(one, tuple) and not is_like_params(one)]
@@ -143,7 +148,7 @@ def _without_bias_corrections(trace: Trace) -> Trace:
         is_bias = one.primitive is lax.sub_p and id(one.invars[1]) in of_numbers
         return one.replace(invars=one.invars[:1] * 2) if is_bias else one
 
-    return trace.with_jaxpr(trace.jaxpr.replace(eqns=[*map(cut, equations)]))
+    return trace.with_jaxpr(trace.jaxpr.replace(eqns=list(map(cut, equations))))
 
 
 def _alone(local: optax.GradientTransformation, protocol: object) -> Optimizer:

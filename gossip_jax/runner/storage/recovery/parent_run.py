@@ -72,7 +72,8 @@ class Source:
     """
 
     def __init__(self, config: Resolved, group: ProcessGroup = SINGLE_PROCESS):
-        self._group, self._process = group, group.processes[group.rank]
+        self._group = group
+        self._process = group.processes[group.rank]
         self._held = dict[Part, tuple[Checkpoints, dict[str, Any]]]()  # with their notes
         given = config["init_folders"] or config["init_from"]
         own = [found for folder in split_step(given)[0] for found in self._parts_in(Path(folder))]
@@ -81,11 +82,14 @@ class Source:
         folders, step = split_step([text for offer in offers for text in offer.given])
         steps = dict(found for offer in offers for found in offer.parts)
         try:
-            self._state = _choose(steps, [*dict.fromkeys(folders)], step, config["origin"])
+            self._state = _choose(steps, list(dict.fromkeys(folders)), step, config["origin"])
         except ValueError as error:
             agreement.refuse(group, f"{flag('init_from')}: {error}", ())
-        first, notes = self._state.parts[0], {}
-        self.folder, self.run, self.step = folders[0], first.run, steps[first]
+        first = self._state.parts[0]
+        notes = {}
+        self.folder = folders[0]
+        self.run = first.run
+        self.step = steps[first]
         self.start = self._state.history[-1].start
         if first.process == self._process:
             notes = self._held[first][1]
@@ -104,7 +108,8 @@ class Source:
 
         The process of the rank in `homes` reads a worker if it can. Raises like `Checkpoints.open`.
         """
-        processes, read = self._group.processes, dict[int, leaves.Arrays]()
+        processes = self._group.processes
+        read = dict[int, leaves.Arrays]()
         for worker in self.active:
             holding = [part for part in self._state.parts if worker in part.workers]
             home = processes[homes.get(worker, 0)]
@@ -129,9 +134,10 @@ class Source:
         about = {"folder": self.folder, "workers": self.config["workers"]}
         write_atomically(folder / _HELD, json.dumps(about).encode())
         first = {part.workers: part for part in reversed(self._state.parts)}
-        for part in self._held.keys() & {*self._state.parts}:
-            checkpoints, place = self._held[part][0], (self._state.position, part.name or WHOLE)
-            if part != first[part.workers] and not {*part.workers} & {*workers}:
+        for part in self._held.keys() & set(self._state.parts):
+            checkpoints = self._held[part][0]
+            place = (self._state.position, part.name or WHOLE)
+            if part != first[part.workers] and not set(part.workers) & set(workers):
                 continue
             try:
                 checkpoints.link(*place, RunDirectory(folder).checkpoints)
@@ -144,7 +150,8 @@ class Source:
 
     def _parts_in(self, folder: Path) -> Iterator[tuple[Part, int]]:
         """Yields the workers' parts of all checkpoints in a folder, each with its step."""
-        directory, total = RunDirectory(folder), _about_held(folder).get("workers")
+        directory = RunDirectory(folder)
+        total = _about_held(folder).get("workers")
         if self._group.size > 1 and not (total or directory.has_config):  # it had no part in that run
             return
         with prefixed(flag("init_from")):
@@ -157,7 +164,8 @@ class Source:
             lambda error: log.warning(f"{brief(error)}; it is skipped"),
         )
         for part in (part for part in found if part.workers and part.history):
-            (epoch, offset), notes = history.end_of(part.history), found[part]
+            (epoch, offset) = history.end_of(part.history)
+            notes = found[part]
             step = epoch * _steps_per_epoch(notes) + offset
             if step:  # else it is of an earlier release, and from before its first validation
                 self._held[part] = checkpoints, notes
@@ -191,7 +199,8 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
     Raises:
       OSError: the checkpoint cannot be copied.
     """
-    config, partial = Resolved.unchecked(config, init_folders=given), shelf / f".{secrets.token_hex(8)}"
+    config = Resolved.unchecked(config, init_folders=given)
+    partial = shelf / f".{secrets.token_hex(8)}"
     try:
         names, step = _named(given)
     except ValueError, OSError:
@@ -210,7 +219,8 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
             partial.rename(folder)
         elif step is None:
             then = Source(Resolved.unchecked(config, init_folders=(str(folder),))).step
-            if (now := Source(config).step) != then:
+            now = Source(config).step
+            if now != then:
                 log.warning(
                     f"the table's runs start from step {then} of {given[0]}, as they first did. To "
                     f'start them from its last checkpoint, write init_from = "{given[0]}@{now}"'
@@ -255,22 +265,26 @@ def _choose(
     where = " and ".join(folders) or "the folders of the present processes"
     if len({part.run for part in steps}) > 1:
         raise ValueError(f"{where} hold different runs; give the folders of one run")
-    if not (saved := history.states_of(steps)):
+    saved = history.states_of(steps)
+    if not saved:
         raise ValueError(f"there is no checkpoint in {where}")
     wanted = saved
     if origin is not None:
         if saved[0].parts[0].run != origin.run:
             raise ValueError(f"{where} now holds another run than this one has started from")
-        wanted, step = [one for one in saved if one.history[-1].start == origin.start], origin.step
-    if not (wanted := [one for one in wanted if step in (None, steps[one.parts[0]])]):
-        listed = ", ".join(map(str, sorted({*steps.values()})))
+        wanted = [one for one in saved if one.history[-1].start == origin.start]
+        step = origin.step
+    wanted = [one for one in wanted if step in (None, steps[one.parts[0]])]
+    if not wanted:
+        listed = ", ".join(map(str, sorted(set(steps.values()))))
         raise ValueError(
             f"{where} has no checkpoint of step {step} to start from, but of the steps {listed}. "
             f"{flag('keep_every')} makes a run keep more"
         )
     newest = f"the checkpoint of step {steps[wanted[0].parts[0]]} in {where}"
     lacking = f"{newest} lacks the workers {', '.join(map(str, sorted(wanted[0].missing)))}"
-    if not (complete := [one for one in wanted if not one.missing]):
+    complete = [one for one in wanted if not one.missing]
+    if not complete:
         raise ValueError(f"{lacking}: let each host give its own folder, or give the folders of all")
     if complete[0].position != wanted[0].position:
         log.warning(f"{lacking}, so the run starts from an earlier one")
@@ -296,7 +310,8 @@ def with_origin(
     own = begun is not None, begun and begun["origin"], bool(config["init_from"])
     every = group.barrier("the run to start from", own)
     is_given = any(one for *_, one in every)
-    if stored := [origin for has_begun, origin, _ in every if has_begun]:
+    stored = [origin for has_begun, origin, _ in every if has_begun]
+    if stored:
         config = Resolved.unchecked(config, origin=typed("origin", stored[0]))
         if is_given:
             _refuse_other_sources(config, group)
@@ -322,12 +337,14 @@ def with_origin(
 def _refuse_other_sources(config: Resolved, group: ProcessGroup) -> None:
     """Refuses the processes that join a run with an `init_from` that it has not started from."""
     is_survivor = group.snapshots is not None and group.snapshots.position is not None
-    origin, is_other = config["origin"], False
+    origin = config["origin"]
+    is_other = False
     if config["init_from"] and config.output.resume is None and not is_survivor:
         names, step = _named(config["init_from"])  # a host may have had no part in the source
         is_other = origin is None or bool(names - {origin.run}) or step not in (None, origin.step)
     every = group.barrier("the sources of the processes", is_other)
-    if culprits := [*itertools.compress(group.processes, every)]:
+    culprits = list(itertools.compress(group.processes, every))
+    if culprits:
         began = f"from step {origin.step} of its source" if origin else "from a new model"
         message = (
             f"the run has already started {began}, and not from what {flag('init_from')} names in "
@@ -348,11 +365,13 @@ def _has_same_data(source: Source, config: Resolved, dataset: Dataset, group: Pr
 def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
     """Returns the place in the source's order of the data at which a run with `config` goes on."""
     then = source.config
-    if (first := then.cursor) is None:
+    first = then.cursor
+    if first is None:
         length = _steps_per_epoch(source.notes)
         epoch = (length, length * then["batch_size"]) if has_epochs(then) else None
         first = Cursor(then["seed"], epoch=epoch, holds_out_tenth=then["holds_out_tenth"])
-    steps, examples = first.steps + source.step, first.examples + source.step * then["batch_size"]
+    steps = first.steps + source.step
+    examples = first.examples + source.step * then["batch_size"]
     if isinstance(dataset.train, Stream):  # whether it counts steps or examples, it repeats none
         steps = max(steps, -(-examples // config["batch_size"]))
         examples = steps * config["batch_size"]
@@ -369,12 +388,13 @@ def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
 def _named(given: Sequence[str]) -> tuple[set[str], int | None]:
     """Returns the names of the runs in the folders of `--init-from`, and its step if it has one."""
     folders, step = split_step(given)
-    return {*filter(None, (RunDirectory(Path(folder)).read_name() for folder in folders))}, step
+    return set(filter(None, (RunDirectory(Path(folder)).read_name() for folder in folders))), step
 
 
 def is_origin_of(stored: Config, given: Sequence[str]) -> bool:
     """Returns whether `--init-from` names a stored run's source, which may be moved or deleted."""
     names, step = _named(given)
-    if (origin := stored["origin"]) is None or not names:
-        return (*given,) == stored["init_from"]
+    origin = stored["origin"]
+    if origin is None or not names:
+        return tuple(given) == stored["init_from"]
     return names == {origin.run} and step in (None, origin.step)

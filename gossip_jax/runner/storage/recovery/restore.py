@@ -34,7 +34,7 @@ def plain_hint(marks: tuple[str, ...]) -> str:
     """The `Hint` for a process that has no run to resume yet."""
     return either(
         f"repeat the command with: --abandon {' '.join(marks)}",
-        f"repeat the call with: abandon={[*marks]}",
+        f"repeat the call with: abandon={list(marks)}",
     )
 
 
@@ -85,7 +85,8 @@ def before(journal: Journal, position: Position) -> Progress:
     """Returns the run at its last complete state before a position, and leaves the journal as it is."""
     with redirected(log, lambda text: None):  # its warnings are about resuming
         survey = _Survey(journal)
-        if not (chosen := survey.before(position)).parts:
+        chosen = survey.before(position)
+        if not chosen.parts:
             initial = initial_progress(journal.setup)
             has_origin = journal.setup.config["origin"] is not None
             return branching.start(journal.setup, initial)[0] if has_origin else initial
@@ -109,9 +110,13 @@ class _Survey:
     """
 
     def __init__(self, journal: Journal, name: str | None = None):
-        setup, group = journal.setup, journal.setup.group
-        self._journal, self._setup, self._group = journal, setup, group
-        self._process, total = group.processes[group.rank], setup.config.training.workers
+        setup = journal.setup
+        group = journal.setup.group
+        self._journal = journal
+        self._setup = setup
+        self._group = group
+        self._process = group.processes[group.rank]
+        total = setup.config.training.workers
         saved = history.on_disk(
             journal.checkpoints, self._process, total, setup.local_workers, self._warn
         )
@@ -119,7 +124,7 @@ class _Survey:
         own = [part for part in saved if part not in self.cut_short]
         if group.snapshots:
             own += history.in_memory(group.snapshots, self._process, total)
-        offer = _Offer(own, name, [*map(Mark.parse, setup.config.output.abandon)])
+        offer = _Offer(own, name, list(map(Mark.parse, setup.config.output.abandon)))
         offers = group.gather(offer, _Offer, "the saved states")
         self.parts = [part for offer in offers for part in offer.parts]
         self._runs = {one: offer.run for one, offer in zip(group.processes, offers, strict=True)}
@@ -136,7 +141,7 @@ class _Survey:
         while isinstance(outcome := self._decide(group.processes), State):
             if self._verify(outcome):
                 return outcome
-        settled = {*group.processes} - {*group.newcomers}
+        settled = set(group.processes) - set(group.newcomers)
         culprits = [
             one for one in group.newcomers if not isinstance(self._decide({*settled, one}), State)
         ]
@@ -147,7 +152,7 @@ class _Survey:
     def before(self, position: Position) -> State:
         """Returns the last intact and complete state before a position."""
         for state in history.states_of(self.parts):
-            is_complete = not state.missing & {*self._setup.workers}
+            is_complete = not state.missing & set(self._setup.workers)
             if state.position < position and is_complete and self._verify(state):
                 return state
         return State()
@@ -166,7 +171,8 @@ class _Survey:
             return progress
         self._require_same_model(None)
         notes = self.notes(chosen)
-        if reason := extension.refusal(self._setup, notes["settings"]):
+        reason = extension.refusal(self._setup, notes["settings"])
+        if reason:
             remedy = extension.how_to_branch(journal.checkpoints.path.parent)
             agreement.refuse(self._group, f"{reason}: {remedy}", ())
         for gap in notes.get("gaps", ()):
@@ -179,7 +185,10 @@ class _Survey:
 
     def notes(self, chosen: State) -> dict[str, Any]:
         """Returns the same notes in all processes; those of a checkpoint are checked."""
-        group, journal, part, notes = self._group, self._journal, chosen.parts[0], {}
+        group = self._group
+        journal = self._journal
+        part = chosen.parts[0]
+        notes = {}
         if part.process == self._process and part.name is None:
             notes = snapshots.read_notes(journal)
         elif part.process == self._process and part.name is not None:
@@ -191,10 +200,14 @@ class _Survey:
 
     def load(self, chosen: State, progress: Progress) -> Progress:
         """Returns the progress with the stacked state of the present workers, on their devices."""
-        setup, sources, like = self._setup, self._sources(chosen), self._setup.worker_state
-        own, read = states.States(), states.States()
+        setup = self._setup
+        sources = self._sources(chosen)
+        like = self._setup.worker_state
+        own = states.States()
+        read = states.States()
         for worker, part in sources.items():
-            source, target = self._group.processes.index(part.process), setup.rank_of(worker)
+            source = self._group.processes.index(part.process)
+            target = setup.rank_of(worker)
             if part.process == self._process and worker not in read:
                 read = self._read(part, like)
             state = read[worker] if part.process == self._process else None
@@ -218,7 +231,9 @@ class _Survey:
 
     def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
         """Raises ValueError if the code or the data have changed, unless the user accepts that."""
-        setup, group, checkpoints = self._setup, self._group, self._journal.checkpoints
+        setup = self._setup
+        group = self._group
+        checkpoints = self._journal.checkpoints
         start_over = checkpoints.how_to_start_over
         if self._journal.has_directory:
             start_over = f"{extension.how_to_branch(checkpoints.path.parent)}; or {start_over}"
@@ -229,11 +244,12 @@ class _Survey:
             own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
         every = group.gather((own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes")
         found = Changes.of_all(one for one, _ in every)
-        if culprits := [
+        culprits = [
             group.processes[rank]
             for rank, (one, is_accepted) in enumerate(every)
             if one and not is_accepted
-        ]:
+        ]
+        if culprits:
             message = found.refusal(f"the run in {checkpoints.path.parent}", start_over)
             if "controller" in found.changed and extension.is_extended(setup, notes["settings"]):
                 message += (
@@ -263,7 +279,8 @@ class _Survey:
         sources = {}
         for worker in self._setup.workers:
             home = self._group.processes[self._setup.rank_of(worker)]
-            if holding := [part for part in state.parts if worker in part.workers]:
+            holding = [part for part in state.parts if worker in part.workers]
+            if holding:
                 sources[worker] = next((part for part in holding if part.process == home), holding[0])
         return sources
 
@@ -319,8 +336,8 @@ def _refusal(
     if isinstance(outcome, OtherRuns):
         if setup.group.size == 1:
             return f"{path} holds checkpoints of different runs: separate them. Nothing was changed"
-        newcomers = {*setup.group.newcomers}
-        first, other, *_ = sorted(outcome.processes.values(), key=lambda on: ({*on} <= newcomers, on))
+        newcomers = set(setup.group.newcomers)
+        first, other, *_ = sorted(outcome.processes.values(), key=lambda on: (set(on) <= newcomers, on))
         return (
             f"the directory of {_listed('process', other)} holds another run than that of "
             f"{_listed('process', first)}. Resume this run's directory, or join with the run's first "
@@ -329,7 +346,7 @@ def _refusal(
     if outcome.incomplete is None:
         problem = "the run was continued separately, and only one of its histories can continue"
     else:
-        lacking = {*setup.workers} - outcome.incomplete.workers
+        lacking = set(setup.workers) - outcome.incomplete.workers
         problem = (
             f"the checkpoint of {_position(setup, outcome.incomplete)} in {path} lacks "
             f"{_listed('worker', lacking)}. Copy the run's folders from all machines together, or "
@@ -354,20 +371,22 @@ def _warnings(setup: Setup, chosen: State, parts: Sequence[Part]) -> Iterator[st
     if saved and (newest := saved[0]).position > chosen.position:
         why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
         yield f"the checkpoint of {_position(setup, newest)} {why}; resuming from {where}"
-    if chosen.position and (behind := chosen.missing & {*setup.workers}):
+    if chosen.position and (behind := chosen.missing & set(setup.workers)):
         yield f"no process holds {_listed('worker', behind)} at {where}: copying another worker's state"
 
 
 def _describe(setup: Setup, state: State) -> str:
     if not state.parts:
         return "the start"
-    workers, holders = state.parts[0].members, {part.process for part in state.parts}
+    workers = state.parts[0].members
+    holders = {part.process for part in state.parts}
     held = f", held by {_listed('process', holders)}" * (setup.group.size > 1)
     return f"{_position(setup, state)} (trained by {_listed('worker', workers)}{held})"
 
 
 def _position(setup: Setup, state: State) -> str:
-    training, (epoch, offset) = setup.config.training, state.position
+    training = setup.config.training
+    (epoch, offset) = state.position
     if training.steps is None or epoch > training.epochs:
         return str(state.position)
     return f"step {setup.steps_after(epoch) + offset}"

@@ -23,7 +23,8 @@ _PATIENCE = 5.0  # seconds; a preemption notice may give only 30
 
 def take(journal: Journal, progress: Progress) -> None:
     """Replaces the snapshot of a supervised process at a pause. All processes must call it."""
-    if not (snapshots := journal.setup.group.snapshots):
+    snapshots = journal.setup.group.snapshots
+    if not snapshots:
         return
     metadata = _metadata(journal, progress, snapshots.position)
     journal.checkpoints.wait_until_read()
@@ -34,7 +35,8 @@ def take(journal: Journal, progress: Progress) -> None:
 
 def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
     """Like `take`, before a trainer's first step. A state that `is_held` only gets new notes."""
-    if not (snapshots := journal.setup.group.snapshots):
+    snapshots = journal.setup.group.snapshots
+    if not snapshots:
         return
     metadata = _metadata(journal, progress, None)
     if is_held:
@@ -52,7 +54,8 @@ def _metadata(journal: Journal, progress: Progress, previous: Position | None) -
 
 def read(journal: Journal) -> states.States:
     """Returns views of the states in this process's snapshot."""
-    snapshots, like = journal.setup.group.snapshots, journal.setup.worker_state
+    snapshots = journal.setup.group.snapshots
+    like = journal.setup.worker_state
     assert snapshots is not None
     found = states.split(snapshots.arrays(), snapshots.metadata()["workers"])
     return {worker: leaves.to_tree(arrays, like) for worker, arrays in found.items()}
@@ -69,13 +72,14 @@ def save(snapshots: SnapshotStore, checkpoints: Checkpoints) -> None:
 
     It needs no other process and no device, deletes nothing, and only warns if it fails.
     """
-    if not (position := snapshots.position):
+    position = snapshots.position
+    if not position:
         return
     metadata = snapshots.metadata()
     by_worker = states.split(snapshots.arrays(), metadata["workers"])
     own = {parts.of_worker(worker): arrays for worker, arrays in by_worker.items()}
     try:
-        if WHOLE not in (saved := checkpoints.parts(position)) and not {*own} <= {*saved}:
+        if WHOLE not in (saved := checkpoints.parts(position)) and not set(own) <= set(saved):
             checkpoints.start_save_parts(position, own, metadata["notes"])
             checkpoints.finish()
             log.info(f"saved this machine's workers at {position} in {checkpoints.path.parent}")
@@ -92,7 +96,9 @@ def saved_if_stuck(
     Yields:
       A lock to hold while snapshots or checkpoints are written.
     """
-    lock, has_ended, snapshots = threading.Lock(), threading.Event(), journal.setup.group.snapshots
+    lock = threading.Lock()
+    has_ended = threading.Event()
+    snapshots = journal.setup.group.snapshots
     if interrupts is None or snapshots is None:
         yield lock
         return

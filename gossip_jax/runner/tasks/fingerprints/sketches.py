@@ -36,7 +36,8 @@ _SAMPLED, _SMALL = 4099, 1 / 64  # see `_floor`
 
 def of(tree: PyTree, place: object = 0) -> Sketch:
     """Sketches a pytree of arrays. Its `place` tells apart the sketches that are added up."""
-    sketch, exact = np.zeros(_SIZE, np.int64), list[object]([place])
+    sketch = np.zeros(_SIZE, np.int64)
+    exact = list[object]([place])
     for array in map(hashing.on_host, jax.tree.leaves(tree)):
         dtype = jax.dtypes.canonicalize_dtype(array.dtype)
         if not (array.size and jnp.issubdtype(dtype, jnp.inexact)):
@@ -91,7 +92,8 @@ def _floor(array: np.ndarray) -> float:
 def _buckets(array: np.ndarray, floor: float, shift: int) -> np.ndarray:
     """Adds up the values in units of their last bit. The bits of a float are about its logarithm."""
     dropped = max(23 - jnp.finfo(array.dtype).nmant - _NARROW_BITS, 0)
-    total, zero = np.zeros(_BUCKETS, np.int64), np.float32(floor).view(np.int32)
+    total = np.zeros(_BUCKETS, np.int64)
+    zero = np.float32(floor).view(np.int32)
     flat = array.reshape(-1) if array.flags.c_contiguous else array.flat  # neither copies the array
     for number, start in enumerate(range(0, array.size, _CHUNK)):
         with np.errstate(all="ignore"):

@@ -87,9 +87,12 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
                 f"the {split} set has {len(inputs[split])} inputs and {len(labels[split])} labels"
             )
     sets = {split: Examples(inputs[split], labels[split]) for split in splits}
-    train, test, validation = sets["train"], sets.get("test"), sets.get("validation")
+    train = sets["train"]
+    test = sets.get("test")
+    validation = sets.get("validation")
     if test is None:
-        test, validation = validation, None
+        test = validation
+        validation = None
     elif validation and not is_partial and all(map(np.array_equal, test, validation)):
         validation = test  # see `Images.selects_by`
     if test is None or validation is not None:
@@ -99,7 +102,8 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
         train, test = data.take(train, slice(held_out, None)), data.take(train, slice(held_out))
     if len(train.label) < 2:
         raise ValueError("it has too few examples to train and validate on")
-    if (unseen := np.setdiff1d(test.label, train.label)).size:
+    unseen = np.setdiff1d(test.label, train.label)
+    if unseen.size:
         progress.warning(f"{name} has no training example of the class {classes[unseen[0]]!r}")
     mean, std = _statistics(train.image, white)
     about = {"dataset": name, "examples": len(train.label), "shape": list(train.image.shape[1:])}
@@ -188,9 +192,11 @@ def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray],
     scale = 255 if all(map(_in_unit_range, floats)) else 1
     pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
     if all(array is not None for array in pixels.values()):
-        arrays, white = {split: array for split, array in pixels.items() if array is not None}, 255
+        arrays = {split: array for split, array in pixels.items() if array is not None}
+        white = 255
     else:
-        arrays, white = {split: _as_floats(split, array) for split, array in arrays.items()}, 1
+        arrays = {split: _as_floats(split, array) for split, array in arrays.items()}
+        white = 1
     if len(shape) == 1:
         shape = _unflattened(arrays["train"])
     return {split: array.reshape(-1, *shape) for split, array in arrays.items()}, white
@@ -241,7 +247,8 @@ def _as_floats(split: str, array: np.ndarray) -> np.ndarray:
 
 def _unflattened(train: np.ndarray) -> tuple[int, int, int]:
     """The shape of flat inputs. Features become channels, so that each is normalised by itself."""
-    size, side = train.shape[1], math.isqrt(train.shape[1])
+    size = train.shape[1]
+    side = math.isqrt(train.shape[1])
     are_pixels = size >= 64 and (_in_unit_range(train) or len(np.unique(next(_blocks(train)))) <= 256)
     if not are_pixels:
         return 1, 1, size
@@ -252,7 +259,8 @@ def _statistics(images: np.ndarray, white: int) -> tuple[tuple[float, ...], tupl
     """The mean and standard deviation of each channel. A constant channel gets a deviation of 1."""
     channels = images.shape[-1]
     origin = images[0, 0, 0].astype(np.float64)[:, None]  # avoids cancellation if the mean is large
-    total, squares = np.zeros(channels), np.zeros(channels)
+    total = np.zeros(channels)
+    squares = np.zeros(channels)
     for block in _blocks(images):
         values = np.array(block.reshape(-1, channels).T, np.float64, order="C")
         values -= origin
@@ -289,7 +297,7 @@ def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
                 for inputs, labels in members.values()
                 for name in (inputs, labels)
             }
-            for name in () if is_partial else sorted({*archive.namelist()} - headers.keys()):
+            for name in () if is_partial else sorted(set(archive.namelist()) - headers.keys()):
                 _check_unused(archive, name, headers[members["train"][0]][0])
             size = sum(math.prod(shape) * dtype.itemsize for shape, dtype in headers.values())
             check_size(size, "use fewer examples, or save images as uint8")
@@ -315,7 +323,8 @@ def _members(names: list[str], known: Mapping[str, tuple[str, ...]]) -> dict[str
 
     members = {}
     for split, words in known.items():
-        inputs, labels = find(_INPUTS, words), find(_LABELS, words)
+        inputs = find(_INPUTS, words)
+        labels = find(_LABELS, words)
         if inputs and labels:
             members[split] = inputs, labels
         elif inputs or labels or split == "train":
@@ -346,7 +355,8 @@ def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -
 
 def _header(archive: zipfile.ZipFile, name: str, is_input: bool) -> tuple[tuple[int, ...], np.dtype]:
     """Returns the shape of an array, and the type in which it is held."""
-    key, npy = name.removesuffix(".npy"), np.lib.format
+    key = name.removesuffix(".npy")
+    npy = np.lib.format
     try:
         with archive.open(name) as stream:
             is_first_version = npy.read_magic(stream) == (1, 0)

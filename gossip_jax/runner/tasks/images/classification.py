@@ -50,13 +50,15 @@ def classification(
       ValueError: a label is out of range, which would make the loss NaN.
     """
     for examples in (dataset.train, dataset.test):
-        low, high = examples.label.min(), examples.label.max()
+        low = examples.label.min()
+        high = examples.label.max()
         if not 0 <= low <= high < dataset.num_classes:
             raise ValueError(
                 f"classes must be from 0 to {dataset.num_classes - 1}; got {low} to {high}"
             )
     # Copied out, so that the closures below do not keep the dataset in memory.
-    white, shape = dataset.white, dataset.train.image.shape[1:]
+    white = dataset.white
+    shape = dataset.train.image.shape[1:]
     # Of rank 4, so that no implicit rank promotion is needed.
     mean, std = (jnp.asarray(one).reshape(1, 1, 1, -1) for one in (dataset.mean, dataset.std))
 

@@ -63,7 +63,8 @@ def convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding, 
     """
     if not is_on_cpu():
         return lax.conv_general_dilated(x, kernel, strides, padding, dimension_numbers=_LAYOUT)
-    strides, padding = tuple(strides), tuple((before, after) for before, after in padding)
+    strides = tuple(strides)
+    padding = tuple((before, after) for before, after in padding)
     # Below these sizes, moving the data costs more than the multiplications that it saves.
     is_large = min(kernel.shape[2:]) >= 64 and x.size * kernel.shape[3] >= 2**25
     if max(strides) > 1 and (is_large or kernel.shape[:2] == (1, 1)):
@@ -78,8 +79,10 @@ def convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding, 
 def _by_patches(x: Array, kernel: Array, strides: Sequence[int], padding: Padding) -> Array:
     """One matrix product. The gradients of a strided convolution would multiply inserted zeros."""
     x = jnp.pad(x, [(0, 0), *padding, (0, 0)])
-    (n, height, width, channels), (down, across) = x.shape, strides
-    rows, columns = (height - kernel.shape[0]) // down + 1, (width - kernel.shape[1]) // across + 1
+    (n, height, width, channels) = x.shape
+    (down, across) = strides
+    rows = (height - kernel.shape[0]) // down + 1
+    columns = (width - kernel.shape[1]) // across + 1
     # The gradient of each strided slice would be as large as the images. That of a phase is not.
     x = jnp.pad(x, [(0, 0), (0, -height % down), (0, -width % across), (0, 0)])
     x = x.reshape(n, x.shape[1] // down, down, -1, across, channels)
@@ -105,7 +108,8 @@ def _without_swap(
     if math.prod(x.shape[1:3]) < math.prod(kernel.shape[:2]):
         spatial = [(*ends, step - 1) for ends, step in zip(padding, dilation, strict=True)]
         x = lax.optimization_barrier(lax.pad(x, x.dtype.type(0), [(0, 0, 0), *spatial, (0, 0, 0)]))
-        padding, dilation = [(0, 0)] * 2, (1, 1)
+        padding = [(0, 0)] * 2
+        dilation = (1, 1)
     return lax.conv_general_dilated(x, kernel, strides, padding, dilation, dimension_numbers=_LAYOUT)
 
 
@@ -162,7 +166,8 @@ def _winograd_backward(residuals: tuple[Images, Array], cotangent: Images) -> tu
     weights = _transformed(_KERNEL.reshape(36, 9)[:, ::-1], kernel)
 
     def add_part(total: Array, parts: tuple[Images, Images]) -> tuple[Array, Images]:
-        images, tiles = parts[0], _tiles(_B_T, parts[1])
+        images = parts[0]
+        tiles = _tiles(_B_T, parts[1])
         total += jnp.einsum("ptc,ptk->pck", _tiles(_A, images), tiles)
         return total, _images(jnp.einsum("ptk,pck->ptc", tiles, weights), images.shape)
 

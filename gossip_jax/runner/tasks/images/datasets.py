@@ -95,8 +95,10 @@ def blank(name: str) -> Images:
 
 def _find(name: str, data_dir: Path | None) -> tuple[Path, _Read]:
     """Returns where a standard dataset is, and the function that reads it there."""
-    where, is_cifar = data_dir or tfds.default_dir(name), name == "cifar10"
-    version, found = tfds.find(name, where), standard.find(name, where)
+    where = data_dir or tfds.default_dir(name)
+    is_cifar = name == "cifar10"
+    version = tfds.find(name, where)
+    found = standard.find(name, where)
     if is_cifar and not (found or version or data_dir):
         keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
         found = standard.find(name, Path(keras, "datasets"))
@@ -128,7 +130,8 @@ def _read(name: str, place: Path, read: _Read) -> tuple[Examples, Examples, dict
 
 def _describe(name: str, *splits: Examples) -> dict[str, str | bool]:
     """Returns checksums of the examples, in their order and in any, and whether they are standard."""
-    ordered, unordered = hashlib.sha256(), hashlib.sha256()
+    ordered = hashlib.sha256()
+    unordered = hashlib.sha256()
     for images, labels in splits:
         digests = [
             hashlib.sha256(b"%d " % label + image.tobytes()).digest()
@@ -172,12 +175,15 @@ def load_own(
       ValueError: it is not there, is damaged or past a limit, or is no classification dataset.
       OSError: a file cannot be read.
     """
-    path, is_name = paths.locate(Path(dataset), task_dir), may_be_prepared(dataset)
-    where, is_partial = data_dir or tfds.default_dir(dataset), reader <= Reader.PARTIAL
+    path = paths.locate(Path(dataset), task_dir)
+    is_name = may_be_prepared(dataset)
+    where = data_dir or tfds.default_dir(dataset)
+    is_partial = reader <= Reader.PARTIAL
     version = tfds.find(dataset, where) if is_name and (data_dir or not os.path.lexists(path)) else None
     if version is None:
         with errors_named(dataset):
-            is_there, version = exists(path), tfds.version_in(path)
+            is_there = exists(path)
+            version = tfds.version_in(path)
         if not is_there:
             raise ValueError(_not_found(dataset, where, built_in))
         if is_name and data_dir:
@@ -197,7 +203,8 @@ def _not_found(dataset: str, where: Path, built_in: Sequence[str]) -> str:
     if not may_be_prepared(dataset):
         return message
     message += f", and no such dataset is built in ({', '.join(built_in)}) or prepared in {where}"
-    if close := difflib.get_close_matches(dataset.lower(), built_in, n=1, cutoff=0.75):
+    close = difflib.get_close_matches(dataset.lower(), built_in, n=1, cutoff=0.75)
+    if close:
         message += f". Did you mean {close[0]}? Otherwise"
     else:
         message += ". To use one of tensorflow-datasets"

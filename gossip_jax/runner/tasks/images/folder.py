@@ -84,12 +84,14 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of broken metadata, and of sizes that `_opened` checks
         sizes, greys, to_survey, have_frames = zip(*map(_header, files), strict=True)
-        if (several := list(itertools.compress(files, have_frames))) and not is_partial:
+        several = list(itertools.compress(files, have_frames))
+        if several and not is_partial:
             raise ValueError(
                 f"{len(several)} file(s) hold several frames, such as {several[0]}; save the frames "
                 f"that are examples as files of their own, or stacks of frames in an .npz file"
             )
-        size, channels = pixels.common_size(sizes, image_size), 1 if all(greys) else 3
+        size = pixels.common_size(sizes, image_size)
+        channels = 1 if all(greys) else 3
         # Threads pay only for large images, but very large ones must not be in memory together.
         largest = max(width * height for width, height in sizes)
         threads = min(os.cpu_count() or 1, 8, MAX_PIXELS // largest) if largest > 2**14 else 1
@@ -185,7 +187,8 @@ def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path
             f"as cat/1.png and dog/1.jpg"
         )
     for root in () if is_partial else roots.values():
-        if loose := [path for path in paths.entries(root) if _is_image(path) and path.is_file()]:
+        loose = [path for path in paths.entries(root) if _is_image(path) and path.is_file()]
+        if loose:
             raise ValueError(
                 f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a subfolder "
                 f"for their class, or away"
@@ -195,7 +198,8 @@ def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path
 
 def _split_folders(folder: Path) -> dict[str, Path]:
     """Finds folders such as train, or such as training_set if they have subfolders."""
-    inner, found = _subfolders(folder), {}
+    inner = _subfolders(folder)
+    found = {}
     by_name = {path.name.lower(): path for path in inner}
     for split, names in arrays.SPLIT_WORDS.items():
         exact = [by_name[name] for name in names if name in by_name]
@@ -219,7 +223,8 @@ def _with_other_folders(folder: Path, roots: dict[str, Path]) -> dict[str, Path]
     for path in _subfolders(folder):
         if path in roots.values() or not any(map(_is_image, paths.files(path))):
             continue
-        if (split := arrays.split_named(path.name)) is None or split in roots:
+        split = arrays.split_named(path.name)
+        if split is None or split in roots:
             raise ValueError(
                 f"{path} holds images beside {', '.join(one.name for one in roots.values())}; merge it "
                 f"into train, val or test, or move it away"

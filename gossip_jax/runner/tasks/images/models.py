@@ -134,7 +134,9 @@ class EvoNormS0(nn.Module):
     @nn.compact
     def __call__(self, x: Array) -> Array:
         """Maps [B, h, w, channels] to the same shape."""
-        channels, dtype, x = x.shape[-1], x.dtype, at_least_float32(x)
+        channels = x.shape[-1]
+        dtype = x.dtype
+        x = at_least_float32(x)
         v, scale = (self.param(name, nn.initializers.ones, (channels,)) for name in ("v", "scale"))
         bias = self.param("bias", nn.initializers.zeros, (channels,))
         groups = x.reshape(*x.shape[:-1], min(_GROUPS, channels), -1)

@@ -109,9 +109,11 @@ class Shades:
         Raises:
           ValueError: no range does.
         """
-        found, ranges = list(surveys), {}
+        found = list(surveys)
+        ranges = {}
         for kind in ("integer", "float"):
-            if spans := [(one.low, one.high) for one in found if one.kind == kind]:
+            spans = [(one.low, one.high) for one in found if one.kind == kind]
+            if spans:
                 ranges[kind] = _range(kind, spans, 0 if rounds else _RESOLUTION)
         background = "white"
         if any(one.is_light for one in found):
@@ -132,8 +134,10 @@ class Shades:
             values = (values - low) * (255 / (high - low))
             if self.rounds:
                 return Image.fromarray(np.rint(values[..., 0]).astype(np.uint8))
-            if (alpha := image[..., 3:]).any():  # it too may use only some of its bits
-                opacity, behind = alpha / alpha.max(), ImageColor.getrgb(self.background)[0]
+            alpha = image[..., 3:]
+            if alpha.any():  # it too may use only some of its bits
+                opacity = alpha / alpha.max()
+                behind = ImageColor.getrgb(self.background)[0]
                 values = values * opacity + behind * (1 - opacity)
             return values.astype(np.float32)
         if image.has_transparency_data:
@@ -149,7 +153,8 @@ def _kind(values: np.ndarray) -> str:
 def _range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tuple[float, float]:
     """Returns a usual full scale if the values fill half of it, and otherwise their own range."""
     lows, highs = np.array(spans).T
-    low, high = float(lows.min()), float(highs.max())
+    low = float(lows.min())
+    high = float(highs.max())
     fitting = [scale for scale in _FULL_SCALES if low >= 0 and scale / 2 < high - low and high <= scale]
     if kind == "integer" and 0 <= low <= high <= 255:
         return 0, 255
@@ -157,7 +162,8 @@ def _range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tu
         low, high = (0, fitting[0]) if fitting else (low, low + max(abs(low), 1))
     else:
         progress.info(f"pixel values from {low:g} to {high:g} are scaled to the range 0 to 255")
-    if flat := np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution)):
+    flat = np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution))
+    if flat:
         raise ValueError(
             f"its pixels range from {low:g} to {high:g}, beside which the content of {flat} image(s) "
             f"vanishes; if such a value marks missing data, replace it by NaN"

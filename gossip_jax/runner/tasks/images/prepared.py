@@ -56,7 +56,8 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
     named |= {split: split for split in arrays.SPLIT_WORDS if split in sizes}
     # The stored name of each split, such as dev for validation.
     splits = {split: named[split] for split in arrays.SPLIT_WORDS if split in named}
-    if others := ", ".join(stored for stored in sizes if stored not in splits.values()):
+    others = ", ".join(stored for stored in sizes if stored not in splits.values())
+    if others:
         if len(splits) == 1 and not is_partial:
             raise ValueError(
                 f"none of its splits {others} is named as a test set; write a {flag('task')}"
@@ -66,7 +67,8 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
     def examples(stored: str) -> Iterator[dict[str, Any]]:
         return counted(dataset.examples(stored), sizes[stored])
 
-    feature, found = dataset.info.features[inputs], {}
+    feature = dataset.info.features[inputs]
+    found = {}
     shape, dtype = _input_type(dataset, inputs, image_size)
     is_opaque_bytes = feature.np_dtype == np.uint8 and feature.shape[-1:] in ((1,), (3,))
     surveyed = () if feature.shape == shape or is_opaque_bytes else splits.values()
@@ -76,12 +78,14 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
     total = sum(sizes[stored] for stored in splits.values())
     arrays.check_size(total * math.prod(shape) * dtype.itemsize)
     for split, stored in splits.items():
-        image, label = np.empty((sizes[stored], *shape), dtype), np.empty(sizes[stored], np.int32)
+        image = np.empty((sizes[stored], *shape), dtype)
+        label = np.empty(sizes[stored], np.int32)
         for index, example in enumerate(examples(stored)):
             one = np.asarray(example[inputs])
             if one.shape != shape or (len(shape) == 3 and one.dtype != dtype):
                 one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])
-            image[index], label[index] = one, example[labels]
+            image[index] = one
+            label[index] = example[labels]
         if split != "train" and (label == -1).all():  # the labels of some test sets are secret
             continue
         if not 0 <= label.min() <= label.max() < dataset.info.features[labels].num_classes:
@@ -101,7 +105,8 @@ def _feature_names(info: Any) -> tuple[str, str]:
         preferred = [key for key in usual if key in candidates]
         return (preferred or candidates)[0] if preferred or len(candidates) == 1 else None
 
-    inputs, labels = choose("Image") or choose("Tensor"), choose("ClassLabel")
+    inputs = choose("Image") or choose("Tensor")
+    labels = choose("ClassLabel")
     if inputs and labels and (kinds[inputs] == "Image" or None not in features[inputs].shape):
         return inputs, labels
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())

@@ -88,7 +88,8 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
       OSError: a file cannot be fetched or stored, or is not the published one.
     """
     make_directory(folder := (data_dir or tfds.default_dir(dataset)) / dataset, flag("data_dir"))
-    mirror, contents = os.environ.get(MIRROR), dict[File, bytes]()
+    mirror = os.environ.get(MIRROR)
+    contents = dict[File, bytes]()
     address = f"{mirror.rstrip('/')}/{dataset}" if mirror else ADDRESSES[dataset]
     for file in FILES[dataset]:
         url = f"{address}/{file.name}"
@@ -124,7 +125,8 @@ def _fetch(url: str, file: File, control: Control) -> bytes:
     def attempt(url: str, path: str, _: object) -> None:
         _require_running(control)
         progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
-        size, report = 0, Reporter()
+        size = 0
+        report = Reporter()
         try:
             response = requests.get(url, headers=_UNCOMPRESSED, stream=True, timeout=_TIMEOUT)
             with response, open(path, "wb") as copy:
@@ -133,7 +135,8 @@ def _fetch(url: str, file: File, control: Control) -> bytes:
                 response.raw.headers.discard("Content-Encoding")
                 for chunk in response.iter_content(2**16):
                     _require_running(control)
-                    if (size := size + copy.write(chunk)) > file.size:
+                    size = size + copy.write(chunk)
+                    if size > file.size:
                         raise OSError("it is longer than the published file")
                     control.trouble = ""
                     report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
@@ -159,7 +162,8 @@ def _require_running(control: Control) -> None:
 
 def _require_success(response: Any) -> None:
     """Raises a plain OSError, which ends pooch's attempts, if a server does not want another soon."""
-    status, pause = response.status_code, response.headers.get("Retry-After", "0")
+    status = response.status_code
+    pause = response.headers.get("Retry-After", "0")
     is_final = 400 <= status < 500 and status not in _TEMPORARY_REFUSALS
     if is_final or (status >= 400 and pause not in ("0", "1")):
         wish = f", and the server asks to retry after {pause}{' s' * pause.isdecimal()}"
@@ -169,7 +173,8 @@ def _require_success(response: Any) -> None:
 
 def _cause(error: BaseException) -> str:
     """One line for a failed request. requests wraps the cause in several exceptions."""
-    if (response := getattr(error, "response", None)) is not None and not response.ok:
+    response = getattr(error, "response", None)
+    if response is not None and not response.ok:
         return f"HTTP {response.status_code} {response.reason}"
     while (inner := error.__cause__ or error.__context__) is not None:
         error = inner

@@ -80,7 +80,7 @@ class _File(NamedTuple):
 def find(dataset: str, data_dir: Path) -> Path | None:
     """Returns the archive or the folder with most of a dataset's files. `data_dir` may be either."""
     is_cifar = dataset == "cifar10"
-    names = [*chain(*(_BATCHES if is_cifar else IDX).values())]
+    names = list(chain(*(_BATCHES if is_cifar else IDX).values()))
 
     def count(place: Path) -> int:
         return len(names) if is_cifar and os.path.isfile(place) else len(_paths_in(place, names))
@@ -100,9 +100,10 @@ def read(dataset: str, place: Path) -> dict[str, Examples]:
       OSError: a file cannot be read.
     """
     parts, decode = (_BATCHES, _from_batches) if dataset == "cifar10" else (IDX, _from_idx)
-    names = [*chain(*parts.values())]
+    names = list(chain(*parts.values()))
     files = dict(_in_folder(place, names) if place.is_dir() else _in_archive(place, names))
-    if missing := [name for name in names if name not in files]:
+    missing = [name for name in names if name not in files]
+    if missing:
         raise ValueError(f"{missing[0]} is missing")
     splits = {}
     for split in parts:
@@ -145,13 +146,15 @@ def _in_archive(path: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
 
 
 def _limited(name: str, stream: IO[bytes] | gzip.GzipFile) -> _File:
-    if len(content := stream.read(MAX_BYTES + 1)) > MAX_BYTES:
+    content = stream.read(MAX_BYTES + 1)
+    if len(content) > MAX_BYTES:
         raise ValueError(f"{name} holds more than {MAX_BYTES >> 20} MiB, which is the limit")
     return _File(name, content)
 
 
 def _from_idx(image_file: _File, label_file: _File) -> Examples:
-    images, labels = _idx_array(*image_file, 3), _idx_array(*label_file, 1)
+    images = _idx_array(*image_file, 3)
+    labels = _idx_array(*label_file, 1)
     if images.shape[1:] != (28, 28):
         raise ValueError(
             f"{image_file.name} has images of {_times(images.shape[1:])} pixels instead of 28 × 28"
@@ -168,13 +171,15 @@ def _from_idx(image_file: _File, label_file: _File) -> Examples:
 
 def _idx_array(name: str, content: bytes, num_dimensions: int) -> np.ndarray:
     """Decodes a uint8 array of this rank."""
-    wanted, header = bytes([0, 0, 8, num_dimensions]), 4 * (1 + num_dimensions)
+    wanted = bytes([0, 0, 8, num_dimensions])
+    header = 4 * (1 + num_dimensions)
     if content[:4] != wanted:
         raise ValueError(
             f"{name} begins with {content[:4].hex() or 'nothing'} instead of {wanted.hex()}: it "
             f"is not an IDX file of bytes in {num_dimensions} dimension{'s' * (num_dimensions > 1)}"
         )
-    if (size := len(content) - header) < 0:
+    size = len(content) - header
+    if size < 0:
         raise ValueError(f"{name} has {len(content)} bytes, less than its header of {header}")
     if size != math.prod(shape := struct.unpack(f">{num_dimensions}I", content[4:header])):
         raise ValueError(f"{name} has {size} bytes after its header, which gives {_times(shape)}")
@@ -196,7 +201,8 @@ def _batch(name: str, content: bytes) -> tuple[np.ndarray, np.ndarray]:
         if not content or len(content) % (1 + _IMAGE_BYTES):
             raise ValueError(f"{name} has {len(content):,} bytes, but an example has 3,073")
         examples = np.frombuffer(content, np.uint8).reshape(-1, 1 + _IMAGE_BYTES)
-        rows, labels = examples[:, 1:], examples[:, 0]
+        rows = examples[:, 1:]
+        labels = examples[:, 0]
     else:
         rows, labels = _unpickled(name, content)
         if rows.dtype != np.uint8 or labels.ndim != 1 or rows.shape != (len(labels), _IMAGE_BYTES):

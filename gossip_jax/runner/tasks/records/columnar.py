@@ -22,9 +22,11 @@ def records(member: containers.Member) -> Iterator[tuple[str, object]]:
     Raises:
       ValueError: the file is damaged or past a limit.
     """
-    number, expanded = 0, 0
+    number = 0
+    expanded = 0
     with contextlib.ExitStack() as stack:
-        if (path := member.file) is None:  # Parquet's index is at its end
+        path = member.file
+        if path is None:  # Parquet's index is at its end
             copy = stack.enter_context(tempfile.NamedTemporaryFile())
             copy.writelines(member.chunks)
             copy.flush()

@@ -111,7 +111,8 @@ def _unpack(
     with opened, contextlib.ExitStack() as stack:
         chunks = _chunks(opened, member.name)
         if depth or opened is not stream:
-            chunks, member = budget.counted(chunks), member._replace(file=None)
+            chunks = budget.counted(chunks)
+            member = member._replace(file=None)
         head = next(chunks, b"")
         chunks = itertools.chain([head], chunks)
         if not is_archive(head):
@@ -130,7 +131,7 @@ def _unpack(
             return
         budget.require(sum(size for size, _ in inner.values()))
         visible = [name for name in inner if not paths.is_hidden(PurePosixPath(name))]
-        visible.sort(key=lambda name: [*map(paths.natural_key, name.split("/"))])
+        visible.sort(key=lambda name: list(map(paths.natural_key, name.split("/"))))
         for name, own in choose(member.name, visible).items():
             split = own if member.split == TRAIN else member.split
             within = Member(f"{member.name}/{name}", iter(()), False, split)

@@ -32,14 +32,17 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
     Raises:
       ValueError: the file is not valid in that encoding. `NotTextError` if it is binary.
     """
-    held, ends_lines_with_cr = "", None
+    held = ""
+    ends_lines_with_cr = None
     for text in filter(None, _characters(chunks, name, encoding or "utf-8")):
         if ends_lines_with_cr is None:
             text = text.removeprefix("\ufeff")
             ends_lines_with_cr = "\n" not in text and "\r" in text[:-1]
-        text, held = held + text, ""
+        text = held + text
+        held = ""
         if text.endswith("\r"):  # its LF may be in the next chunk
-            text, held = text[:-1], "\r"
+            text = text[:-1]
+            held = "\r"
         text = text.replace("\r\n", "\n")
         yield text.replace("\r", "\n") if ends_lines_with_cr else text
     if held:
@@ -67,7 +70,8 @@ def check_encoding(encoding: str) -> None:
 
 
 def _characters(chunks: Iterator[bytes], name: str, given: str) -> Iterator[str]:
-    head, offset = next(chunks, b""), 0
+    head = next(chunks, b"")
+    offset = 0
     marked = (encoding for mark, encoding in _BOMS.items() if head.startswith(mark))
     encoding = next(marked, given.removesuffix(_REPLACE))
     advice = f"save it as UTF-8, or name its encoding with {flag('text_encoding')}"

@@ -67,7 +67,8 @@ def _sniff(sample: str, name: str, known: Collection[str], strips: bool) -> _Dia
     found = []
     for delimiter in _DELIMITERS:
         padded = strips and _dialect(sample, delimiter, known, is_padded=True)
-        if one := padded or _dialect(sample, delimiter, known):
+        one = padded or _dialect(sample, delimiter, known)
+        if one:
             found.append(one)
     best = max(found, key=lambda one: one.merit, default=None)
     if best is None or not (
@@ -75,7 +76,8 @@ def _sniff(sample: str, name: str, known: Collection[str], strips: bool) -> _Dia
     ):
         raise ValueError(f"{name} has no header; add a first row that names the columns, such as text")
     counts = collections.Counter(filter(None, best.header))
-    if twice := [column for column, count in counts.items() if count > 1]:
+    twice = [column for column, count in counts.items() if count > 1]
+    if twice:
         raise ValueError(f"{name}, row {best.header_row}: two columns are named {twice[0]!r}")
     return best if len(best.header) > 1 else best._replace(delimiter=_NO_DELIMITER)
 
@@ -134,7 +136,9 @@ def _is_quoted(path: str, delimiter: str) -> bool:
 
 
 def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[str, object]]:
-    delimiter, header, number = dialect.delimiter, dialect.header, dialect.header_row
+    delimiter = dialect.delimiter
+    header = dialect.header
+    number = dialect.header_row
     quoting = csv.QUOTE_MINIMAL if _is_quoted(path, delimiter) else csv.QUOTE_NONE
     with open(path, encoding="utf-8", newline="") as file:
         try:

@@ -9,7 +9,10 @@ from gossip_jax.runner.tasks.records import json_lines, turns
 from gossip_jax.runner.tasks.records.turns import Message
 from gossip_jax.runner.util.flag_names import flag
 
-TEXT, CHAT, INSTRUCTION, COMPLETION = "text", "chat", "instruction", "prompt and completion"
+TEXT = "text"
+CHAT = "chat"
+INSTRUCTION = "instruction"
+COMPLETION = "prompt and completion"
 
 _SAMPLE_RECORDS = 1000
 _SAMPLE_CHARACTERS = 2**22
@@ -90,7 +93,8 @@ class Format(NamedTuple):
         """The fields of a row that its chat lacks, because lists of turns have taken their place."""
         if self.name != CHAT:
             return {}
-        fields, said = self.fields_among(row), [*turns.texts(chat.messages)]
+        fields = self.fields_among(row)
+        said = list(turns.texts(chat.messages))
         keys = [fields[part] for part in ("system", "input") if part in fields]
         texts = {key: text for key in keys if isinstance(text := row.get(key), str)}
         return {key: text for key, text in texts.items() if not any(text in one for one in said)}
@@ -116,10 +120,12 @@ def known_fields(field: str | None) -> set[str]:
 
 def sample(rows: Iterator[tuple[str, object]]) -> list[tuple[str, object]]:
     """Takes the first rows, from which the format is decided."""
-    taken, size = [], 0
+    taken = []
+    size = 0
     for place, row in itertools.islice(rows, _SAMPLE_RECORDS):
         taken.append((place, row))
-        if (size := size + _characters(row)) > _SAMPLE_CHARACTERS:
+        size = size + _characters(row)
+        if size > _SAMPLE_CHARACTERS:
             break
     return taken
 
@@ -148,7 +154,8 @@ def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: boo
     text = _first(_TEXT_FIELDS, [key for key in columns if key in strings or not columns[key]])
     if not only_text and (found := _dialogue(columns, chats, has_text=text in strings)):
         return found
-    place, listed = rows[0][0], _listed(columns)
+    place = rows[0][0]
+    listed = _listed(columns)
     if text is not None and (text in strings or not strings):
         return Format(TEXT, {text: text})
     if chats and only_text:
@@ -170,10 +177,11 @@ def with_answer(format: Format, rows: Sequence[tuple[str, object]]) -> Format:
     """Returns the format of instructions if a text has one answer beside it, which it does not hold."""
     records = [row for _, row in rows if isinstance(row, dict)]
     filled = {key for row in records for key, value in row.items() if value and isinstance(value, str)}
-    others = [key for key in filled - {*format.fields} if key.lower() in (*_QUESTIONS, *_ANSWERS)]
+    others = [key for key in filled - set(format.fields) if key.lower() in (*_QUESTIONS, *_ANSWERS)]
     if format.name != TEXT or len(others) != 1 or others[0].lower() not in _ANSWERS:
         return format
-    (text,), (answer,) = format.fields, others
+    (text,) = format.fields
+    (answer,) = others
     pairs = [
         ["".join(str(row.get(key)).split()) for key in (text, answer)]
         for row in records
@@ -202,7 +210,7 @@ def convert(format: Format, place: str, row: object) -> Record | None:
     if format.name == TEXT:
         if not (format.fields and all(isinstance(value, str) for value in parts.values())):
             raise ValueError(f"{place}: the field {','.join(format.fields)!r} must hold a string")
-        return _document([*parts.values()], place) if parts else None
+        return _document(list(parts.values()), place) if parts else None
     _check_length(_characters(parts), place)
     parts = {part: value for part, value in parts.items() if value not in ("", [])}
     if not parts.keys() & {"messages", "assistant"}:
@@ -224,9 +232,11 @@ def convert(format: Format, place: str, row: object) -> Record | None:
     if format.name == COMPLETION:
         return Completion(place, text("user"), text("assistant"))
     if "messages" in parts:
-        asked, answered = [], chat("messages", "")
+        asked = []
+        answered = chat("messages", "")
     else:
-        asked, answered = _history(parts, place) + chat("user", "user"), chat("assistant", "assistant")
+        asked = _history(parts, place) + chat("user", "user")
+        answered = chat("assistant", "assistant")
     if "system" in parts and not any(turn["role"] == "system" for turn in asked + answered):
         asked = chat("system", "system") + asked
     return Chat(place, asked + answered, _variables(parts, place), len(asked) * (format.name == CHAT))
@@ -234,7 +244,8 @@ def convert(format: Format, place: str, row: object) -> Record | None:
 
 def _dialogue(columns: Mapping[str, list[object]], chats: list[str], has_text: bool) -> Format | None:
     filled = [key for key, values in columns.items() if values]
-    question, answer = _first(_QUESTIONS, filled), _first(_ANSWERS, filled)
+    question = _first(_QUESTIONS, filled)
+    answer = _first(_ANSWERS, filled)
     is_pair = question is not None and answer is not None
     messages = _first(_CHAT_FIELDS, chats)
     if messages is None and len(chats) == 1 and not (has_text or is_pair):
@@ -242,7 +253,7 @@ def _dialogue(columns: Mapping[str, list[object]], chats: list[str], has_text: b
     if messages is not None:
         return Format(CHAT, {"messages": messages}, _OF_CHATS)
     rivals = [key for key in filled if key.lower() in {*_QUESTIONS, *_ANSWERS} - {"input"}]
-    if question is None or answer is None or {*rivals} - {question, answer}:
+    if question is None or answer is None or set(rivals) - {question, answer}:
         return None
     fields = {"user": question, "assistant": answer}
     if question in chats or answer in chats:
@@ -262,31 +273,34 @@ def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> F
     fields = {
         part.strip(): key.strip() for part, _, key in (one.partition("=") for one in field.split(","))
     }
-    if not {"user", "assistant"} <= fields.keys() <= {*_NAMED_PARTS}:
+    if not {"user", "assistant"} <= fields.keys() <= set(_NAMED_PARTS):
         raise ValueError(
             f"{flag('text_field')} must be user=FIELD,assistant=FIELD, and may add system=FIELD and "
             f"input=FIELD; got {field}"
         )
-    if missing := [key for key in fields.values() if key not in columns]:
+    missing = [key for key in fields.values() if key not in columns]
+    if missing:
         raise ValueError(
             f"{flag('text_field')} names {missing[0]!r}, but the fields are {_listed(columns)}"
         )
-    return Format(CHAT if {*chats} & {*fields.values()} else INSTRUCTION, fields)
+    return Format(CHAT if set(chats) & set(fields.values()) else INSTRUCTION, fields)
 
 
 def _history(parts: Mapping[str, object], place: str) -> list[Message]:
     pairs = turns.parsed(parts.get("history", []))
     if not (isinstance(pairs, list) and all(isinstance(one, list) and len(one) == 2 for one in pairs)):
         raise ValueError(f"{place}: the history must be a list of [question, answer] pairs")
-    roles, texts = itertools.cycle(("user", "assistant")), itertools.chain.from_iterable(pairs)
+    roles = itertools.cycle(("user", "assistant"))
+    texts = itertools.chain.from_iterable(pairs)
     return turns.messages([{"role": next(roles), "content": text} for text in texts], place)
 
 
 def _variables(parts: Mapping[str, object], place: str) -> dict[str, object]:
-    tools, options = turns.parsed(parts.get("tools", [])), turns.parsed(parts.get("options", {}))
+    tools = turns.parsed(parts.get("tools", []))
+    options = turns.parsed(parts.get("options", {}))
     if not (isinstance(tools, list) and isinstance(options, dict)):
         raise ValueError(f"{place}: tools must be a list, and chat_template_kwargs an object")
-    return {**options, "tools": [*map(turns.parsed, tools)] or None}
+    return {**options, "tools": list(map(turns.parsed, tools)) or None}
 
 
 def _document(texts: list[str], place: str) -> Document:

@@ -33,7 +33,8 @@ def parsed_name(path: Path) -> re.Match[str] | None:
 
 def pinned(path: Path) -> Path:
     """Returns the name of a Hub dataset with its present commit, and a local path as it is."""
-    if not (found := parsed_name(path)):
+    found = parsed_name(path)
+    if not found:
         return path
     commit = fetch("dataset", found["repo"], found["revision"], [layout.CARD]).name
     return Path(f"{found['scheme'] or ''}{found['repo']}@{commit}", found["part"] or "")
@@ -53,10 +54,12 @@ def locate(path: Path, train_split: str | None = None) -> Path:
     Raises:
       ValueError: there is no such dataset, or it cannot be downloaded.
     """
-    if not (found := parsed_name(path)):
+    found = parsed_name(path)
+    if not found:
         return path
     extras.require("huggingface_hub", "finetune", f"{path} does not exist, and a Hub dataset")
-    repo, part = found["repo"], found["part"]
+    repo = found["repo"]
+    part = found["part"]
     folder = fetch("dataset", repo, found["revision"], [layout.CARD])
     if part:
         patterns = [part, f"{part}/*"]
@@ -71,7 +74,8 @@ def locate(path: Path, train_split: str | None = None) -> Path:
         patterns = patterns or [f"{within}*.{suffix}" for suffix in _SUFFIXES]
     _announce_size(repo, folder.name, patterns)
     fetch("dataset", repo, folder.name, patterns)
-    if not (local := folder / (part or "")).exists():
+    local = folder / (part or "")
+    if not local.exists():
         raise ValueError(f"the dataset {repo} has no {part or 'data files'}")
     return local
 
@@ -84,7 +88,8 @@ def _announce_size(repo: str, revision: str | None, patterns: list[str]) -> None
         files = huggingface_hub.snapshot_download(
             repo, repo_type="dataset", revision=revision, allow_patterns=patterns, dry_run=True
         )
-        if sizes := [file.file_size or 0 for file in files if file.will_download]:
+        sizes = [file.file_size or 0 for file in files if file.will_download]
+        if sizes:
             progress.info(f"downloading {len(sizes):,} file(s) of {repo}: {decimal(sum(sizes))}")
 
 
@@ -104,7 +109,7 @@ def fetch(
     try:
         with contextlib.nullcontext() if keeps_bars else disable_progress_bars():
             found = snapshot_download(
-                name, repo_type=kind, revision=revision, allow_patterns=[*patterns]
+                name, repo_type=kind, revision=revision, allow_patterns=list(patterns)
             )
     except Exception as error:  # the client passes on the errors of its HTTP and Xet libraries
         raise ValueError(f"{kind} {_explain_failure(error, name, revision)}") from error

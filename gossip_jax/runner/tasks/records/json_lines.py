@@ -19,7 +19,8 @@ _SUFFIX = re.compile(r"\.(jsonl|ndjson|json|txt)(\.(gz|bz2|xz|lzma|zst|zstd))*$"
 
 def is_json(name: str, head: str) -> bool:
     """Whether a file holds records: by its extension, or else by its first lines."""
-    if suffix := _SUFFIX.search(name):
+    suffix = _SUFFIX.search(name)
+    if suffix:
         return suffix[1].lower() != "txt"
     if not head.lstrip().startswith("{"):
         return False
@@ -48,7 +49,7 @@ def unwrapped(
     Raises:
       ValueError: it holds records under several keys.
     """
-    first = [*itertools.islice(rows, 2)]
+    first = list(itertools.islice(rows, 2))
     place, row = first[0] if len(first) == 1 else ("", None)
     whole = row if isinstance(row, dict) else {}
     if any(
@@ -86,7 +87,7 @@ def records(pieces: Iterator[str], name: str) -> Iterator[tuple[str, object]]:
     for number, line in itertools.islice(numbered, 1):
         start = line.strip()
         # One list of turns alone is an array of records.
-        second = [*itertools.islice(numbered, 1)] if starts_with_turns(start) else []
+        second = list(itertools.islice(numbered, 1)) if starts_with_turns(start) else []
         is_unfinished = start.startswith("{") and start.endswith(("{", "[", ","))
         if is_unfinished or (start.startswith("[") and not second):  # one value, on any number of lines
             rest = itertools.chain(["\n" * (number - 1) + line], lines)
@@ -120,7 +121,8 @@ def _integer(digits: str) -> int | float:
 
 
 def _lines(pieces: Iterator[str], name: str) -> Iterator[str]:
-    rest, number = "", 1
+    rest = ""
+    number = 1
     for piece in pieces:
         first, *others = piece.split("\n")
         rest += first
@@ -128,12 +130,14 @@ def _lines(pieces: Iterator[str], name: str) -> Iterator[str]:
         if others:
             yield rest
             yield from others[:-1]
-            rest, number = others[-1], number + len(others)
+            rest = others[-1]
+            number = number + len(others)
     yield rest
 
 
 def _joined(lines: Iterator[str], name: str) -> str:
-    kept, length = [], 0
+    kept = []
+    length = 0
     for line in lines:
         kept.append(line)
         length += len(line) + 1

@@ -15,7 +15,9 @@ import yaml
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.flag_names import flag
 
-TRAIN, VALIDATION, TEST = "train", "validation", "test"
+TRAIN = "train"
+VALIDATION = "validation"
+TEST = "test"
 ANY = "*"
 """In place of the split to train on, for data that only evaluates: it may have none, or several."""
 
@@ -73,7 +75,8 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
     names = [name for name in names if not _is_metadata(name)]
     if chosen not in ("", TRAIN, ANY):
         word = re.compile(rf"(?<![a-z0-9]){re.escape(chosen)}(?![a-z0-9])", re.IGNORECASE)
-        if not (own := [name for name in names if word.search(name) and _may_be_data(name)]):
+        own = [name for name in names if word.search(name) and _may_be_data(name)]
+        if not own:
             raise ValueError(
                 f"{flag('split', chosen)} is not in the name of any of {', '.join(names[:10])}"
             )
@@ -109,7 +112,8 @@ def roles(declared: Sequence[str], chosen: str = "") -> dict[str, str]:
         raise ValueError(
             f"name the split to train on with {flag('split')}; the dataset has {', '.join(kinds)}"
         )
-    found, ending = dict.fromkeys(train[:1], TRAIN), "".join(train[:1]).removeprefix(TRAIN)
+    found = dict.fromkeys(train[:1], TRAIN)
+    ending = "".join(train[:1]).removeprefix(TRAIN)
     for role in (VALIDATION, TEST):  # test_sft goes with train_sft
         others = [name for name in kinds if kinds[name] == role and name not in found]
         found |= dict.fromkeys([name for name in others if name == role + ending] or others[:1], role)
@@ -132,10 +136,11 @@ def declared_splits(
 
 def matches(name: str, pattern: str) -> bool:
     """Whether a path matches a glob pattern, in which only ** crosses folders, as in `datasets`."""
-    parts, reached = PurePosixPath(name).parts, {0}
+    parts = PurePosixPath(name).parts
+    reached = {0}
     for piece in PurePosixPath(pattern).parts:
         if "**" in piece and reached:
-            reached = {*range(min(reached), len(parts) + 1)}
+            reached = set(range(min(reached), len(parts) + 1))
         if piece != "**":
             reached = {
                 at + 1 for at in reached if at < len(parts) and fnmatch.fnmatchcase(parts[at], piece)
@@ -150,7 +155,8 @@ def matches_loosely(name: str, pattern: str) -> bool:
 
 
 def _is_metadata(name: str) -> bool:
-    base, kind = PurePosixPath(name).name.lower(), suffix(name)
+    base = PurePosixPath(name).name.lower()
+    kind = suffix(name)
     if kind in RECORD_SUFFIXES:
         return bool(_METADATA.fullmatch(base))
     return kind in _BINARY_SUFFIXES or bool(_CARD.fullmatch(base))
@@ -165,7 +171,8 @@ def _named_split(name: str) -> str | None:
     parts = PurePosixPath(name).parts
     for part in (*(one for one in parts if one.lower() in _SPLIT_WORDS), *reversed(parts)):
         found = {_SPLIT_WORDS.get(word) for word in re.split(r"[^a-z]+", part.lower())}
-        if split := _prevailing(found):
+        split = _prevailing(found)
+        if split:
             return split
     return None
 
@@ -189,7 +196,7 @@ class Configuration(NamedTuple):
 
     def splits(self, names: Sequence[str], train: str) -> dict[str, str]:
         """Returns the use of each of its files among `names`. Raises like `roles`."""
-        names = [*filter(self.holds, names)]
+        names = list(filter(self.holds, names))
         if not self.patterns:
             within = splits([name.removeprefix(self.folder) for name in names], train)
             return {self.folder + name: role for name, role in within.items()}
@@ -215,12 +222,14 @@ def card_splits(folder: Path, names: Sequence[str], train: str) -> dict[str, str
       names: their paths, relative to it.
       train: the split to train on; "" for the usual one.
     """
-    if own := _read_card(folder):
+    own = _read_card(folder)
+    if own:
         return _chosen(own, str(folder)).splits(names, train)
     for root in folder.absolute().parents[:_MAX_DEPTH]:
         prefix = f"{folder.absolute().relative_to(root).as_posix()}/"
         paths = [prefix + name for name in names]
-        if here := [one for one in _read_card(root) if one.patterns and any(map(one.holds, paths))]:
+        here = [one for one in _read_card(root) if one.patterns and any(map(one.holds, paths))]
+        if here:
             found = _chosen(here, str(folder)).splits(paths, train)
             if TRAIN in found.values():  # else the user has named the folder of another split
                 return {path.removeprefix(prefix): role for path, role in found.items()}

@@ -87,7 +87,7 @@ class Reading:
 
     def unread(self) -> list[str]:
         """Returns the files of other splits, and those of none."""
-        return [*itertools.chain(*self.other_splits.values(), self.left_out)]
+        return list(itertools.chain(*self.other_splits.values(), self.left_out))
 
 
 class EmptySplitError(ValueError):
@@ -105,7 +105,8 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
     """
     if source.encoding is not None:
         decoding.check_encoding(source.encoding)
-    binary, first = list[str](), dict[bool, str]()
+    binary = list[str]()
+    first = dict[bool, str]()
     for member in _with_errors_named(_members(source, reading)):
         if member.is_alone and source.train_split not in ("", layout.TRAIN, layout.ANY):
             raise ValueError(
@@ -130,7 +131,7 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
                 f"cannot be mixed; give files of one kind"
             )
         reading.files.append(member.name)
-        reading.formats = [*dict.fromkeys([*reading.formats, description])]
+        reading.formats = list(dict.fromkeys([*reading.formats, description]))
         for record in records:
             reading.records += 1
             if record is None:
@@ -182,7 +183,8 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
         return
     names = [file.relative_to(source.path).as_posix() for file in paths.files(source.path)]
     excluded = set[tuple[int, int]]()
-    if without := source.without:
+    without = source.without
+    if without:
         excluded.update(map(_identity, paths.files(without) if without.is_dir() else [without]))
     for name, split in choose(str(source.path), names, source.path).items():
         if _identity(file := source.path / name) not in excluded:
@@ -199,8 +201,10 @@ def _open(
     member: Member, source: Source, reading: Reading
 ) -> tuple[str | None, str, Iterator[Record | None]]:
     """Returns the format of a file (None if it is empty), its description, and its records."""
-    name, chunks = member.name, _with_errors_named(member.chunks)
-    start, repairs = next(chunks, b""), not source.is_literal
+    name = member.name
+    chunks = _with_errors_named(member.chunks)
+    start = next(chunks, b"")
+    repairs = not source.is_literal
     chunks = itertools.chain([start], chunks)
     if start.startswith(_LFS_POINTER):
         raise ValueError(f"{name} is a Git LFS pointer, not the data; run `git lfs pull`")
@@ -227,7 +231,8 @@ def _open(
             return formats.TEXT if head else None, "plain text", iter([Document(pieces, False)])
     if repairs:
         rows = ((place, _repaired(row, place, source.field)) for place, row in rows)
-    if not (sample := formats.sample(rows)):
+    sample = formats.sample(rows)
+    if not sample:
         return None, "", iter(())
     format = formats.detect(sample, source.field, source.only_text or source.is_json_or_text)
     if repairs and source.field is None and not source.only_text:
@@ -278,7 +283,8 @@ def _repaired(value: object, place: str, field: str | None) -> object:
     for key, one in value.items():
         if named is None or key.lower() in named:
             found[key] = _field(one, f"{place}: the field {key!r:.40}")
-    if isinstance(functions := turns.parsed(found.get("functions")), list) and not found.get("tools"):
+    functions = turns.parsed(found.get("functions"))
+    if isinstance(functions, list) and not found.get("tools"):
         del found["functions"]
         found["tools"] = [{"type": "function", "function": one} for one in functions]
     return found
@@ -319,10 +325,12 @@ def _turn(given: object) -> object:
     if _is_missing(given.get(key)):
         turn[key] = ""
     calls = turns.parsed(turn.pop("tool_calls", None)) or []
-    calls = [*calls] if isinstance(calls, list) else [calls]
-    if call := turn.pop("function_call", None):
+    calls = list(calls) if isinstance(calls, list) else [calls]
+    call = turn.pop("function_call", None)
+    if call:
         calls.append(call)
-    if isinstance(parts := turn.get(key), list):
+    parts = turn.get(key)
+    if isinstance(parts, list):
         turn[key] = []
         for part in parts:
             kind = str(part.get("type")) if isinstance(part, dict) else ""

@@ -79,8 +79,10 @@ def _message(turn: object, place: str) -> Message:
     keys = next((pair for pair in _SPEAKERS if isinstance(turn, dict) and turn.get(pair[0])), None)
     if keys is None or not isinstance(turn, dict):
         raise ValueError(f"{place} must have a role and content, or from and value; got {turn!r:.60}")
-    speaker, content = turn[keys[0]], turn.get(keys[1])
-    if (role := _ROLES.get(str(speaker).lower())) is None:
+    speaker = turn[keys[0]]
+    content = turn.get(keys[1])
+    role = _ROLES.get(str(speaker).lower())
+    if role is None:
         raise ValueError(
             f"{place} has the unknown role {speaker!r:.60}; use system, user, assistant or tool"
         )
@@ -91,7 +93,8 @@ def _message(turn: object, place: str) -> Message:
         if not all(isinstance(call, dict) for call in calls):
             raise ValueError(f"{place}: a function_call must hold JSON; got {content!r:.60}")
         others["tool_calls"] = [{"type": "function", "function": call} for call in calls]
-        role, content = "assistant", ""
+        role = "assistant"
+        content = ""
     if content is None and "tool_calls" not in others:
         raise ValueError(f"{place} has no {keys[1]}")
     return {"role": role, "content": _text(content, role, place), **others}

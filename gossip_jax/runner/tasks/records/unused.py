@@ -41,9 +41,11 @@ class Unused:
             text.strip() for value in used for text in turns.texts(value) if not turns.is_role(text)
         ]
         for key, value in fields.items():
-            name, texts = key.lower(), map(str.strip, turns.texts(turns.parsed(value)))
+            name = key.lower()
+            texts = map(str.strip, turns.texts(turns.parsed(value)))
             worded = (text for text in texts if name in _CHOICES or _WORDS.search(text))
-            if not (new := [text for text in worded if not _repeats(text, said)]):
+            new = [text for text in worded if not _repeats(text, said)]
+            if not new:
                 continue
             is_certain = name in (*_CHOICES, *_PASSAGES) or max(map(len, new)) >= _PASSAGE_CHARACTERS
             has_prose = any(is_prose(key, text) for text in new)

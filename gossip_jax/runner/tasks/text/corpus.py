@@ -79,7 +79,8 @@ def from_path(
       ValueError: it is no text, or is damaged, ambiguous or past a limit.
       OSError: it cannot be read.
     """
-    path, reading = hub.locate(path), Reading()
+    path = hub.locate(path)
+    reading = Reading()
     read_split = functools.partial(read, path, encoding, field, version)
 
     def require_fit(size: int) -> None:
@@ -90,7 +91,8 @@ def from_path(
             )
 
     def measured(name: str, chunks: Iterator[bytes], split: str = TRAIN) -> Corpus:
-        kept, size = list[bytes](), 0
+        kept = list[bytes]()
+        size = 0
         for chunk in _with_progress(chunks, "measuring the text"):
             require_fit(size := size + len(chunk))
             if is_pipe and size > MAX_PIPED_BYTES:
@@ -106,7 +108,8 @@ def from_path(
         return Corpus(name, size, _streaming(lambda: read_split(split)), None)
 
     with errors_named():
-        size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
+        size = path.stat().st_size
+        is_pipe = not (path.is_file() or path.is_dir())
         if encoding == RAW and is_pipe:
             with path.open("rb") as stream:
                 return measured(path.name, iter(lambda: stream.read(2**20), b""))
@@ -123,7 +126,8 @@ def from_path(
         if reading.other_splits.pop(split, None):
             with contextlib.suppress(EmptySplitError):
                 held_out.append(measured(f"the {split} split of {path.name}", read_split(split), split))
-    if unread := reading.unread():
+    unread = reading.unread()
+    if unread:
         progress.info(f"left out {len(unread)} file(s) that are no training data, such as {unread[0]}")
     return text._replace(held_out=tuple(held_out))
 
@@ -155,7 +159,8 @@ def tiny_shakespeare(data_dir: Path | None) -> Corpus:
     """
     name = "tiny_shakespeare"
     where = data_dir or tfds.default_dir(name)
-    if (folder := tfds.find(name, where)) is None:
+    folder = tfds.find(name, where)
+    if folder is None:
         raise ValueError(
             f"the dataset {name} is not prepared in {where}. Point {flag('data_dir')} at a directory "
             f"that holds it, or prepare it: {tfds.how_to_prepare(name, where)}"
@@ -195,13 +200,17 @@ def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
 def _streaming(read: Callable[[], Iterator[bytes]]) -> Callable[[np.ndarray, int], np.ndarray]:
     def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
         result = np.empty((len(offsets), length), np.uint8)
-        chunks, buffer, start = _with_progress(read(), "sampling the text"), b"", 0
+        chunks = _with_progress(read(), "sampling the text")
+        buffer = b""
+        start = 0
         for offset, row in zip(offsets.tolist(), result, strict=True):
             while start + len(buffer) < offset + length:
-                if not (chunk := next(chunks, b"")):
+                chunk = next(chunks, b"")
+                if not chunk:
                     raise ValueError("the text changed while it was read")
                 dropped = min(offset - start, len(buffer))
-                buffer, start = buffer[dropped:] + chunk, start + dropped
+                buffer = buffer[dropped:] + chunk
+                start = start + dropped
             row[:] = np.frombuffer(buffer, np.uint8, length, offset - start)
         return result
 
@@ -209,7 +218,8 @@ def _streaming(read: Callable[[], Iterator[bytes]]) -> Callable[[np.ndarray, int
 
 
 def _with_progress(chunks: Iterable[bytes], action: str) -> Iterator[bytes]:
-    report, size = Reporter(), 0
+    report = Reporter()
+    size = 0
     for chunk in chunks:
         size += len(chunk)
         report(f"{action}: {size // 10**6:,} MB read")
@@ -235,7 +245,9 @@ def read(
     Each document starts on a new line, and each record ends with a newline. The arguments and errors
     are those of `records.reader`.
     """
-    pending, size, last = list[str](), 0, "\n"
+    pending = list[str]()
+    size = 0
+    last = "\n"
     source = reader.Source(
         path, encoding, field, split, only_text=True, reader=min(version, Reader.UNREPAIRED)
     )
@@ -250,10 +262,12 @@ def read(
         last = ""
         for piece in pieces:
             pending.append(piece)
-            size, last = size + len(piece) + 1, piece[-1:]
+            size = size + len(piece) + 1
+            last = piece[-1:]
             if size >= containers.CHUNK_BYTES // 2:
                 yield "".join(pending).encode()
-                pending, size = [], 0
+                pending = []
+                size = 0
         if is_record and last != "\n":
             pending.append(last := "\n")
     if pending:

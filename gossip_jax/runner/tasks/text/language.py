@@ -183,7 +183,8 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     windows = np.lib.stride_tricks.sliding_window_view(content, context + 1, axis=1)[:, ::context]
     indices = np.arange(num_used * _BLOCK).reshape(num_used, _BLOCK)
     period = max(num_used // _MAX_SCORED, 20) if num_bytes is None else 20
-    turn, held_turns = np.arange(num_used) % period, (period // 4, 3 * period // 4)
+    turn = np.arange(num_used) % period
+    held_turns = (period // 4, 3 * period // 4)
     train = indices if corpus.held_out else indices[~np.isin(turn, held_turns)]
     train = np.random.default_rng(0).permutation(train.ravel())
     if num_bytes is not None:
@@ -208,7 +209,8 @@ def _held_out(texts: Sequence[Corpus], context: int) -> list[Windows]:
     """All windows of a validation and a test text. Those of a single one go to both in turn."""
     found = []
     for text in texts:
-        if (count := (text.size - 1) // context) < 2:
+        count = (text.size - 1) // context
+        if count < 2:
             raise ValueError(
                 f"{text.name} has {text.size:,} bytes: with {flag('context', context)}, at least "
                 f"{2 * context + 1:,} are needed"

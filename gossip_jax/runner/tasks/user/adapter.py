@@ -111,7 +111,8 @@ def _load_data(
 ) -> Dataset:
     """Calls the data function and checks its splits. See `Resolved.load` for `scored`."""
     task = source.load()
-    data, offered = task.data, {"data_dir": data_dir, **text}
+    data = task.data
+    offered = {"data_dir": data_dir, **text}
     for name, value in offered.items():
         if value is not None and not (callable(data) and keywords.takes(data, name)):
             raise ValueError(
@@ -137,9 +138,11 @@ def _load_data(
     splits["test"] = dataset.test
     if dataset.validation is not None:
         splits["validation"] = dataset.validation
-    if not isinstance(threads := dataset.read_threads, int) or threads < 1:
+    threads = dataset.read_threads
+    if not isinstance(threads, int) or threads < 1:
         raise ValueError(f"Dataset: read_threads must be 1 or more; got {threads!r}")
-    readers, arrays = indexed.Readers(threads), dict[str, PyTree]()
+    readers = indexed.Readers(threads)
+    arrays = dict[str, PyTree]()
     for name, split in splits.items():
         what = f"the {name} set of {source.reference}"
         if indexed.is_source(split):
@@ -216,9 +219,10 @@ def optimizer(
     task: Task, rate: optax.ScalarOrSchedule, arguments: Sequence[str]
 ) -> optax.GradientTransformation:
     """Builds the task's own optimizer with `optimizer_args`. ValueError if it does not take them."""
-    made, given = task.optimizer, {}
+    made = task.optimizer
+    given = {}
     if arguments:
-        others = [*parameters_of(made).items()][1:] if callable(made) else []
+        others = list(parameters_of(made).items())[1:] if callable(made) else []
         given = parse_arguments(flag("optimizer_args"), dict(others), arguments, "the task's optimizer")
     made = made(rate, **given) if callable(made) else made
     return _transformation(
@@ -260,7 +264,8 @@ def eval_params(task: Task, params: PyTree, state: optax.OptState) -> PyTree:
 
 def check_schedule(task: Task) -> None:
     """Raises ValueError if the task has a schedule that fails."""
-    if (schedule := task.schedule) is not None:
+    schedule = task.schedule
+    if schedule is not None:
         with user_code("the task's schedule"), retracing.anew():
             step = jax.ShapeDtypeStruct((), jnp.int32)
             rate = jax.eval_shape(lambda step: jnp.asarray(schedule(step)), step)
@@ -270,7 +275,8 @@ def check_schedule(task: Task) -> None:
 
 def _labels(source: Source, examples: Any) -> Any:
     """Returns the classes of examples, or None if the task has none."""
-    labels, what = source.load().labels, f"the labels function of {source.reference}"
+    labels = source.load().labels
+    what = f"the labels function of {source.reference}"
     if labels is None:
         return None
     with user_code(what):
@@ -284,7 +290,8 @@ def _labels(source: Source, examples: Any) -> Any:
 
 
 def _groups(source: Source, examples: PyTree) -> np.ndarray | None:
-    groups, what = source.load().groups, f"the groups function of {source.reference}"
+    groups = source.load().groups
+    what = f"the groups function of {source.reference}"
     if groups is None:
         return None
     with user_code(what):
@@ -301,7 +308,8 @@ def _groups(source: Source, examples: PyTree) -> np.ndarray | None:
 
 def _marks(source: Source, name: str, params: PyTree) -> PyTree:
     """Calls the task's `stacked` or `outputs_first`, and returns a boolean for each leaf."""
-    if (function := getattr(source.load(), name)) is None:
+    function = getattr(source.load(), name)
+    if function is None:
         return None
     with user_code(what := f"the {name} function of {source.reference}"):
         marks = function(params)
@@ -327,7 +335,8 @@ def call_of(task: Task, frozen: PyTree, name: str, *arguments: Any, **offered: A
 
 
 def _learner(task: Task, frozen: Any) -> Learner:
-    has_state, call = keywords.takes(task.loss, "state"), functools.partial(call_of, task, frozen)
+    has_state = keywords.takes(task.loss, "state")
+    call = functools.partial(call_of, task, frozen)
 
     def init(key: Array) -> tuple[Any, Any]:
         made = call("init", key)

@@ -44,7 +44,8 @@ def require_parameters(params: PyTree) -> None:
 
 def require_loss(value: object) -> None:
     """Raises ValueError unless a loss is a floating-point scalar."""
-    shape, dtype = getattr(value, "shape", None), getattr(value, "dtype", None)
+    shape = getattr(value, "shape", None)
+    dtype = getattr(value, "dtype", None)
     if shape != ():
         got = type(value).__name__ if shape is None else f"shape {shape}"
         raise ValueError(f"the task's loss function must return a scalar; got {got}")
@@ -77,10 +78,12 @@ def require_same_state(before: PyTree, after: PyTree) -> None:
     """Raises ValueError if the loss changed the structure, a shape or a dtype of the model state."""
     require_arrays(after, "the task's loss function")
     expected = "the task's loss function must return a state like the one that it gets"
-    if (structure := jax.tree.structure(before)) != jax.tree.structure(after):
+    structure = jax.tree.structure(before)
+    if structure != jax.tree.structure(after):
         raise ValueError(f"{expected}, {structure!s:.200}; got {jax.tree.structure(after)!s:.200}")
     for (path, old), new in zip(jax.tree.leaves_with_path(before), jax.tree.leaves(after), strict=True):
-        old, new = jax.typeof(old), jax.typeof(new)
+        old = jax.typeof(old)
+        new = jax.typeof(new)
         # A Python number takes the dtype of whatever it is combined with.
         if old.shape != new.shape or (old.dtype != new.dtype and not old.weak_type):
             raise ValueError(

@@ -70,7 +70,8 @@ class Readers:
     """Decides which threads read the sources of a dataset. Those may share one file handle."""
 
     def __init__(self, num_threads: int):
-        self._num_threads, self._lock = num_threads, threading.Lock()
+        self._num_threads = num_threads
+        self._lock = threading.Lock()
         self._pool = ThreadPoolExecutor(num_threads, "gossip-jax-read") if num_threads > 1 else None
 
     def read[T](self, fetch: Callable[[list[int]], T], indices: np.ndarray) -> list[T]:
@@ -87,9 +88,9 @@ class Readers:
             return fetch(indices[start : start + size].tolist())
 
         if self._pool is not None:
-            return [*self._pool.map(of_part, range(0, len(indices), size))]
+            return list(self._pool.map(of_part, range(0, len(indices), size)))
         with self._lock:  # each asynchronous worker reads in its own thread
-            return [*map(of_part, range(0, len(indices), size))]
+            return list(map(of_part, range(0, len(indices), size)))
 
 
 def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
@@ -105,8 +106,10 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     """
     is_mapped = not _is_list_of_examples(source) and _is_mapped(source)
     source = _Mapped(source) if is_mapped else source
-    size, stages = _length(source, what), grain_passes.stages(source)
-    redraws, repeats = any(map(grain_passes.is_random, stages)), any(map(grain_passes.repeats, stages))
+    size = _length(source, what)
+    stages = grain_passes.stages(source)
+    redraws = any(map(grain_passes.is_random, stages))
+    repeats = any(map(grain_passes.repeats, stages))
 
     @functools.lru_cache
     def in_pass(number: int) -> Any:
@@ -118,7 +121,7 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
         return [example for part in parts for example in _fetch(*part, what)]
 
     def examples(visits: np.ndarray) -> list[PyTree]:
-        return [*itertools.chain(*readers.read(fetch, visits))]
+        return list(itertools.chain(*readers.read(fetch, visits)))
 
     stack = _Stacker(examples(np.zeros(1, int))[0], what)
 
@@ -256,7 +259,7 @@ class _Stacker:
                 if not isinstance(first, data.NonNumericColumn):
                     children, node = jax.tree.flatten_with_path(first, lambda one: one is not first)
                     rows = (_children(name, node, *pair) for pair in zip(values, indices, strict=True))
-                    columns = [*zip(children, zip(*rows, strict=True), strict=True)]
+                    columns = list(zip(children, zip(*rows, strict=True), strict=True))
                     return node.unflatten(stacked(path + key, one, own) for (key, one), own in columns)
             except UserCodeError:
                 if not path or any(one[: len(path)] == path for one in self.used):
@@ -281,13 +284,13 @@ def _column(
     name: str, first: np.ndarray, values: Sequence[Any], indices: np.ndarray, is_used: bool
 ) -> np.ndarray:
     """Stacks one leaf of some examples."""
-    arrays = [*map(_as_array, values)]
+    arrays = list(map(_as_array, values))
     for shape, dtype in {(one.shape, one.dtype) for one in arrays} - {(first.shape, first.dtype)}:
         if shape != first.shape or not holds(first.dtype, dtype):
             at = next(i for i, one in enumerate(arrays) if (one.shape, one.dtype) == (shape, dtype))
             raise UserCodeError(
-                f"{name} is {dtype}{[*shape]} at index {indices[at]}, but {first.dtype}"
-                f"{[*first.shape]} at index 0: pad all examples to one shape, and give them one dtype"
+                f"{name} is {dtype}{list(shape)} at index {indices[at]}, but {first.dtype}"
+                f"{list(first.shape)} at index 0: pad all examples to one shape, and give them one dtype"
             )
     stacked = np.array(arrays)
     if is_used:
@@ -310,9 +313,10 @@ def _require_range(
     dtype = jax.dtypes.canonicalize_dtype(dtype)
     if dtype.kind not in "iu" or dtype == values.dtype or not values.size:
         return
-    least, most = np.iinfo(dtype).min, np.iinfo(dtype).max
+    least = np.iinfo(dtype).min
+    most = np.iinfo(dtype).max
     if values.min() < least or values.max() > most:
-        place = (*np.argwhere((values < least) | (values > most))[0],)
+        place = tuple(np.argwhere((values < least) | (values > most))[0])
         raise UserCodeError(
             f"{name} holds {values[place]} at {unit} {indices[place[0]]}, which does not fit in JAX's "
             f"{dtype}: map such integers to smaller ones or to floats, or set JAX_ENABLE_X64=1"

@@ -39,7 +39,8 @@ class Sources(NamedTuple):
     @classmethod
     def of(cls, file: Path, root: Path) -> Sources:
         """Reads the files without running them."""
-        files, digests = [file], (hashlib.sha256(), hashlib.sha256())
+        files = [file]
+        digests = (hashlib.sha256(), hashlib.sha256())
         for path in files:
             try:
                 with warnings.catch_warnings(action="ignore"):
@@ -52,7 +53,7 @@ class Sources(NamedTuple):
                 one for one in dict.fromkeys(_imported_files(tree, path, root)) if one not in files
             )
             files += [one for one in found if not is_library(str(one)) and one.is_file()]
-        return cls(root, (*files,), "-".join(one.hexdigest()[:16] for one in digests))
+        return cls(root, tuple(files), "-".join(one.hexdigest()[:16] for one in digests))
 
     @property
     def have_changed(self) -> bool:
@@ -86,7 +87,8 @@ class Source:
 
         It imports only a task that is a module.
         """
-        location, directory = self.reference.rpartition(":")[0], self.directory or Path.cwd()
+        location = self.reference.rpartition(":")[0]
+        directory = self.directory or Path.cwd()
         if location.endswith(".py"):
             path = (directory / Path(location).expanduser()).resolve()
             return path.is_file() and Sources.of(path, path.parent).digest != digest
@@ -134,7 +136,8 @@ def find(setting: str, reference: str, directory: Path | None, kind: type) -> ob
     location, _, name = reference.rpartition(":")
     if not location or not name.isidentifier():
         raise ValueError(f"{setting} must be FILE.py:NAME or MODULE:NAME; got {reference}")
-    if (key := (location, directory or Path.cwd())) not in _imported:
+    key = (location, directory or Path.cwd())
+    if key not in _imported:
         with _beside(*key), numerics.precise_products():
             _imported[key] = _import(setting, *key)
     module, _ = _imported[key]
@@ -158,7 +161,7 @@ def forget_edited() -> None:
     the caller has imported always stay, since the caller may have set their variables.
     """
     _load.cache_clear()
-    for (location, directory), (_, sources) in [*_imported.items()]:
+    for (location, directory), (_, sources) in list(_imported.items()):
         if sources is not None and (location.endswith(".py") or sources.have_changed):
             del _imported[location, directory]
             _forget(sources)
@@ -172,7 +175,7 @@ def forget_tasks() -> None:
 @contextlib.contextmanager
 def noting_imports() -> Iterator[None]:
     """Lets `forget_edited` forget the user's modules that are first imported within this context."""
-    before = {*sys.modules}
+    before = set(sys.modules)
     try:
         yield
     finally:
@@ -180,8 +183,8 @@ def noting_imports() -> Iterator[None]:
 
 
 def _forget(sources: Sources) -> None:
-    files = {*map(str, sources.files)}
-    for name, module in [*_own_modules.items()]:
+    files = set(map(str, sources.files))
+    for name, module in list(_own_modules.items()):
         if inspect.getattr_static(module, "__file__", None) in files:
             del _own_modules[name]
             if sys.modules.get(name) is module:
@@ -352,7 +355,8 @@ def _imported_files(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:
     for node in ast.walk(tree):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
-        level, module = getattr(node, "level", 0), getattr(node, "module", None) or ""
+        level = getattr(node, "level", 0)
+        module = getattr(node, "module", None) or ""
         for alias in node.names:
             path = file.parents[min(level, len(file.parents)) - 1] if level else root
             for part in filter(None, f"{module}.{alias.name}".split(".")):

@@ -42,7 +42,8 @@ def dependent_scores(
     mixed = [np.where(side, rows, one) for side in (is_first_half, ~is_first_half) for one in copies]
     fewer = [one[:smaller] for one in copies if smaller]
     batches = [data.take(sample, one) for one in (rows, *copies, *mixed, *fewer)]
-    sums, count = program.scorer.of_each(model, batches), len(copies)
+    sums = program.scorer.of_each(model, batches)
+    count = len(copies)
     is_dependent = np.zeros(sums.shape[1] - 1, bool)
     for row in range(count):
         four = [0, *range(1 + row, 1 + 3 * count, count)]
@@ -92,7 +93,8 @@ def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]
     read = (data.read(batches[index]) for index in spread)
     pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *read)
     chosen = np.random.default_rng(seed).permutation(data.number_of(pool))[: data.number_of(batches[0])]
-    sample, last_size = data.take(pool, chosen), data.number_of(batches[-1])
+    sample = data.take(pool, chosen)
+    last_size = data.number_of(batches[-1])
     smaller = last_size if last_size <= 0.9 * len(chosen) else len(chosen) // 2
     try:  # the last batch's size needs no further program
         _shapes_of_score(program, data.batch_shapes(sample, smaller))

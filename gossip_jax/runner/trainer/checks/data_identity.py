@@ -59,8 +59,12 @@ class DataIdentity:
         known: dict[Hashable, Any],
         batches: Batches | None,
     ):
-        self._config, self._dataset, self._frozen, self._known = config, dataset, frozen, known
-        self._batches, self._order = batches, (*config.select(OF_THE_ORDER).values(),)
+        self._config = config
+        self._dataset = dataset
+        self._frozen = frozen
+        self._known = known
+        self._batches = batches
+        self._order = tuple(config.select(OF_THE_ORDER).values())
         # A built-in task has its own checksum, and so may a user.
         self._has_checksum = not isinstance(dataset.about.get("sha256"), adapter.Checksum)
         self.has_version = self._has_checksum or "version" in dataset.about
@@ -158,7 +162,8 @@ class DataIdentity:
     @functools.cached_property
     def _sets(self) -> dict[str, PyTree]:
         """The parts that are digested before the run. The validation data may be None."""
-        dataset, found = self._dataset, dict[str, PyTree]({"validation data": None})
+        dataset = self._dataset
+        found = dict[str, PyTree]({"validation data": None})
         if not self._has_checksum:
             found = {"validation data": dataset.validation, "test data": dataset.test}
             is_source = isinstance(dataset.train, LazyExamples)
@@ -245,7 +250,8 @@ class DataIdentity:
         return hashing.of_arrays(np.unique(found, return_inverse=True)[1])
 
     def _once[T](self, name: str, make: Callable[[], T], *key: Hashable) -> T:
-        if (known := (name, self._config.source, *key)) not in self._known:
+        known = (name, self._config.source, *key)
+        if known not in self._known:
             self._known[known] = make()
         return self._known[known]
 

@@ -54,7 +54,8 @@ EXACT = (
 
 _NAMES = {"peers": "communication schedule", "p": "schedule of p", "alpha": "schedule of α"}
 _KEY = jax.ShapeDtypeStruct((2,), jnp.uint32)  # of which a typed key is made while tracing
-_COUNT, _VALUE = jax.ShapeDtypeStruct((), jnp.int32), jax.ShapeDtypeStruct((), jnp.float32)
+_COUNT = jax.ShapeDtypeStruct((), jnp.int32)
+_VALUE = jax.ShapeDtypeStruct((), jnp.float32)
 _COUNTED_STEPS = 64  # whose traffic stands for a protocol's own count
 
 
@@ -81,8 +82,11 @@ class Identity:
         known: dict[Hashable, Any] | None = None,
         batches: Batches | None = None,
     ):
-        self.config, self.about, self.frozen = config, dataset.about, functools.cache(frozen)
-        self._dataset, self._known = dataset, {} if known is None else known
+        self.config = config
+        self.about = dataset.about
+        self.frozen = functools.cache(frozen)
+        self._dataset = dataset
+        self._known = {} if known is None else known
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
         self.totals = Totals()
@@ -116,7 +120,8 @@ class Identity:
 
     def of_communication(self) -> Parts:
         """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
-        config, found = self.config, Parts()
+        config = self.config
+        found = Parts()
         names = ["protocol"] if user_objects.is_own(config.communication.protocol) else []
         names += ["compressor"] if config.has_own_compressor else []
         if names:
@@ -136,7 +141,8 @@ class Identity:
         """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails."""
         scored = self._scored(self._task.eval_batch_size)
         like = self._traces("score", self.frozen(), *self._initial_model, scored).result
-        if (finish := self._traces.learner(self.frozen()).finish) is None:
+        finish = self._traces.learner(self.frozen()).finish
+        if finish is None:
             raise ValueError("the task no longer has a finish function")
         return {name: float(one) for name, one in finish(scoring.totals_of(totals, like)).items()}
 
@@ -161,7 +167,8 @@ class Identity:
         return _joined(drawn, hash(draw.graph))
 
     def _once[T](self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
-        if (key := (function.__name__, self.config.source, key)) not in self._known:
+        key = (function.__name__, self.config.source, key)
+        if key not in self._known:
             self._known[key] = function(*arguments)
         return self._known[key]
 
@@ -191,7 +198,8 @@ class Identity:
 
     def _plain_model(self, batch_size: int) -> Parts:
         """Digests the model without `jax.jit` around loss and score, and with the default batches."""
-        task, plain = self._task, self
+        task = self._task
+        plain = self
         unwrapped: dict[str, Any] = {
             name: getattr(function, "__wrapped__", function)
             for name in ("loss", "score")
@@ -208,8 +216,11 @@ class Identity:
         return data.batch_shapes(self._dataset.test, min(size, data.number_of(self._dataset.test)))
 
     def _model(self, batch_size: int, eval_batch_size: int | None = None) -> Parts:
-        task, model, key = self._task, self._initial_model, keys.run_key(0)
-        batch, is_loss = self.data.batch(batch_size), task.score in (None, task.loss)
+        task = self._task
+        model = self._initial_model
+        key = keys.run_key(0)
+        batch = self.data.batch(batch_size)
+        is_loss = task.score in (None, task.loss)
         names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
         loss = self._of_task("gradient", *model, batch, key)
         size = eval_batch_size or task.eval_batch_size
@@ -222,7 +233,9 @@ class Identity:
 
     def of_optimizer(self) -> Parts:
         """Returns the part of a user's optimizer, with its schedule, wrapper and `eval_params`."""
-        config, task, settings = self.config, self._task, self.config.optimization
+        config = self.config
+        task = self._task
+        settings = self.config.optimization
         rate = settings.learning_rate if callable(task.optimizer) else None
         key = rate, settings.optimizer, settings.schedule, config.own_optimizer_args
         is_plain = task.wrapper is None and task.eval_params is None
@@ -232,7 +245,9 @@ class Identity:
 
     def _optimizer(self) -> str:
         """Digests the task's optimizer and schedule alone, which fails if they need the loss."""
-        config, task, (params, _) = self.config, self._task, self._initial_model
+        config = self.config
+        task = self._task
+        (params, _) = self._initial_model
         found: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
         if task.schedule is not None and config.optimization.schedule == adapter.OWN:
             found.append(self._digest(task.schedule, _COUNT))
@@ -242,7 +257,8 @@ class Identity:
 
     def _whole_step(self) -> str:
         """Digests the optimizer as a step calls it: in its wrapper, and followed by `eval_params`."""
-        config, (params, _) = self.config, self._initial_model
+        config = self.config
+        (params, _) = self._initial_model
 
         def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
             rate = optimizer.learning_rate(config, config.optimization.learning_rate, 1)
@@ -258,7 +274,8 @@ class Identity:
         return _joined(self._marks(), self._digest(step, params, params, _VALUE, _COUNT))
 
     def _marks(self) -> list[bool]:
-        task, (params, _) = self.config.task, self._initial_model
+        task = self.config.task
+        (params, _) = self._initial_model
         return jax.tree.leaves([task.stacked(params), task.outputs_first(params)])
 
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
@@ -274,12 +291,14 @@ class Identity:
         protocol = config.spec.build(**options | ({"key": keys.run_key(0)} if "key" in options else {}))
 
         def step(params: PyTree, grads: PyTree, round: PyTree) -> PyTree:
-            joined, worker = protocol.join(optax.sgd(0.5)), jax.lax.axis_index("workers")
+            joined = protocol.join(optax.sgd(0.5))
+            worker = jax.lax.axis_index("workers")
             params, grads = jax.tree.map(lambda one: one[worker], (params, grads))
             state = joined.init(params)
             return state, joined.update(grads, as_unknown(state), params, round=round)
 
-        count, round = config.training.workers, jax.eval_shape(config.draw, keys.run_key(0), 1)
+        count = config.training.workers
+        round = jax.eval_shape(config.draw, keys.run_key(0), 1)
         params = jax.tree.map(
             lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._initial_model[0]
         )

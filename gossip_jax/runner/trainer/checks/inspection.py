@@ -181,7 +181,8 @@ def is_loss_declared_score(task: Task) -> bool:
 
 def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     """Returns the paths of the keys in a worker's state that must differ between workers."""
-    state, step = program.worker_state, program.step
+    state = program.worker_state
+    step = program.step
     found = {f".model_state{path}" for path in streams}
     paths = worker_keys.paths_of_keys(state.opt_state)
     # Behind an all-reduce, other noise would make the replicas differ.
@@ -256,7 +257,8 @@ def check_options(config: Resolved, key: Array) -> None:
 
 def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     """Traces a user's code for the shapes of one worker's parameters. Raises ValueError if it fails."""
-    what, drawn = own_flags(config), silent_round(config.training.workers, 1)
+    what = own_flags(config)
+    drawn = silent_round(config.training.workers, 1)
     drawn = jax.jit(config.draw)(key, 1) if config.spec.needs_schedule else drawn
     rounds = [drawn, drawn.replace(num_routes=range(1))] if config.spec.needs_schedule else [drawn]
     for round in rounds if 0 in rounds[0].num_routes else rounds[:1]:

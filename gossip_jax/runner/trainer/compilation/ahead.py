@@ -33,7 +33,8 @@ def _compile(setup: Setup, order: Order, settings: dict[str, Any]) -> None:
     """Calls no schedule or source of a user, which may expect to run in the caller's thread."""
     if jax.config.values != settings:  # the caller is in a context of JAX, which holds for its thread
         return
-    config, program = setup.config, setup.program
+    config = setup.config
+    program = setup.program
     if not (config.has_own_peers or config.varies("p")):
         drawn_rounds.draw(setup, first_step=0, num_steps=1)
     if setup.batches.is_in_memory:

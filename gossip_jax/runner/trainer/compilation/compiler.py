@@ -52,8 +52,9 @@ def choose(
     config: Resolved, program: Program, workload: Workload, rounds: gj.Round, is_group: bool
 ) -> list[LaunchPlan]:
     """Returns the fastest plan, and then those to fall back on if it does not fit in memory."""
-    wanted, placement = config.training.steps_per_launch, program.cohorts.placement
-    updates = [*program.step.kinds_of_update(rounds, is_group)]
+    wanted = config.training.steps_per_launch
+    placement = program.cohorts.placement
+    updates = list(program.step.kinds_of_update(rounds, is_group))
     can_fuse = program.can_fuse
     # Only the host can skip a step on behalf of all workers of a device.
     can_loop = can_fuse and not config.communication.balance
@@ -105,12 +106,17 @@ class Compiler:
     def __init__(
         self, setup: Setup, num_runs: int, budget: MemoryBudget, on_compile: Callable[[], object]
     ):
-        self._setup, self._program, self._num_runs = setup, setup.program, num_runs
-        self._budget, self._on_compile, self._is_first = budget, on_compile, True
+        self._setup = setup
+        self._program = setup.program
+        self._num_runs = num_runs
+        self._budget = budget
+        self._on_compile = on_compile
+        self._is_first = True
 
     def candidates(self, batch: PyTree, rounds: gj.Round) -> Iterator[LaunchPlan]:
         """Yields the plans to try for such batches and rounds, without those known not to fit."""
-        program, is_group = self._program, self._num_runs > 1
+        program = self._program
+        is_group = self._num_runs > 1
         while True:
             for launch in choose(
                 self._setup.config, program, program.workload(batch), rounds, is_group
@@ -141,10 +147,12 @@ class Compiler:
         Raises:
           DoesNotFitError: the steps do not fit in memory, and the plan has no fallback.
         """
-        program, (state, *rest) = self._program, arguments
+        program = self._program
+        (state, *rest) = arguments
         key = launch.implementation, signature(rest)
         try:
-            if is_new := (steps := program.steps.get(key)) is None:
+            is_new = (steps := program.steps.get(key)) is None
+            if is_new:
                 self._on_compile()
                 steps = self._build(launch, batch, arguments)
                 if not self._matches_peers(steps):
@@ -161,7 +169,8 @@ class Compiler:
             steps.length = launch.length
         if self._is_first:
             _warn_if_ignored(self._setup.config.training, launch)
-        program.steps[key], self._is_first = steps, False
+        program.steps[key] = steps
+        self._is_first = False
         return steps
 
     def _matches_peers(self, steps: Compiled) -> bool:
@@ -174,7 +183,8 @@ class Compiler:
         return program.matches_peers(self._setup.group, steps.programs[names.pop()], platform, is_fused)
 
     def _build(self, launch: LaunchPlan, batch: PyTree, arguments: Arguments) -> Compiled:
-        config, program = self._setup.config, self._program
+        config = self._setup.config
+        program = self._program
         code = launch.implementation, program.code_of_steps(batch), signature(arguments)
 
         def cache(name: Hashable, make: Callable[[], object]) -> object:
@@ -188,7 +198,8 @@ class Compiler:
 
 
 def _warn_if_ignored(settings: TrainingConfig, launch: LaunchPlan) -> None:
-    if (wanted := settings.steps_per_launch) not in ("auto", launch.length):
+    wanted = settings.steps_per_launch
+    if wanted not in ("auto", launch.length):
         reason = f"{flag('balance', True)} and unequal machines need one step a launch"
         reason = "its program does not fit in memory" if launch.is_last_resort else reason
         log.warning(f"{flag('steps_per_launch', wanted)} has no effect, since {reason}")

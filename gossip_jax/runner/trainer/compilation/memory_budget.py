@@ -36,10 +36,14 @@ class MemoryBudget(NamedTuple):
         Raises:
           DoesNotFitError: the steps or the evaluations do not fit.
         """
-        if (needed := steps.memory) is None:
+        needed = steps.memory
+        if needed is None:
             return
-        config, program, host = self.setup.config, self.setup.program, self.setup.host
-        if (cohort := program.cohorts.placement) is not program.stepping:  # a copy of some rows
+        config = self.setup.config
+        program = self.setup.program
+        host = self.setup.host
+        cohort = program.cohorts.placement
+        if cohort is not program.stepping:  # a copy of some rows
             each = capacity.num_bytes(state) // cohort.num_workers
             needed = needed._replace(held=needed.held + each * program.stepping.workers_per_device)
         if exchange is not None:
@@ -55,7 +59,8 @@ class MemoryBudget(NamedTuple):
 
     def place_validation(self) -> None:
         """Puts the validation set on every device, if the run evaluates and has room left for it."""
-        setup, program = self.setup, self.setup.program
+        setup = self.setup
+        program = self.setup.program
         is_lazy = isinstance(setup.validation, data.LazyExamples)
         is_sharded = setup.config.training.devices_per_worker > 1
         if not self.evaluates or is_lazy or is_sharded or program.memory is None:
@@ -74,8 +79,11 @@ def _evaluation_bytes(setup: Setup, held: int, host: capacity.Host) -> int:
     Raises:
       DoesNotFitError: they do not fit.
     """
-    program, state, most = setup.program, setup.worker_state, 0
-    shards, sharing = setup.config.training.devices_per_worker, capacity.num_sharing(program.local)
+    program = setup.program
+    state = setup.worker_state
+    most = 0
+    shards = setup.config.training.devices_per_worker
+    sharing = capacity.num_sharing(program.local)
     # Each device scores a copy, and the first worker's also hold the mean.
     initial = program.local.workers_per_device if setup.scores_initial else 0
     copies = 1 + 1 / max(sharing // shards, 1) + initial

@@ -48,15 +48,19 @@ class Batches:
         """Divides the data. `worker` is one whose stream this process can read. Raises ValueError."""
         cursor = config.cursor
         config = as_first_run(config)
-        self.settings, self._worker = config.training, worker
+        self.settings = config.training
+        self._worker = worker
         self._steps_before = cursor.steps if cursor else 0
         key = keys.run_key(self.settings.seed)
         parts = partition(config, dataset, key)
         self.shards, self.validation, self.label_counts = parts[:3]
         if cursor and cursor.resized:
-            self.shards, self.label_counts = _dealt(config, dataset, *cursor.resized), None
-        self.updates_per_epoch, self.warnings = parts.updates_per_epoch, parts.warnings
-        self._dataset, self._used = dataset, set[KeyPath]()
+            self.shards = _dealt(config, dataset, *cursor.resized)
+            self.label_counts = None
+        self.updates_per_epoch = parts.updates_per_epoch
+        self.warnings = parts.warnings
+        self._dataset = dataset
+        self._used = set[KeyPath]()
         self.missing_validation = missing_validation(dataset)
         self.is_streamed = isinstance(dataset.train, Stream)
         self.is_in_memory = not (self.is_streamed or isinstance(dataset.train, LazyExamples))
@@ -84,7 +88,8 @@ class Batches:
         """Raises ValueError, now or when they are read, unless JAX can hold the task's columns."""
         self._used = used
         for name in ("train", "validation", "test"):
-            if isinstance(examples := getattr(self._dataset, name), LazyExamples):
+            examples = getattr(self._dataset, name)
+            if isinstance(examples, LazyExamples):
                 examples.require(used)
             elif isinstance(examples, Stream):
                 indexed.require_32_bits(self._first, used, "the task's stream", range(1, 2), "step")
@@ -123,7 +128,8 @@ class Batches:
 
     def steps_of(self, piece: int) -> range:
         """Returns the steps of a piece."""
-        (epoch, index), count = divmod(piece, self._pieces_per_epoch), self._pieces_per_epoch
+        (epoch, index) = divmod(piece, self._pieces_per_epoch)
+        count = self._pieces_per_epoch
         start, stop = (-(-one * self.order.interval // count) for one in (index, index + 1))
         return self.order.steps_of(epoch + 1)[start:stop]
 
@@ -156,7 +162,8 @@ class Batches:
         )
 
     def _call(self, worker: int, steps: range) -> PyTree:
-        settings, shape = self.settings, (len(steps), self.settings.local_batch)
+        settings = self.settings
+        shape = (len(steps), self.settings.local_batch)
         with user_code("the task's stream"), numerics.precise_products():
             first = self._steps_before + steps.start
             batches = self.train.batches(worker, settings.workers, first, *shape, settings.seed)

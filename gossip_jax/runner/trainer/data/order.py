@@ -37,7 +37,9 @@ class Order:
 
     def __init__(self, config: Resolved, key: Array, sizes: np.ndarray | None, updates_per_epoch: int):
         """`sizes` are the lengths of the shards, or None for a stream, which has its own order."""
-        self._settings, self._key, self._sizes = config.training, key, sizes
+        self._settings = config.training
+        self._key = key
+        self._sizes = sizes
         self._is_asynchronous = config.asynchrony.asynchronous
         self.interval = _ASYNCHRONOUS_STEPS if self._is_asynchronous else updates_per_epoch
         self._cursor = config.cursor or Cursor(self._settings.seed)
@@ -50,7 +52,8 @@ class Order:
     def copy(self) -> Order:
         """Returns the same order, for use in another thread."""
         other = copy.copy(self)
-        other._epochs, other._passes = {}, {}
+        other._epochs = {}
+        other._passes = {}
         return other
 
     def epoch_of(self, step: int) -> int:
@@ -88,7 +91,8 @@ class Order:
         workers = [one for one in workers if self._epochs.get(one, (0,))[0] != epoch]
         if not (workers and self._shuffles_epochs):
             return
-        steps, size = self.steps_of(epoch), self._settings.local_batch
+        steps = self.steps_of(epoch)
+        size = self._settings.local_batch
         count = len(steps) * size
         indices = np.array([(steps.start, worker) for worker in workers])  # as in `train_epoch`
         if self._is_asynchronous:
@@ -116,11 +120,13 @@ class Order:
     def _in_turn(self, worker: int, steps: range) -> np.ndarray:
         """Returns the places of a worker that cycles through its shard, as if that were repeated."""
         size = self._settings.local_batch
-        start, count = (steps.start - 1) * size, len(steps) * size
+        start = (steps.start - 1) * size
+        count = len(steps) * size
         if self._sizes is None:
             return start % (self.interval * size) + np.arange(count).reshape(-1, size)
         whole = int(self._sizes[worker])
-        start, length = start + self._read_before, self._pass_length(whole)
+        start = start + self._read_before
+        length = self._pass_length(whole)
         numbers = range(start // length, (start + count - 1) // length + 1)
         passes = [self._pass(worker, number, whole)[:length] for number in numbers]
         passes[0] = passes[0][start % length :][:count]

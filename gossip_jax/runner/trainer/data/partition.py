@@ -54,7 +54,8 @@ def validation_set(config: Resolved, dataset: Dataset) -> PyTree:
 
 def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     """Holds out the validation set and divides the rest among the workers, or raises ValueError."""
-    settings, how = config.training, config.data
+    settings = config.training
+    how = config.data
     if isinstance(dataset.train, Stream):
         if settings.eval_every is None:
             raise ValueError(f"the task streams its training data, so it needs {flag('steps')}")
@@ -66,8 +67,11 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         validation = dataset.test if dataset.validation is None else dataset.validation
         return Partition(None, validation, None, settings.eval_every)
     train, validation = _split(config, dataset, key)
-    total, workers, warnings = len(train), settings.workers, list[str]()
-    if reason := missing_validation(dataset):
+    total = len(train)
+    workers = settings.workers
+    warnings = list[str]()
+    reason = missing_validation(dataset)
+    if reason:
         warnings.append(f"{reason}. Without one, the test set is scored in its place")
         validation = dataset.test
     is_equal = how.shards in sharding.EQUAL
@@ -82,11 +86,13 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     classify = config.task.labels if is_needed else None
     ids = labels = classify and data.classes_of(dataset.train, classify, train)
     if how.shards == "by_group":
-        if (ids := data.classes_of(dataset.train, config.task.groups, train)) is None:
+        ids = data.classes_of(dataset.train, config.task.groups, train)
+        if ids is None:
             raise ValueError(
                 f"{flag('shards', 'by_group')} needs IDs, from your own task with Task(groups=...)"
             )
-        if (count := len(np.unique(ids))) > workers:
+        count = len(np.unique(ids))
+        if count > workers:
             warnings.append(
                 f"the {count:,} groups go to the {workers} workers in turn, so some share one"
             )
@@ -107,7 +113,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         )
     counts = None if labels is None else sharding.label_counts(labels)
     steps = settings.eval_every or total // settings.batch_size
-    return Partition(shards, without_strings(validation), counts, steps, (*warnings,))
+    return Partition(shards, without_strings(validation), counts, steps, tuple(warnings))
 
 
 def missing_validation(dataset: Dataset) -> str | None:
@@ -122,7 +128,8 @@ def missing_validation(dataset: Dataset) -> str | None:
 
 def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, PyTree]:
     """Returns the indices of the training examples in random order, and the validation examples."""
-    settings, everything = config.data, np.arange(data.number_of(dataset.train))
+    settings = config.data
+    everything = np.arange(data.number_of(dataset.train))
     if dataset.validation is not None:
         if settings.validation_examples is not None:
             raise ValueError(
@@ -152,7 +159,8 @@ def _hold_out_sparing_groups(
     order = data.shuffled(np.arange(data.number_of(examples)), key)
     ids = np.asarray(data.classes_of(examples, config.task.groups, order))
     _, firsts = np.unique(ids, return_index=True)
-    if not len(others := np.delete(order, firsts)):
+    others = np.delete(order, firsts)
+    if not len(others):
         raise ValueError(
             "every group has only one example, so none can be held out: give Dataset(validation=...)"
         )

@@ -48,12 +48,14 @@ class ReadAhead:
     """
 
     def __init__(self, batches: Sequence[Batches], is_digested: bool):
-        self._batches, self._is_digested = batches, is_digested
+        self._batches = batches
+        self._is_digested = is_digested
         self.readings: list[Readings] = [{} for _ in batches]
         self._pieces: dict[PieceKey, _Piece] = {}
         self._wanted: list[PieceKey] = []  # still to be read ahead; the next one is the last
         self._needed: list[PieceKey] = []  # a thread is waiting for these, so they are read first
-        self._changed, self._is_serving = threading.Condition(), False
+        self._changed = threading.Condition()
+        self._is_serving = False
         self._reader = threading.current_thread()
 
     def advance(self, steps_done: Mapping[int, int], wanted: Iterable[PieceKey]) -> None:
@@ -65,12 +67,14 @@ class ReadAhead:
         """
         with self._changed:
             for key in sorted(self._pieces) if self._is_digested else ():
-                (run, worker, number), piece = key, self._pieces[key]
-                batches, before = self._batches[run], self.readings[run]
+                (run, worker, number) = key
+                piece = self._pieces[key]
+                batches = self._batches[run]
+                before = self.readings[run]
                 if piece.error is None and batches.steps_of(number).start <= steps_done[worker]:
                     reading = before.get(worker, Reading()).with_piece(batches, number, piece.sketch)
                     self.readings[run] = {**before, worker: reading}
-            wanted = [*wanted]
+            wanted = list(wanted)
             self._pieces = {key: self._pieces[key] for key in wanted if key in self._pieces}
             self._wanted = [key for key in reversed(wanted) if key not in self._pieces]
             self._changed.notify_all()
@@ -124,7 +128,8 @@ class ReadAhead:
 
     def _stop_serving(self) -> None:
         with self._changed:
-            self._is_serving, self._needed = False, []
+            self._is_serving = False
+            self._needed = []
             self._changed.notify_all()
 
     def _next(self, is_stopping: Callable[[], bool]) -> PieceKey | None:
@@ -138,7 +143,8 @@ class ReadAhead:
             return self._needed[0] if self._needed else self._wanted.pop()
 
     def _read(self, key: PieceKey) -> None:
-        if (piece := self._pieces.get(key)) is None:
+        piece = self._pieces.get(key)
+        if piece is None:
             batches = self._batches[key.run]
             try:
                 found = batches.read_piece(key.worker, key.piece)

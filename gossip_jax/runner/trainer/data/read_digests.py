@@ -41,11 +41,12 @@ class Reading(NamedTuple):
         if piece < stop:
             return self
         added = [(start, piece + 1)] if piece == stop else [(start, stop), (piece, piece + 1)]
-        level, own = max(self.level, _lowest_level(batches, piece)), _level_of(piece)
+        level = max(self.level, _lowest_level(batches, piece))
+        own = _level_of(piece)
         sums = {one: text for one, text in self.sums if one >= level}
         if sketch is not None and own >= level:
             sums[own] = sketches.to_text(sketches.from_text(sums.get(own, "")) + sketch)
-        return Reading((*earlier, *added), level, (*sorted(sums.items()),))
+        return Reading((*earlier, *added), level, tuple(sorted(sums.items())))
 
     @property
     def sketch(self) -> Sketch:

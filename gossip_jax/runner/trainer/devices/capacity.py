@@ -73,9 +73,10 @@ def host_share(group: ProcessGroup, num_workers: int) -> float:
     if group.size == 1:
         return math.inf
     limits = {"": memory.physical()} | memory.cgroup_limits()
-    address, counts = group.hosts[group.processes[group.rank]], group.worker_counts(num_workers)
+    address = group.hosts[group.processes[group.rank]]
+    counts = group.worker_counts(num_workers)
     own = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
-    every = [*zip(group.barrier("the limits of memory", [*own]), counts, strict=True)]
+    every = list(zip(group.barrier("the limits of memory", list(own)), counts, strict=True))
     return min(
         limit * counts[group.rank] / sum(count for keys, count in every if key in keys)
         for key, limit in own.items()
@@ -97,7 +98,8 @@ def with_task_remedy(task: str | None, frozen: PyTree) -> Iterator[None]:
     try:
         yield
     except DoesNotFitError as error:
-        if remedy := registry.memory_remedy(task, frozen):
+        remedy = registry.memory_remedy(task, frozen)
+        if remedy:
             raise DoesNotFitError(f"{error}; or use {remedy}") from error
         raise
 
@@ -128,7 +130,8 @@ def require_frozen_fit(frozen: PyTree, placement: gj.Placement, host: Host = UNS
 
 def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UNSHARED) -> None:
     sharing, copied, available = _room(placement, host)
-    if (needed := size // _num_devices(placement) * sharing + copied) > available:
+    needed = size // _num_devices(placement) * sharing + copied
+    if needed > available:
         copy = f", of which {decimal(copied)} for the copy that is saved" if copied else ""
         raise DoesNotFitError(
             f"out of memory: {what} need {decimal(needed)}{copy}, and {decimal(int(available))} are "
@@ -190,7 +193,8 @@ def require_steps_fit(
       host: this process's host memory.
     """
     sharing, copied, available = _room(placement, host)
-    held, temporary = sharing * needed.held + copied, sharing * needed.temporary
+    held = sharing * needed.held + copied
+    temporary = sharing * needed.temporary
     if held + temporary <= available:
         return
     settings = config.training
@@ -221,7 +225,8 @@ def require_evaluation_fit(
 ) -> None:
     """Raises ValueError, naming a remedy, if an evaluation does not fit beside `held` bytes."""
     sharing, copied, available = _room(placement, host)
-    fixed, activations = sharing * (held + needed.models) + copied, sharing * needed.activations
+    fixed = sharing * (held + needed.models) + copied
+    activations = sharing * needed.activations
     if fixed + activations <= available:
         return
     examples = int(needed.examples * (available - fixed) / activations) if activations else 0

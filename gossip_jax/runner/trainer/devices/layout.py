@@ -27,7 +27,7 @@ from gossip_jax.runner.util.flag_names import flag
 def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:
     """Returns the devices of each process."""
     devices = group.sort_devices(jax.devices(platform))
-    return [[*own] for _, own in itertools.groupby(devices, lambda device: device.process_index)]
+    return [list(own) for _, own in itertools.groupby(devices, lambda device: device.process_index)]
 
 
 def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> list[Any]:
@@ -36,7 +36,8 @@ def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> l
     Raises:
       ValueError: a process has too few devices for that.
     """
-    pairs, common = [*zip(by_rank, counts, strict=True)], math.gcd(*counts)
+    pairs = list(zip(by_rank, counts, strict=True))
+    common = math.gcd(*counts)
     for each in range(1, common + 1):
         if common % each == 0 and all(count <= each * len(own) for own, count in pairs):
             return [device for own, count in pairs for device in own[: count // each]]
@@ -49,7 +50,8 @@ def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> l
 
 def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> str:
     """Returns a line such as "devices: 4 x NVIDIA L4; 8 workers, 2 on each device"."""
-    devices, groups = jax.devices(), len(placement.devices)
+    devices = jax.devices()
+    groups = len(placement.devices)
     used = groups if placement.mesh is None else placement.mesh.size
     workers = f"{placement.num_workers} worker{'s' if placement.num_workers > 1 else ''}"
     if used == 1:
@@ -59,7 +61,7 @@ def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> s
     else:
         workers += f", each sharded over {used // groups} devices"
     line = f"devices: {name_devices(devices, group)}; {workers}"
-    if len({*(counts := group.worker_counts(placement.num_workers))}) > 1:
+    if len(set(counts := group.worker_counts(placement.num_workers))) > 1:
         line += f" ({' + '.join(map(str, counts))} by process)"
     if used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
         line += f"; {len(devices) - used} idle (see {flag('workers', 'auto')})"
@@ -103,7 +105,8 @@ def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool
 
     def moved(leaf: jax.Array) -> jax.Array:
         assert isinstance(leaf.sharding, NamedSharding)
-        spec, shape = leaf.sharding.spec, leaf.shape
+        spec = leaf.sharding.spec
+        shape = leaf.shape
         if is_stacked:
             shape = len(leaf) * target.num_workers // source.num_workers, *shape[1:]
             spec = PartitionSpec(target.mesh_axis, *spec[1:])  # JAX may drop an axis of one device
@@ -171,7 +174,8 @@ def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
     """
     if group.size == 1:
         return placement
-    counts, cpus = group.worker_counts(placement.num_workers), devices_by_rank(group, "cpu")
+    counts = group.worker_counts(placement.num_workers)
+    cpus = devices_by_rank(group, "cpu")
     fewest = [count // math.gcd(*counts) for count in counts]
     devices = [device for own, count in zip(cpus, fewest, strict=True) for device in own[:count]]
     if len(devices) < sum(fewest):
@@ -275,7 +279,8 @@ def place_sharded(
     num_workers: int, devices_per_worker: int, group: ProcessGroup = SINGLE_PROCESS
 ) -> ShardedPlacement:
     """Gives each worker devices of one process; raises ValueError if there are too few."""
-    counts, devices = group.worker_counts(num_workers), []
+    counts = group.worker_counts(num_workers)
+    devices = []
     for process, local, count in zip(group.hosts or [0], devices_by_rank(group), counts, strict=True):
         if len(local) < (needed := count * devices_per_worker):
             remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" if local[0].platform == "cpu" else ""

@@ -74,7 +74,7 @@ class ProcessGroup:
     @property
     def spans_hosts(self) -> bool:
         """Whether the processes are on several machines."""
-        return len({*self.hosts.values()}) > 1
+        return len(set(self.hosts.values())) > 1
 
     @property
     def seconds_waited(self) -> float:
@@ -98,10 +98,12 @@ class ProcessGroup:
         if self.size == 1:
             return [value]
         rest = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
-        texts, senders = [""] * self.size, self.size
+        texts = [""] * self.size
+        senders = self.size
         while senders:
             size = _CHARACTERS // senders
-            chunks, rest = self.barrier(name, rest[:size]), rest[size:]
+            chunks = self.barrier(name, rest[:size])
+            rest = rest[size:]
             texts = [text + chunk for text, chunk in zip(texts, chunks, strict=True)]
             senders = sum(len(chunk) == size for chunk in chunks)
         values = (json.loads(zlib.decompress(base64.b64decode(text))) for text in texts)
@@ -207,15 +209,20 @@ class Polls:
     """
 
     def __init__(self, group: ProcessGroup, pause_request: Callable[[], PauseRequest]):
-        self._group, self._pause_request = group, pause_request
-        self.next, self.timings, self.seconds = math.inf, list[Timing](), 0.0
+        self._group = group
+        self._pause_request = pause_request
+        self.next = math.inf
+        self.timings = list[Timing]()
+        self.seconds = 0.0
         self._open: Callable[[], list[list[float]]] | None = None
         self.begin(0)
 
     def begin(self, step: int, busy_seconds: float = 0.0) -> None:
         """Starts to measure after a number of steps, with time that no vote has covered yet."""
         self._since = awake_clock.seconds() - busy_seconds
-        self._step, self._waited, self._busy_steps = step, 0.0, 0
+        self._step = step
+        self._waited = 0.0
+        self._busy_steps = 0
         if self._group.size > 1:
             pace = max((one.seconds / one.steps for one in self.timings), default=math.inf)
             busy = [one.busy_seconds / max(one.busy_steps, 1) for one in self.timings]
@@ -255,7 +262,8 @@ class Polls:
 
     def read(self) -> Sequence[PauseRequest]:
         """Waits for the votes of the open poll, if there is one."""
-        collect, self._open = self._open, None
+        collect = self._open
+        self._open = None
         if collect is None:
             return []
         votes = np.array(collect(), float)

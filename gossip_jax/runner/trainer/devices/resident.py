@@ -73,7 +73,7 @@ class Resident:
 
     def get(self, *sets: PyTree) -> Rows | None:
         """Returns the rows of these very objects, if they are on the devices."""
-        _, rows = self._placed.get((*map(id, sets),), ((), None))
+        _, rows = self._placed.get(tuple(map(id, sets)), ((), None))
         return rows
 
     def put(self, rows: Rows, *sets: PyTree) -> None:
@@ -82,4 +82,4 @@ class Resident:
 
     def drop(self, *sets: PyTree) -> None:
         """Forgets rows."""
-        self._placed.pop((*map(id, sets),), None)
+        self._placed.pop(tuple(map(id, sets)), None)

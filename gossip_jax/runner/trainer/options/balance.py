@@ -25,7 +25,8 @@ class Balancer:
     """
 
     def __init__(self, setup: Setup, is_replay: bool = False):
-        self._setup, self._is_replay = setup, is_replay
+        self._setup = setup
+        self._is_replay = is_replay
         self.may_advise = setup.group.size > 1 and setup.config.spec.can_overlap and not is_replay
         self.may_advise &= setup.config.communication.participation == 1  # or some wait by design
 
@@ -58,14 +59,17 @@ class Balancing(Wrapper):
 
     def __init__(self, inner: Steps, balancer: Balancer, polls: Polls, feed: Feed):
         super().__init__(inner)
-        self._balancer, self._polls, self._feed = balancer, polls, feed
+        self._balancer = balancer
+        self._polls = polls
+        self._feed = feed
         self._next_poll: float | None = None
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         if self._next_poll != self._polls.next:
             self._next_poll, active = self._polls.next, self._feed.plans[0].active
-            if shares := self._balancer.follow(carry.shares, carry.step, active, self._polls):
+            shares = self._balancer.follow(carry.shares, carry.step, active, self._polls)
+            if shares:
                 carry = carry._replace(shares=shares)
                 block = self._feed.next(carry)
         return self._inner.take(carry, block, limit)
@@ -76,7 +80,8 @@ class Timed(Wrapper):
 
     def __init__(self, inner: Steps, balancer: Balancer, polls: Polls):
         super().__init__(inner)
-        self._balancer, self._polls = balancer, polls
+        self._balancer = balancer
+        self._polls = polls
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
@@ -129,17 +134,20 @@ def _measured(
 
 def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:
     """If the fastest process mostly waits, says for what, and names the flag that helps."""
-    if not (speeds := _speeds(timings)):
+    speeds = _speeds(timings)
+    if not speeds:
         return None
-    settings, pace = setup.config.communication, max(one.seconds / one.steps for one in timings)
+    settings = setup.config.communication
+    pace = max(one.seconds / one.steps for one in timings)
     # With --balance, the slowest process may have been waited for before the shares followed it.
     busy = max(one.busy_seconds / one.steps for one in timings) if settings.balance else 1 / max(speeds)
-    if (waiting := 1 - busy / pace) <= 0.5:
+    waiting = 1 - busy / pace
+    if waiting <= 0.5:
         return None
     for_slowest = 0 if settings.balance else (1 / min(speeds) - 1 / max(speeds)) / pace
     causes = []
     if for_slowest > waiting / 3:
-        slowest = [*setup.group.hosts][speeds.index(min(speeds))]
+        slowest = list(setup.group.hosts)[speeds.index(min(speeds))]
         ratio = max(speeds) / min(speeds)
         causes.append(
             f"for process {slowest}, which is {ratio:.1f} times slower ({flag('balance', True)} helps)"

@@ -20,14 +20,17 @@ def after_decision(setup: Setup, progress: Progress) -> Progress:
 
     All processes must call it.
     """
-    control, step, distance = setup.control, setup.steps_done(progress), 0.0
+    control = setup.control
+    step = setup.steps_done(progress)
+    distance = 0.0
     if not control.is_due(step):
         return progress
     key = setup.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
     sketches = setup.program.sketch(progress.state.params, key)
     shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)  # the mean, then a square
-    sent, count = np.zeros(setup.config.training.workers), len(setup.workers)
-    sent[[*setup.workers]] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
+    sent = np.zeros(setup.config.training.workers)
+    count = len(setup.workers)
+    sent[list(setup.workers)] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
     if step:  # all workers start equal
         active = mean_replica.select(sketches, setup.rows(progress.workers))
         distance = float(metrics.consensus_distance(active))

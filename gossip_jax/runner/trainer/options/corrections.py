@@ -29,11 +29,13 @@ def after_departure(setup: Setup, progress: Progress) -> Progress:
 
 def centred(setup: Setup, progress: Progress) -> Progress:
     """Centres any corrections among the workers of the next step. All processes must call it."""
-    if not (shapes := nodes_of(setup.worker_state.opt_state, is_correction)):
+    shapes = nodes_of(setup.worker_state.opt_state, is_correction)
+    if not shapes:
         return progress
     # An exchange that is under way belongs to the earlier workers, and would change the sum again.
     progress = exchanges.ended(setup, progress)._replace(before_end=None)
-    place, step = setup.program.placement, setup.steps_done(progress) + 1
+    place = setup.program.placement
+    step = setup.steps_done(progress) + 1
     is_active = np.array([progress.isolated.get(worker, math.inf) > step for worker in setup.workers])
     arguments = place.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
     program = compiled_once(setup.program.cache, "centre", place.map(centre), *arguments)

@@ -53,8 +53,11 @@ class Exchanges:
         shares: Shares | None,
     ):
         """Compiles the exchange for the results of `split`, if that is new. `separate` is donated."""
-        self._setup, self._program, self._plan = setup, setup.program, plan
-        self._delay, placement = setup.config.communication.overlap, setup.program.placement
+        self._setup = setup
+        self._program = setup.program
+        self._plan = plan
+        self._delay = setup.config.communication.overlap
+        placement = setup.program.placement
         self._place = layout.beside(placement, setup.group) if self._delay else placement
         held = capacity.on_device(separate)
         self._state = layout.move(separate.state, placement, self._place)
@@ -65,7 +68,8 @@ class Exchanges:
         self.ran: list[int] = []
         self._key = self._place.share(setup.key)
         shared = self._shared(plan.first_step, shares, is_at_once=False)
-        if (signature := jax.tree.structure(shared)) not in self._program.exchanges:
+        signature = jax.tree.structure(shared)
+        if signature not in self._program.exchanges:
             self._program.exchanges[signature] = self._compile(replicas.params, shared)
         self._exchange = self._program.exchanges[signature]
         self.memory = self._memory(held)
@@ -117,7 +121,8 @@ class Exchanges:
         return *own, *placement.share((np.int32(step), self._settings(step)))
 
     def _memory(self, held: int) -> capacity.Exchange:
-        if (sizes := self._exchange.memory_analysis()) is None:
+        sizes = self._exchange.memory_analysis()
+        if sizes is None:
             return capacity.Exchange(held)
         running = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
         if self._place is self._program.placement:
@@ -128,7 +133,8 @@ class Exchanges:
     def _arrived(self) -> Params:
         """Waits for the correction."""
         if self._flight is not None:
-            self._correction, self._flight = self._flight.result(), None
+            self._correction = self._flight.result()
+            self._flight = None
         return self._correction
 
     def _run(self, snapshot: Params, step: int, shares: Shares | None, is_at_once: bool) -> Params:
@@ -148,11 +154,12 @@ class Exchanges:
 
     def _weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
         weights = self._setup.weights(shares, step)
-        return None if weights is None else weights[[*self._setup.workers]]
+        return None if weights is None else weights[list(self._setup.workers)]
 
     def _settings(self, step: int) -> Traced:
         """Returns the traced settings at a step."""
-        traced, index = as_arguments(self._setup.config.traced), step - self._plan.first_step
+        traced = as_arguments(self._setup.config.traced)
+        index = step - self._plan.first_step
         return traced | {name: values[index] for name, values in self._plan.varying.items()}
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
@@ -164,7 +171,8 @@ class Exchanges:
         own = place.scatter((moved, self._state))
         platform = place.devices[0].platform
         options = xla.compiler_options(platform) | xla.least_memory(platform)
-        program, group = self._program, self._setup.group
+        program = self._program
+        group = self._setup.group
         while True:
             exchange = program.step.portable(program.step.exchange)
             mapped = place.map(exchange, (0, 0, *[None] * len(shared)), (0, 1))
@@ -181,13 +189,17 @@ class Exchanging(Wrapper):
 
     def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, exchanges: Exchanges):
         super().__init__(inner)
-        self._program, self._plan = setup.program, plan
-        self._waiting, self._exchanges = waiting, exchanges
+        self._program = setup.program
+        self._plan = plan
+        self._waiting = waiting
+        self._exchanges = exchanges
         self._delay = setup.config.communication.overlap
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        program, planned, exchange = self._program, self._plan, carry.exchange
+        program = self._program
+        planned = self._plan
+        exchange = carry.exchange
         if isinstance(exchange, Scheduled):  # its round may be silent by now, if workers were lost
             exchange = None
             if planned.communicates_at(carry.step):
@@ -219,7 +231,7 @@ class Exchanging(Wrapper):
         carry = super().close(carry)
         replicas = Replicas(carry.state.params, carry.state.opt_state[1])
         state = _joined(carry.state, replicas, self._program.for_steps(self._exchanges.close()))
-        return carry._replace(state=state, exchanged=(*self._exchanges.ran,))
+        return carry._replace(state=state, exchanged=tuple(self._exchanges.ran))
 
 
 class Sharing(Wrapper):
@@ -227,15 +239,19 @@ class Sharing(Wrapper):
 
     def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, averager: Averager):
         super().__init__(inner)
-        self._setup, self._plan, self._waiting, self._averager = setup, plan, waiting, averager
+        self._setup = setup
+        self._plan = plan
+        self._waiting = waiting
+        self._averager = averager
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        setup, program = self._setup, self._setup.program
+        setup = self._setup
+        program = self._setup.program
         carry = self._inner.take(carry, block, min(limit, self._plan.next_round(carry.step)))
         if not self._plan.communicates_at(carry.step):
             return carry
-        weights = setup.participant_weights(carry.shares, carry.step)[[*setup.workers]]
+        weights = setup.participant_weights(carry.shares, carry.step)[list(setup.workers)]
         stacked = program.from_steps(jax.block_until_ready(carry.state.model_state))
         with self._waiting():
             mean = program.for_steps(self._averager(stacked, weights))
@@ -263,8 +279,10 @@ def ended(setup: Setup, progress: Progress) -> Progress:
     """
     if progress.exchange is None:
         return progress
-    (planned,), step = drawn_rounds.of_next_epoch([setup], [progress]), setup.steps_done(progress)
-    (replicas, separate), scatter = split(setup, progress.state), setup.program.placement.scatter
+    (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
+    step = setup.steps_done(progress)
+    (replicas, separate) = split(setup, progress.state)
+    scatter = setup.program.placement.scatter
     replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, separate.state)))
     copied = separate._replace(state=protocol_state)
     exchanges = Exchanges(setup, planned, replicas, copied, progress.shares)

@@ -13,11 +13,12 @@ def counts(setup: Setup, progress: Progress) -> np.ndarray | None:
 
     All processes must call it.
     """
-    if not (parts := measurements.reporting(progress.state.opt_state, "sent")):
+    parts = measurements.reporting(progress.state.opt_state, "sent")
+    if not parts:
         return None
     local = measurements.sent_by_worker(setup.program.to_local(parts)).astype(str).tolist()
     found = np.zeros((setup.config.training.workers, 2))
-    found[[*setup.workers]] = np.concatenate(setup.group.barrier("the protocol's traffic", local))
+    found[list(setup.workers)] = np.concatenate(setup.group.barrier("the protocol's traffic", local))
     return found
 
 

@@ -65,7 +65,8 @@ class Cohorts:
         """Returns, for one cohort or more, its rows and which of them train. The others fill it up."""
         if self.placement is self.whole:
             return [(np.arange(len(takes_part)), takes_part)]
-        held, size = self.whole.workers_per_device, self.placement.workers_per_device
+        held = self.whole.workers_per_device
+        size = self.placement.workers_per_device
         by_device = takes_part.reshape(-1, held)
         rows = np.argsort(~by_device, kind="stable") + held * np.arange(len(by_device))[:, None]
         counts = by_device.sum(axis=1, keepdims=True)
@@ -94,18 +95,21 @@ class Sampling(Wrapper):
 
     def __init__(self, inner: Steps, cohorts: Cohorts, send: Send):
         super().__init__(inner)
-        self._cohorts, self._send = cohorts, send
-        self._steps, self._divided = range(0), list[tuple[np.ndarray, Block]]()
+        self._cohorts = cohorts
+        self._send = send
+        self._steps = range(0)
+        self._divided = list[tuple[np.ndarray, Block]]()
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         if block.steps != self._steps:
-            self._steps, self._divided = block.steps, [*divided(block, self._cohorts, self._send)]
+            self._steps, self._divided = block.steps, list(divided(block, self._cohorts, self._send))
         whole = carry.state, carry.tally
         for rows, own in self._divided:
             state, tally = self._cohorts.take(whole, rows)
             after = self._inner.take(carry._replace(state=state, tally=tally), own, limit)
-            whole, limit = self._cohorts.put(whole, rows, (after.state, after.tally)), after.step
+            whole = self._cohorts.put(whole, rows, (after.state, after.tally))
+            limit = after.step
         return carry._replace(state=whole[0], tally=whole[1], step=limit)
 
 

@@ -55,7 +55,8 @@ class Programs:
     """Builds and caches the programs of one dataset."""
 
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
-        self._dataset, self._group = dataset, group
+        self._dataset = dataset
+        self._group = group
         self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
         self._programs: dict[tuple[Hashable, ...], Program] = {}  # the key begins with the settings
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
@@ -74,7 +75,8 @@ class Programs:
         """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
         # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
         # A program built without that code would be cached for later calls under the wrong key.
-        compiled, without_code = config.compiled(), usage._replace(code=bool(usage.code))
+        compiled = config.compiled()
+        without_code = usage._replace(code=bool(usage.code))
         key = compiled, updates_per_epoch, without_code, values, shared, once_a_step, holds_one_model
         if key not in self._programs:
             placement = _place(config.training, self._group)
@@ -103,7 +105,8 @@ class Programs:
     def batches(self, config: Resolved, worker: int) -> Batches:
         """Returns a run's batches. Runs that exist at once share them, if they read the same arrays."""
         key = config.data, config.training, config.asynchrony
-        if (batches := next((one for one, of in self._batches.items() if of == key), None)) is None:
+        batches = next((one for one, of in self._batches.items() if of == key), None)
+        if batches is None:
             batches = Batches(config, self._dataset, worker)
             self._batches |= {batches: key} if batches.is_in_memory else {}
         return batches
@@ -151,7 +154,8 @@ class Program:
         """
         self._config = compiled
         self.can_fuse = True  # until the processes find that they compile the gradient differently
-        self.placement, self.frozen = placement, frozen
+        self.placement = placement
+        self.frozen = frozen
         self.local = layout.placement_of_process(placement)
         # This placement has a worker for each row of the parameters and of the optimizer's state.
         self.holders = layout.of_devices(placement) if holds_one_model else placement
@@ -160,7 +164,8 @@ class Program:
         self.stepping = self.local if compiled.communication.balance or share < 1 else placement
         self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
         self.cohorts = Cohorts(self.stepping, share)
-        self.traces, self.learner = traces, traces.learner
+        self.traces = traces
+        self.learner = traces.learner
         self.cache = make_cache(placement, for_process=is_reusable and traces.is_portable)
 
         # A method's cycle would keep arrays alive.
@@ -278,7 +283,8 @@ class Program:
 
     def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
         """Returns the initial parameters and model state, with a row for each of the `holders`."""
-        trace, learner = self.initial_model, self.learner
+        trace = self.initial_model
+        learner = self.learner
 
         def init(constants: list[Array] | None, frozen: PyTree, run_key: Array) -> Model:
             key = keys.derive(run_key, Purpose.INITIALISE)
@@ -289,7 +295,8 @@ class Program:
         # This program has no optimizer, so that it serves all protocols. Pretrained weights are
         # arguments, since a program that holds them takes long to compile.
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
-        arguments, mapped = (constants, traced.get(FROZEN), key), self.holders.map(init, None)
+        arguments = (constants, traced.get(FROZEN), key)
+        mapped = self.holders.map(init, None)
         options = xla.for_small_program() if capacity.num_bytes(trace.result) <= _SMALL_MODEL else None
         code = ("model", trace.code, self.holders.num_workers)
         program = compiled_once(self.cache, code, mapped, *arguments, options=options)
@@ -299,7 +306,8 @@ class Program:
     def scorer(self) -> Scorer:
         """Scores replicas on this process's devices."""
         frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
-        model, metrics = self.initial_model.result, self._config.task.metrics
+        model = self.initial_model.result
+        metrics = self._config.task.metrics
         return Scorer(
             self.local, self.traces, frozen, model, metrics, self.cache, self.step.holds_one_model
         )
@@ -344,7 +352,8 @@ class Program:
         """The shapes and dtypes of one worker's state."""
         traced = as_arguments(placeholders(self._config))
         traced |= {} if self.frozen is None else {FROZEN: self.frozen}
-        count, model = self.holders.num_workers, self.initial_model.result
+        count = self.holders.num_workers
+        model = self.initial_model.result
 
         def of_worker() -> WorkerState:
             stacked = jax.tree.map(lambda leaf: leaf.update(shape=(count, *leaf.shape)), model)
@@ -365,8 +374,10 @@ class Program:
 
     def workload(self, batch: PyTree) -> "workload.Workload":
         """Classifies a worker's step on batches like this one."""
-        if (shapes := signature(batch)) not in self._workloads:
-            state, parts = self.worker_state, self._config.training.accumulate
+        shapes = signature(batch)
+        if shapes not in self._workloads:
+            state = self.worker_state
+            parts = self._config.training.accumulate
             if self._config.exchanges_apart:
                 state = state._replace(opt_state=state.opt_state[0])
             forward, _ = self.gradient(batch).part((True, False))
@@ -386,7 +397,8 @@ class Program:
 
 def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) -> Traces:
     """Returns the traces of a run's task, and caches them in `known`, which belongs to its dataset."""
-    if (key := ("traces", config.source, *config.select(config.task.options).values())) not in known:
+    key = ("traces", config.source, *config.select(config.task.options).values())
+    if key not in known:
         if config.data.task is None:  # it has no frozen parameters, and must not keep the dataset
             learner = make_learner(config, dataset)
             known[key] = Traces(lambda frozen: learner)
@@ -404,7 +416,8 @@ def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) 
 
 def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
     """Places the workers. The commands themselves say if devices stay idle."""
-    num_workers, backend = settings.workers, settings.backend
+    num_workers = settings.workers
+    backend = settings.backend
     if settings.devices_per_worker > 1:
         return layout.place_sharded(num_workers, settings.devices_per_worker, group)
     devices = None

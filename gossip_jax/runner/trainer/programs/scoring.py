@@ -55,7 +55,7 @@ def batches_of(learner: Learner, examples: PyTree) -> list[PyTree]:
 
 def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
     """Returns a task's metrics, and then one for each further score, in alphabetical order."""
-    further = sorted({*names} - {metric.name for metric in metrics})
+    further = sorted(set(names) - {metric.name for metric in metrics})
     return [*metrics, *(Metric(name=name) for name in further)]
 
 
@@ -214,9 +214,10 @@ class Scorer:
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
         """Returns `sums_of` one model on a share of the batches, which the devices divide."""
-        count, sizes = self._devices.num_workers, self._sizes(examples)
+        count = self._devices.num_workers
+        sizes = self._sizes(examples)
         by_size = [
-            [*equal] for _, equal in itertools.groupby(range(len(sizes))[share], sizes.__getitem__)
+            list(equal) for _, equal in itertools.groupby(range(len(sizes))[share], sizes.__getitem__)
         ]
         groups = [equal[i : i + count] for equal in by_size for i in range(0, len(equal), count)]
         return self._sums(self._copies(model), examples, groups).sum(axis=0)
@@ -237,7 +238,8 @@ class Scorer:
             ("rounding", trace.code), lambda: jax.jit(functools.partial(rounding_bounds.errors, trace))
         )
         frozen, model = (layout.on_local_worker(self._devices, one) for one in (self._frozen, model))
-        size, count = data.number_of(batch), self._learner.count
+        size = data.number_of(batch)
+        count = self._learner.count
         scored = Scored(errors(frozen, *model, batch), count(batch) if count else size, size)
         return sums_of(self.metrics, [scored])
 

@@ -5,7 +5,9 @@ from typing import Any, NamedTuple
 _OF_WORKERS = "worker_validation_"
 _MEASURED = ("training_", "protocol_", "gradient_norm", "consensus_distance/")
 
-COMPUTING, DATA, PEERS = "computing", "waiting_for_data", "waiting_for_peers"
+COMPUTING = "computing"
+DATA = "waiting_for_data"
+PEERS = "waiting_for_peers"
 ACTIVITIES = (COMPUTING, DATA, PEERS, "scoring", "saving")
 """What a process spends its time on. Saving includes the trackers and the callback."""
 OF_PROCESSES = "process_seconds_"
@@ -69,7 +71,8 @@ class EpochMetrics(NamedTuple):
         values = self._asdict()
         step = self.updates - values.pop("mean_age")
         values["mean_updates"] = None if self.other_bytes_sent_per_worker is None else step
-        by_worker, measured = values.pop("worker_scores") or {}, values.pop("measurements") or {}
+        by_worker = values.pop("worker_scores") or {}
+        measured = values.pop("measurements") or {}
         speed = values.pop("speed") or {}
         of_workers = {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
         return _flat(values) | measured | of_workers | speed

@@ -21,7 +21,8 @@ from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules import traffic
 
-_SHORTEST_PERIOD, _RESOLUTION = 8, 32
+_SHORTEST_PERIOD = 8
+_RESOLUTION = 32
 
 
 def full_share(config: Resolved) -> int:
@@ -54,7 +55,7 @@ class Shares:
 
     def changed(self, step: int, shares: Sequence[int]) -> Shares:
         """Returns a history with other shares after a step."""
-        return dataclasses.replace(self, history=(*self.history, (step, (*shares,))))
+        return dataclasses.replace(self, history=(*self.history, (step, tuple(shares))))
 
     def up_to(self, step: int) -> Shares:
         """Returns the history under which a run's first steps were taken."""

@@ -37,14 +37,17 @@ class Timesheet(Stopwatch):
 
     def __init__(self, group: ProcessGroup):
         super().__init__(UNRECORDED)
-        self._group, self._waited = group, group.seconds_waited
+        self._group = group
+        self._waited = group.seconds_waited
         self.of_workers: Sequence[Sequence[float]] | None = None
         self._work = dict[int, Work]()  # by run, since its last report
         self._reported = dict[int, tuple[np.ndarray, np.ndarray]]()  # by run, the totals at that time
 
     @override
     def enter(self, phase: str) -> None:
-        left, before, self._waited = self.phase, self._waited, self._group.seconds_waited
+        left = self.phase
+        before = self._waited
+        self._waited = self._group.seconds_waited
         super().enter(phase)
         if left != UNRECORDED:
             self.move_to_peers(left, self._waited - before)
@@ -75,16 +78,18 @@ class Timesheet(Stopwatch):
           run: identifies it.
           totals: those of each present process, by rank.
         """
-        if not (work := self._work.pop(run, Work())).steps:
+        work = self._work.pop(run, Work())
+        if not work.steps:
             return None
         now = np.array(totals), np.array(self.of_workers or totals)
-        before, self._reported[run] = self._reported.get(run, (0, 0)), now
+        before = self._reported.get(run, (0, 0))
+        self._reported[run] = now
         of_processes, of_workers = (np.maximum(now[index] - before[index], 0) for index in (0, 1))
         if self.of_workers:  # the driver scores and saves for all of them, while they train
             seconds = of_workers + of_processes * np.isin(ACTIVITIES, ("scoring", "saving"))
         else:
             seconds = np.full((self._group.num_processes, len(ACTIVITIES)), np.nan)
-            seconds[[*self._group.processes]] = of_processes
+            seconds[list(self._group.processes)] = of_processes
         speed: Speed = {"wall_seconds_per_update": float(of_processes.sum(axis=1).max()) / work.steps}
         for name, count in (("examples", work.examples), ("units", work.units)):
             if work.seconds > 0 and (count or name == "examples"):

@@ -52,7 +52,9 @@ class Compiled(abc.ABC):
     ):
         """Compiles the programs for these shapes and shardings, or takes them from the cache."""
         self._cache = cache
-        self._step, self._placement, self._is_group = step, placement, bool(inputs.shared.key.ndim)
+        self._step = step
+        self._placement = placement
+        self._is_group = bool(inputs.shared.key.ndim)
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         sharding = inputs.shared.settings["learning_rate"].sharding
         self._index = jax.ShapeDtypeStruct((), np.int32, sharding=sharding)
@@ -119,7 +121,9 @@ class Compiled(abc.ABC):
 
         The first argument is donated.
         """
-        placement, first, last = self._placement, [0] * len(stacked), [None] * num_indices
+        placement = self._placement
+        first = [0] * len(stacked)
+        last = [None] * num_indices
         if self._is_group:
             axes = (_OVER_INDICES if isinstance(one, Indexed) else 0 for one in stacked)
             function = jax.vmap(function, (*axes, OVER_RUNS, *last))
@@ -148,7 +152,8 @@ class Compiled(abc.ABC):
     def _memory(self, state: WorkerState, inputs: Inputs) -> Memory | None:
         most = 0
         for name, program in self.programs.items():
-            if (sizes := program.memory_analysis()) is None:
+            sizes = program.memory_analysis()
+            if sizes is None:
                 return None
             temporary = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
             if name != "gradient":  # which alone is not given the state to overwrite
@@ -237,7 +242,8 @@ class Looped(Fused):
         """Waits for the launch, so that a signal waits for no second one, and notes its speed."""
         jax.block_until_ready(carry.tally)
         if self._running is not None:
-            (began, count), self._running = self._running, None
+            (began, count) = self._running
+            self._running = None
             affordable = count * _SECONDS / max(awake_clock.seconds() - began, 1e-9)
             self._affordable = max(int(min(affordable, max(_MAX_GROWTH * count, self._affordable))), 1)
 
@@ -269,7 +275,8 @@ class Split(Compiled):
     def _launch(
         self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
     ) -> tuple[WorkerState, Tally, int]:
-        index, update = self._number(indices.start), "exchange" if communicates else "silent"
+        index = self._number(indices.start)
+        update = "exchange" if communicates else "silent"
         total = self._gradient(state, inputs, index)
         if self._on_gradient is not None:
             self._on_gradient(total.loss)
@@ -281,7 +288,8 @@ class Split(Compiled):
 
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
         """Returns the shapes of the stacked gradient."""
-        gradient, (batches, shared) = self._step.gradient, inputs
+        gradient = self._step.gradient
+        (batches, shared) = inputs
         if self._step.config.training.accumulate == 1:
             first = functools.partial(gradient, None)
             return self._compile_first("gradient", first, (state, batches), shared, 2)
@@ -289,7 +297,8 @@ class Split(Compiled):
         return self._compile("gradient", gradient, (zero, state, batches), shared, 2)
 
     def _gradient(self, state: WorkerState, inputs: Inputs, index: jax.Array) -> Gradient:
-        if (count := self._step.config.training.accumulate) == 1:
+        count = self._step.config.training.accumulate
+        if count == 1:
             return self._run_first("gradient", state, *inputs, index, self._number(0))
         total = self._run_first("zero", state, inputs.shared)
         for micro_batch in range(count):

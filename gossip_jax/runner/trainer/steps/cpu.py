@@ -86,7 +86,8 @@ class InPlace(Split):
 
     @override
     def _run(self, name: str, *arguments: PyTree) -> PyTree:
-        if isinstance(total := arguments[0], Gradient):  # of the micro-batches so far
+        total = arguments[0]
+        if isinstance(total, Gradient):  # of the micro-batches so far
             jax.block_until_ready(total.loss)
         return super()._run(name, *arguments)
 
@@ -103,7 +104,8 @@ class InPlace(Split):
             # JAX must copy a broadcast, into memory that it can donate.
             return self._placement.scatter(np.broadcast_to(np.zeros((), leaf.dtype), leaf.shape))
 
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         return jax.tree.map(buffer_like, like) if spare is None else spare
 
 
@@ -117,7 +119,9 @@ class ByRow(InPlace):
     @override
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
         """Compiles the gradient of one row of each device, and the program that stacks such rows."""
-        placement, backward, zero = self._placement, self._step.backward, self._number(0)
+        placement = self._placement
+        backward = self._step.backward
+        zero = self._number(0)
         self._positions = placement.scatter(np.arange(placement.num_workers, dtype=np.int32))
         if self._is_group:
             backward = jax.vmap(backward, (0, 0, 0, None, OVER_RUNS, None, None))
@@ -136,7 +140,8 @@ class ByRow(InPlace):
         put = functools.partial(_put, adds=self._step.config.training.accumulate > 1)
         self._compile_for_rows("stack", put, (self._shapes, gradient.out_info), (zero, zero), 0)
         self._bytes_each = _LEAST_BYTES
-        if (sizes := gradient.memory_analysis()) is not None:
+        sizes = gradient.memory_analysis()
+        if sizes is not None:
             self._bytes_each = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
         return self._shapes
 

@@ -31,14 +31,18 @@ class Observed(Wrapper):
 
     def __init__(self, inner: Compiled, timesheet: Timesheet):
         super().__init__(inner)
-        self._compiled, self._timesheet = inner, timesheet
-        self._computed_before, self._is_on_cpu = timesheet.spent[COMPUTING], axis.is_on_cpu()
+        self._compiled = inner
+        self._timesheet = timesheet
+        self._computed_before = timesheet.spent[COMPUTING]
+        self._is_on_cpu = axis.is_on_cpu()
         self._thread = ThreadPoolExecutor(1)
-        self._began, self._waited = (0.0, 0.0), 0.0
+        self._began = (0.0, 0.0)
+        self._waited = 0.0
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        compiled, first = self._compiled, carry.step - block.steps.start
+        compiled = self._compiled
+        first = carry.step - block.steps.start
         if isinstance(compiled, Split):
             if not block.communicates[first]:
                 return compiled.take(carry, block, limit)
@@ -65,8 +69,11 @@ class Observed(Wrapper):
         self._began = _clocks_after(result_before)
 
     def _end(self, result: Array, steps: int, communicates: bool) -> None:
-        ended, compiled, computed = _clocks_after(result), self._compiled, 0.0
-        seconds, used = ended[0] - self._began[0], ended[1] - self._began[1]
+        ended = _clocks_after(result)
+        compiled = self._compiled
+        computed = 0.0
+        seconds = ended[0] - self._began[0]
+        used = ended[1] - self._began[1]
         if not isinstance(compiled, Split):
             compiled.fastest_step = min(compiled.fastest_step, seconds / steps)
             computed = min(steps * compiled.fastest_step, used if self._is_on_cpu else math.inf)

@@ -27,7 +27,7 @@ class Workload(NamedTuple):
 
 def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
     """Classifies a step by the traced loss of a micro-batch, and the size of a worker's state."""
-    found = [*equations(loss, micro_batches)]
+    found = list(equations(loss, micro_batches))
     names = {equation.primitive.name for equation, _ in found}
     # On CPU, XLA computes the gradient of a convolution with naive code inside any loop.
     has_convolution = "conv_general_dilated" in names
@@ -45,7 +45,7 @@ def _operations(equation: JaxprEqn) -> int:
     size = sum(math.prod(getattr(result.aval, "shape", ())) for result in equation.outvars)
     if equation.primitive.name not in ("dot_general", "conv_general_dilated"):
         return size
-    shape = [*getattr(equation.invars[1].aval, "shape", ())]
+    shape = list(getattr(equation.invars[1].aval, "shape", ()))
     numbers = equation.params["dimension_numbers"]
     summed = numbers[0][1] if equation.primitive.name == "dot_general" else numbers.rhs_spec[1:]
     return size * math.prod(shape[one] for one in summed)

@@ -66,7 +66,8 @@ class TracedLoss:
     """
 
     def __init__(self, trace: Trace, first: int):
-        self._trace, self._first = trace, first
+        self._trace = trace
+        self._first = first
         (_, (state, self._values)), _ = trace.result
         self._leaves, self._structure = jax.tree.flatten_with_path(state)
         origins = _origins(trace.jaxpr)[1 : 1 + len(self._leaves)] if self._leaves else []
@@ -116,7 +117,7 @@ class TracedLoss:
         differing = keys | {index for index in reached if index >= count}
         while more := {index for index in sources.keys() - differing if sources[index] & differing}:
             differing |= more
-        return (*sorted(differing & sources.keys()),)
+        return tuple(sorted(differing & sources.keys()))
 
     def sources(self) -> Sources:
         """Returns from what each leaf of the state that the loss changes is computed."""
@@ -165,16 +166,17 @@ def _origins(jaxpr: Jaxpr) -> list[int | None]:
     for equation in jaxpr.eqns:
         for result, place in zip(equation.outvars, _repeated(equation), strict=False):
             known[result] = None if place is None else origin(equation.invars[place])
-    return [*map(origin, jaxpr.outvars)]
+    return list(map(origin, jaxpr.outvars))
 
 
 def _repeated(equation: JaxprEqn) -> list[int | None]:
     """Returns the `_origins` of one equation's results. The list is empty if all are computed."""
     if equation.primitive.name in _COPIES:
         return [0]
-    params, by_body = equation.params, []
+    params = equation.params
+    by_body = []
     for body in params.get("branches") or [params[name] for name in _BODIES if name in params]:
         jaxpr = getattr(body, "jaxpr", body)
         skipped = len(equation.invars) - len(jaxpr.invars)  # such as the index of a branch
         by_body.append([None if one is None else skipped + one for one in _origins(jaxpr)])
-    return [places[0] if len({*places}) == 1 else None for places in zip(*by_body, strict=True)]
+    return [places[0] if len(set(places)) == 1 else None for places in zip(*by_body, strict=True)]

@@ -89,7 +89,8 @@ def _names_devices(branches: Sequence[Sequence[str] | None]) -> bool:
 
 def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
     """Returns an equation whose lowering for a CPU shows all that any device would compute."""
-    name, params = equation.primitive.name, dict(equation.params)
+    name = equation.primitive.name
+    params = dict(equation.params)
     if _chooses_platform(equation):
         return equation.replace(params={"platforms": (None,)})
     if name == "cond" and _names_devices(params.pop("branches_platforms", None) or ()):
@@ -118,7 +119,7 @@ def rewritten(
 
     def of_parameter(value: Any) -> Any:
         if type(value) is tuple:
-            new = (*map(of_parameter, value),)
+            new = tuple(map(of_parameter, value))
             return value if _are_same(new, value) else new
         if isinstance(value, Jaxpr) and (new := rewritten(value, rewrite, dropped)) is not value:
             live, constants = without_dead_code(new, value.consts)
@@ -126,8 +127,9 @@ def rewritten(
         return value
 
     def of_equation(equation: JaxprEqn) -> JaxprEqn:
-        old = (*equation.params.values(),)
-        if (new := of_parameter(old)) is not old or equation.effects & dropped:
+        old = tuple(equation.params.values())
+        new = of_parameter(old)
+        if new is not old or equation.effects & dropped:
             params = dict(zip(equation.params, new, strict=True))
             equation = equation.replace(params=params, effects=equation.effects - dropped)
         return rewrite(equation)

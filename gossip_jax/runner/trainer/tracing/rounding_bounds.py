@@ -31,7 +31,7 @@ class _Inexact(NamedTuple):
 
 def errors(trace: Trace, *arguments: PyTree) -> PyTree:
     """Returns a bound on the absolute rounding error of each result of `trace(*arguments)`."""
-    inputs = [*map(_exact, (*trace.constants, *jax.tree.leaves(arguments)))]
+    inputs = list(map(_exact, (*trace.constants, *jax.tree.leaves(arguments))))
     found = [one.error for one in _evaluate(trace.jaxpr, inputs)]
     return jax.tree.unflatten(jax.tree.structure(trace.result), found)
 
@@ -48,16 +48,16 @@ def _evaluate(jaxpr: Jaxpr, inputs: Sequence[_Inexact]) -> list[_Inexact]:
         return _exact(variable.val) if isinstance(variable, Literal) else known[variable]
 
     for equation in jaxpr.eqns:
-        operands = [*map(read, equation.invars)]
+        operands = list(map(read, equation.invars))
         if equation.primitive.name in ("jit", "remat2"):
             body = equation.params["jaxpr"]
-            constants = [*map(_exact, getattr(body, "consts", ()))]
+            constants = list(map(_exact, getattr(body, "consts", ())))
             results = _evaluate(getattr(body, "jaxpr", body), constants + operands)
         else:
             values = _apply(equation, *(one.value for one in operands))
             results = [_Inexact(value, _error(equation, operands, value)) for value in values]
         known.update(zip(equation.outvars, results, strict=True))
-    return [*map(read, jaxpr.outvars)]
+    return list(map(read, jaxpr.outvars))
 
 
 def _apply(equation: JaxprEqn, *operands: Array) -> list[Array]:
@@ -71,7 +71,8 @@ def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array
     """Returns the operation's own error, and what it passes on from its operands."""
     if not jnp.issubdtype(dtype := jax.typeof(result).dtype, jnp.floating):
         return _exact(result).error
-    name, passed = equation.primitive.name, [one.error for one in operands]
+    name = equation.primitive.name
+    passed = [one.error for one in operands]
     error = max(float(jnp.finfo(dtype).eps) / 2, _LEAST) * _size(result)
     if name in _ADDING:
         return error + sum(passed)

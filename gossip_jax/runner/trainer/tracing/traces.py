@@ -87,7 +87,7 @@ class Trace:
         def flat(constants: list[Any], *leaves: Any) -> list[Any]:  # names would be in the program
             return jax.tree.leaves(self(*leaves, constants=constants))
 
-        shapes = [*map(shape_of, self.constants)], *(shape_of(one.aval) for one in self.jaxpr.invars)
+        shapes = list(map(shape_of, self.constants)), *(shape_of(one.aval) for one in self.jaxpr.invars)
         return jax.jit(flat, keep_unused=True).trace(*shapes)
 
     def part(self, is_wanted: PyTree) -> tuple[Jaxpr, list[bool]]:
@@ -119,7 +119,9 @@ class Traces:
     """
 
     def __init__(self, make: Callable[[PyTree], Learner], is_portable: bool = True):
-        self._make, self.is_portable, self._made = make, is_portable, dict[Hashable, Trace]()
+        self._make = make
+        self.is_portable = is_portable
+        self._made = dict[Hashable, Trace]()
 
     def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
         """Returns the cached trace of a `Learner`'s function, such as `gradient`, for these shapes.
@@ -131,7 +133,8 @@ class Traces:
             found = getattr(self._make(frozen).at(steps_done), name)
             return found and found(*arguments)
 
-        if (key := (name, signature(jax.tree.map(shape_of, (frozen, arguments))))) not in self._made:
+        key = (name, signature(jax.tree.map(shape_of, (frozen, arguments))))
+        if key not in self._made:
             takes_step = name in ("loss", "gradient") and self._make(frozen).loss_at is not None
             steps_done = jax.ShapeDtypeStruct((), jnp.int32) if takes_step else None
             self._made[key] = Trace(function, steps_done, frozen, *arguments)
@@ -164,7 +167,7 @@ def without_dead_code(jaxpr: Jaxpr, constants: list[Any]) -> tuple[Jaxpr, list[A
     """Returns the code that the results and effects need, and its constants. All arguments stay."""
     stays = [False] * len(constants) + [True] * len(jaxpr.invars)
     live, is_used, _ = dce_jaxpr_consts(jaxpr, [True] * len(jaxpr.outvars), stays)
-    return live, [*itertools.compress(constants, is_used)]
+    return live, list(itertools.compress(constants, is_used))
 
 
 def _is_copied(constant: Any) -> bool:
@@ -201,7 +204,8 @@ def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
         length = equation.params["length"] if equation.primitive.name == "scan" else 1
         for value in equation.params.values():
             for one in value if isinstance(value, tuple) else (value,):
-                if isinstance(inner := getattr(one, "jaxpr", one), Jaxpr):
+                inner = getattr(one, "jaxpr", one)
+                if isinstance(inner, Jaxpr):
                     yield from equations(inner, times * length)
 
 
@@ -263,11 +267,12 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
     `known` holds the jaxprs that have been converted, by ID.
     """
     if isinstance(value, tuple):
-        return (*(_described(one, known, constants) for one in value),)
+        return tuple(_described(one, known, constants) for one in value)
     if not isinstance(value, Jaxpr):
         return value
     if id(value) not in known:
-        jaxpr, numbers = value, dict[Any, int]()
+        jaxpr = value
+        numbers = dict[Any, int]()
 
         def of_variables(variables: list[Any]) -> Hashable:
             return tuple(
@@ -283,7 +288,7 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
         for one in jaxpr.eqns:
             # The rules of a custom derivative are new in each trace, and have been applied by now.
             has_rules = one.primitive.name in ("custom_jvp_call", "custom_vjp_call")
-            params = one.params["call_jaxpr"] if has_rules else (*one.params.items(),)
+            params = one.params["call_jaxpr"] if has_rules else tuple(one.params.items())
             variables = of_variables([*one.invars, *one.outvars])
             found.append((one.primitive, one.ctx, variables, _described(params, known, constants)))
         known[id(value)] = *found, of_variables(jaxpr.outvars)

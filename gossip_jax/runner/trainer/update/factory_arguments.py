@@ -18,7 +18,8 @@ class _Named(str):
 def of(config: Resolved) -> dict[str, dict[str, str]]:
     """Returns each argument of a user's factories as text, by setting. This imports them."""
     found: dict[str, dict[str, object]] = {}
-    if isinstance(spec := config.spec, OwnSpec):
+    spec = config.spec
+    if isinstance(spec, OwnSpec):
         options = offered(config, learning_rate(config, 1.0, 1), None)
         options["key"] = _Named("the run's key")
         if options.get("learning_rate"):
@@ -55,11 +56,14 @@ def warnings(config: Resolved) -> Iterator[str]:
     if config.has_own_compressor:
         given, _ = config.sizes
         named = {name for arguments in of(config).values() for name in arguments}
-        if ignored := ", ".join(flag(name) for name in given if name not in named):
+        ignored = ", ".join(flag(name) for name in given if name not in named)
+        if ignored:
             yield f"without an effect, since {config['compressor']} has no such argument: {ignored}"
-    if not isinstance(spec := config.spec, OwnSpec):
+    spec = config.spec
+    if not isinstance(spec, OwnSpec):
         return
-    theirs, name = spec.source.load()[0], config.communication.protocol
+    theirs = spec.source.load()[0]
+    name = config.communication.protocol
     may_drop_out = config.skips_steps or config.faults.on_nan in ("isolate", "restart")
     if may_drop_out and not states_dropout(theirs):
         yield (
@@ -77,7 +81,8 @@ def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> N
     stored = {name: typed(name, settings[name]) for name in config.left_to_factories}
     if stored == config.select(stored):
         return
-    there, here = of(resolve(config.replace(**stored))), of(config)
+    there = of(resolve(config.replace(**stored)))
+    here = of(config)
     for setting in here:
         if there.get(setting) != here[setting]:
             raise ValueError(

@@ -95,7 +95,8 @@ def _leaves(tree: PyTree) -> list[tuple[str, Array]]:
 
 def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Array]:
     """Returns each array by its path, as in "Dense_0/kernel". A `stacked` one is cut on `axis`."""
-    paths, found = jax.tree.leaves_with_path(tree), dict[str, Array]()
+    paths = jax.tree.leaves_with_path(tree)
+    found = dict[str, Array]()
     for (path, leaf), mark in zip(paths, jax.tree.leaves(stacked) or [False] * len(paths), strict=True):
         name = jax.tree_util.keystr(path, simple=True, separator="/") or "params"
         if mark:
@@ -111,7 +112,7 @@ def gradient_norms(grads: PyTree, stacked: PyTree) -> dict[str, Array]:
         f"gradient_norm/{name}": jnp.sum(jnp.abs(layer).astype(jnp.float32) ** 2)
         for name, layer in layers_by_name(grads, stacked).items()
     }
-    squares["gradient_norm"] = jnp.stack([*squares.values()]).sum()
+    squares["gradient_norm"] = jnp.stack(list(squares.values())).sum()
     return {name: jnp.sqrt(squares[name]) for name in sorted(squares)}
 
 
@@ -129,7 +130,8 @@ def reported(opt_state: PyTree) -> dict[str, Array]:
         if not (isinstance(values, Mapping) and all(map(checks.is_scalar, values.values()))):
             raise ValueError(f"{what} must return a dict of scalars")
         named = {f"protocol_{name}": jnp.asarray(one, jnp.float32) for name, one in values.items()}
-        if twice := sorted(named.keys() & found.keys()):
+        twice = sorted(named.keys() & found.keys())
+        if twice:
             raise ValueError(f"{what}: another part of the state reports {twice[0]} too")
         found |= named
     return found

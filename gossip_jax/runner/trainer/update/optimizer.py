@@ -152,7 +152,9 @@ def placeholders(compiled: Resolved) -> dict[str, Any]:
 
 def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
     """Returns the options of `Spec.build`, with the run's key and learning rate if it takes them."""
-    spec, options, info = config.spec, config.protocol_options, config.communication.protocol_info
+    spec = config.spec
+    options = config.protocol_options
+    info = config.communication.protocol_info
     if spec.needs_key:
         seed = config.training.seed
         options["key"] = gj.keys.run_key(seed) if key is None and seed else key
@@ -170,7 +172,8 @@ def learning_rate(
     config: Resolved, peak: Any, updates_per_epoch: int, warmup: Array | None = None
 ) -> optax.ScalarOrSchedule:
     """Returns `peak` if the rate is constant, else a schedule. `warmup` replaces that of `config`."""
-    settings, length = config.optimization, config.training
+    settings = config.optimization
+    length = config.training
     if settings.schedule == OWN:
         own = config.task.own().schedule  # None if the task's optimizer has its own learning rate
         return (lambda step: own(jnp.asarray(step))) if own else peak
@@ -180,7 +183,8 @@ def learning_rate(
             if step < 2**31:  # steps are int32
                 factors[step] = factor * factors.get(step, 1.0)
     rate = optax.piecewise_constant_schedule(peak, factors) if factors else peak
-    end, decay = length.steps or length.epochs * updates_per_epoch, None
+    end = length.steps or length.epochs * updates_per_epoch
+    decay = None
     if settings.schedule in optimizers.FINAL_RATES:
         span = settings.decay_for
         start = None if span is None else max(end - optimizers.steps_of(span, end), 0)
@@ -200,7 +204,8 @@ def local_optimizer(
 
     The values in `traced` replace those of `config`.
     """
-    settings, name = config.optimization, cast(str, config.optimization.optimizer)
+    settings = config.optimization
+    name = cast(str, config.optimization.optimizer)
     momentum = like_a_number(traced.get("momentum", settings.momentum))
     clip = like_a_number(traced.get("clip", settings.clip))
     decay = {one: like_a_number(traced[one]) for one in traced.keys() & {"weight_decay"}}
@@ -247,7 +252,8 @@ def wrapped(
     config: Resolved, rate: Any, usage: Usage, inner: Callable[[Inputs], Optimizer], inputs: Inputs
 ) -> Optimizer:
     """Returns `inner(inputs)` in the task's wrapper, if it has one."""
-    if (accepted := usage.accepted_by_wrapper) is None:
+    accepted = usage.accepted_by_wrapper
+    if accepted is None:
         return inner(inputs)
 
     def made(**extra: Any) -> Optimizer:
@@ -266,7 +272,8 @@ def wrapped(
 
 def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs: Inputs) -> Optimizer:
     """Returns an optimizer that is called as in a loop of one's own, whatever the protocol passes."""
-    if (steps := _accumulation.as_multi_steps(optimizer)) is not None:  # `all_reduce` must recognise it
+    steps = _accumulation.as_multi_steps(optimizer)
+    if steps is not None:  # `all_reduce` must recognise it
         inner = _called(steps.inner_opt, accepted, inputs)
         changed: Any = _accumulation.with_inner_update(steps, inner.update)
         return Optimizer(changed.init, changed.update)
@@ -295,7 +302,8 @@ def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -
     """Returns the parameters that are scored and exported, given those that are trained."""
     if not usage.is_around:
         state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
-    if (task := config.task.own()).eval_params is not None:
+    task = config.task.own()
+    if task.eval_params is not None:
         found = adapter.eval_params(task, params, state)
     else:
         found = functools.reduce(_schedule_free_params, schedule_free_states(state), params)

@@ -63,7 +63,8 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
             return Usage(code=Unique())
         if task.optimizer is None:
             return usage._replace(rate=None)
-    inner, trace_for = params, functools.partial(_trace, config, updates_per_epoch, loss)
+    inner = params
+    trace_for = functools.partial(_trace, config, updates_per_epoch, loss)
     if task.wrapper is not None:
         with user_code("the task's wrapper"):
             rate = optimizer.learning_rate(config, usage.rate, updates_per_epoch)
@@ -94,8 +95,10 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     if usage.is_around and not optimizer.is_alone(config):
         _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
         _require_wrapper_fits(config, own_state, local_state, protocol.turns is not None)
-    if (of_any_rate := _with_traced_rate(usage, trace, traced)) is not None:
-        usage, traced = usage._replace(rate=None), of_any_rate
+    of_any_rate = _with_traced_rate(usage, trace, traced)
+    if of_any_rate is not None:
+        usage = usage._replace(rate=None)
+        traced = of_any_rate
     is_whole = task.eval_params is None and not usage.calls  # else a step runs more than was traced
     return usage._replace(code=(usage.code, traced.code) if is_whole else Unique())
 
@@ -138,7 +141,7 @@ def _trace(
     scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in dtypes)
     traced = Trace(step, *scalars, params, params)
     _, (reads_value, *_) = traced.part(True)
-    return _Trace(traced.result, reads_value, (*calls,), traced.code)
+    return _Trace(traced.result, reads_value, tuple(calls), traced.code)
 
 
 def _of_optimizer(
@@ -160,7 +163,7 @@ def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -
         try:
             return usage, trace(usage)
         except TypeError as error:
-            rejected = accepted & {*re.findall(r"'(\w+)'", str(error))}
+            rejected = accepted & set(re.findall(r"'(\w+)'", str(error)))
             if not rejected or "unexpected keyword argument" not in str(error).lower():
                 raise
             accepted -= rejected
@@ -280,7 +283,8 @@ def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_per
         is_sam = isinstance(node, optax.contrib.SAMState) and node.cache is not None
         return is_sam or isinstance(node, optax.MultiStepsState)
 
-    graph, routes = config.communication.graph, config.communication.routes
+    graph = config.communication.graph
+    routes = config.communication.routes
     takes_turns = routes == "in_turn" or (graph == "base" and routes is None)
     if (is_periodic or config["period"] > 1 or takes_turns) and has(discards_steps):
         raise ValueError(

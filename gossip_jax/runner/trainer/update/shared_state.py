@@ -36,7 +36,8 @@ def combined(leaves: Leaves, takes_part: Array, mean: Callable[[Leaves], Leaves]
       takes_part: False if this worker only receives.
       mean: averages arrays over the workers, with a weight of 0 for those that only receive.
     """
-    workers, sent = axis.bound("workers"), _as_sent(leaves)
+    workers = axis.bound("workers")
+    sent = _as_sent(leaves)
 
     def largest(leaf: Array) -> Array:
         leaf = jnp.where(takes_part, leaf, np.array(jnp.iinfo(leaf.dtype).min, leaf.dtype))

@@ -211,7 +211,8 @@ class Step:
         if self.config.optimization.optimizer != OWN or self.usage.accepted_by_wrapper is not None:
             return None
         local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
-        if (summing := _accumulation.as_multi_steps(local)) is None:
+        summing = _accumulation.as_multi_steps(local)
+        if summing is None:
             return None
         with retracing.anew():
             lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
@@ -289,7 +290,8 @@ class Step:
         is_own = isinstance(self.config.spec, OwnSpec)  # it gets the round as it was drawn
         if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_own):
             update = training.by_route(update)
-        batch, round = batch_at(batches, index), _at(shared.rounds, index)
+        batch = batch_at(batches, index)
+        round = _at(shared.rounds, index)
         return _tallied(self.portable(update), state, tally, batch, round=round, shared=shared)
 
     def take_steps(
@@ -323,7 +325,8 @@ class Step:
         micro_batch: Array,
     ) -> Gradient:
         """Adds a micro-batch's gradient to `total`."""
-        workers, backward = axis.bound("workers"), self.backward
+        workers = axis.bound("workers")
+        backward = self.backward
         if self.config.communication.participation < 1 and workers.replicas is None:
             assert shared.absent is not None
             backward = functools.partial(_unless, shared.absent[index, workers.worker()], backward)
@@ -404,7 +407,8 @@ class Step:
         """Returns a correction, or if it `is_at_once` the new parameters; and the protocol's state."""
         protocol = self.parts(traced, key)[1]
         if protocol.correcting is not None:  # it needs the pull before that is rounded into the sum
-            zeros, update = optax.tree.zeros_like(snapshot), protocol.correcting.gossip.update
+            zeros = optax.tree.zeros_like(snapshot)
+            update = protocol.correcting.gossip.update
             return update(zeros, state, snapshot, round=round, worker_weights=weights)
         exchanged, state = gj.overlap.exchange(protocol, snapshot, state, round, weights)
         if not self.config.communication.overlap:
@@ -435,8 +439,10 @@ class Step:
         gradient_at: Callable[[PyTree], Gradient] | None = None,
     ) -> tuple[WorkerState, Array]:
         """Applies the optimizer and the protocol. An optimizer may call the loss by `gradient_at`."""
-        params, opt_state = trained_params(state), state.opt_state
-        norms, own = self.gradient_norms(found.grads).values(), found
+        params = trained_params(state)
+        opt_state = state.opt_state
+        norms = self.gradient_norms(found.grads).values()
+        own = found
         found, weight = (found, None) if is_silent else self._pooled(found, round)
         if self.shared and not is_silent:
             found = found._replace(model_state=self._with_shared_mean(found.model_state, weight, round))
@@ -530,7 +536,8 @@ class Step:
         join: optimizer.Join,
         step: Array | None = None,
     ) -> Optimizer:
-        settings, length = _settings(traced), self.updates_per_epoch
+        settings = _settings(traced)
+        length = self.updates_per_epoch
         return optimizer.make_optimizer(
             self.config,
             settings,
@@ -545,7 +552,8 @@ class Step:
 
 def _between_exchanges(protocol: Protocol) -> optax.GradientTransformation:
     """Returns what a step runs of a protocol whose exchanges run outside the steps."""
-    if (correcting := protocol.correcting) is None:
+    correcting = protocol.correcting
+    if correcting is None:
         return optax.identity()
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree) -> PyTree:
@@ -594,11 +602,13 @@ def _tallied(
     key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker(shared, axis.worker_index()))
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
-        if (gains := (shared.varying or {}).get("gain")) is not None:
+        gains = (shared.varying or {}).get("gain")
+        if gains is not None:
             state = faded(state, gains[round.step - shared.rounds.step[0]])
     state, measured = update(state, given, round, key)
     tally = tally._replace(totals=_added(tally.totals, measured))
-    if (first := tally.first_nonfinite) is not None:
+    first = tally.first_nonfinite
+    if first is not None:
         is_first = (first == 0) & ~is_healthy(state, tally.infinite or Infinite())
         tally = tally._replace(first_nonfinite=jnp.where(is_first, round.step, first))
     return state, tally
