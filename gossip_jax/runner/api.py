@@ -47,12 +47,16 @@ class FinishedRun:
 
     @property
     def scores(self) -> dict[str, Any]:
-        """Test scores: `aggregate_NAME` of the mean replica, `rank0_NAME`, and `worker_NAME` of all."""
+        """The test scores.
+
+        `aggregate_NAME` is the mean replica's, `rank0_NAME` the first worker's, and `worker_NAME` lists
+        those of all workers.
+        """
         return self.record.result.scores
 
     @property
     def runs(self) -> "pandas.DataFrame":
-        """One line with its settings and test scores, as in `runs.csv`."""
+        """One line with the run's settings and test scores, as in `runs.csv`."""
         return self._results.runs
 
     @property
@@ -103,68 +107,83 @@ def train(
       callback: gets the `EpochMetrics` of each validation. If it returns True (also NumPy's or JAX's),
         the run ends there: it is saved and tested as if that had been its last epoch, and can be
         resumed. Any other result is ignored.
-      protocol: replaces that of `config`, which takes the same: a name, or whatever FILE.py:NAME may
-        name. An object must be passed again to resume.
-      compressor: likewise.
-      graph: likewise.
+      protocol: replaces the protocol of `config`, and takes the same values: a name, or any object that
+        FILE.py:NAME may name. An object must be passed again to resume.
+      compressor: replaces the compressor of `config` in the same way.
+      graph: replaces the graph of `config` in the same way.
       trust_network: with `ray`, allow nodes at public addresses, although traffic is not encrypted.
 
     Raises:
       ValueError: the settings, the task or the data are invalid.
       OSError: a file cannot be read or written.
-      KeyboardInterrupt: an interrupt. The first saves the run, and a second does not wait for that.
+      KeyboardInterrupt: an interrupt. The first one saves the run; a second does not wait for the save.
       Diverged: a worker became NaN or infinite, and `on_nan` is "stop".
     """
-    methods = {"protocol": protocol, "compressor": compressor, "graph": graph}
+    overrides = {"protocol": protocol, "compressor": compressor, "graph": graph}
     with caller.call(quiet) as console:
-        return _train(_given(task, config or Config(), methods), console, callback, trust_network)
+        requested = _merge_arguments(task, config or Config(), overrides)
+        return _train(requested, console, callback, trust_network)
 
 
-def _given(task: Task | str | None, config: Config, methods: dict[str, object]) -> Config:
-    """Returns the settings as the command would have parsed them."""
+def _merge_arguments(task: Task | str | None, config: Config, overrides: dict[str, object]) -> Config:
+    """Returns `config` with the other arguments of `train`, as the command would have parsed them."""
     if not (isinstance(task, Task | str | None) and isinstance(config, Config)):
         raise ValueError(
             f"train takes a Task, 'FILE.py:NAME' or None, and then a Config; got "
             f"{type(task).__name__} and {type(config).__name__}"
         )
-    # An object is wrapped again, since what it reads may have been edited since the last call.
-    objects = {
-        name: one.value for name in methods if isinstance(one := config[name], user_objects.Given)
-    }
-    config = config.replace(**objects | {name: one for name, one in methods.items() if one is not None})
-    task = config["task"] if task is None else task
+    changes: dict[str, Any] = {}
+    for name in overrides:
+        value = config[name]
+        if isinstance(value, user_objects.Given):
+            # An object is wrapped again, since what it reads may have been edited since the last call.
+            changes[name] = value.value
+    for name, value in overrides.items():
+        if value is not None:
+            changes[name] = value
+    config = config.replace(**changes)
+    if task is None:
+        task = config["task"]
     if isinstance(task, Task):
         return config.replace(task=task.name, task_object=task)
     return config.replace(task=task)
 
 
-def _count_workers(given: Config) -> tuple[int]:
-    """Counts the devices in this process, since no other could use a TPU that it holds."""
-    frontend.make_devices(given.replace(workers=frontend.MIN_WORKERS))
+def _count_workers(config: Config) -> tuple[int]:
+    """Returns the number of workers for `workers="auto"`.
+
+    The devices are counted in this process, since no other process could use a TPU that it holds.
+    """
+    frontend.make_devices(config.replace(workers=frontend.MIN_WORKERS))
     require_devices()
-    counted = jax.default_backend(), jax.local_device_count()
-    return (frontend.workers_for(*counted, given.training.devices_per_worker),)
+    workers = frontend.workers_for(
+        jax.default_backend(), jax.local_device_count(), config.training.devices_per_worker
+    )
+    return (workers,)
 
 
 def _train(
-    given: Config, console: Console, callback: Callback | None, trust_network: bool
+    requested: Config, console: Console, callback: Callback | None, trust_network: bool
 ) -> FinishedRun:
-    config = frontend.configure(given, _count_workers)
+    """Trains the run unless it has finished, and exports its model if that is asked for and missing."""
+    config = frontend.configure(requested, _count_workers)
     require_devices()
     out = frontend.directory_of(config)
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as stack:
         record = frontend.finished(config, console)
         if record is None:
             if config.asynchrony.ray is not None:
                 pool.connect(config, trust_network)
-            run = frontend.prepare(config, out, console, held)
-            interrupts = held.enter_context(Interrupts(console, resume.hint(out, config), is_call=True))
+            run = frontend.prepare(config, out, console, stack)
+            interrupts = stack.enter_context(
+                Interrupts(console, resume.hint(out, config), is_call=True)
+            )
             record = frontend.train(run, console, interrupts, callback=callback, source=driver.epochs)
             frontend.show_result(config, record, out, console)
-        path = config.output.export
-        if path is not None and export.is_missing(config):
+        export_path = config.output.export
+        if export_path is not None and export.is_missing(config):
             model = TrainedModel(out, task=config.data.task_object)
-            log.info(export.write(model, path))
+            log.info(export.write(model, export_path))
     return FinishedRun(out, record)
 
 
@@ -272,13 +291,13 @@ def load_dataset(
         raise ValueError(f"load_dataset: name must be one of {', '.join(datasets.NAMES)}; got {name!r}")
     directory = None if data_dir is None else Path(os.path.expanduser(data_dir))
     with in_python():
-        found = datasets.load(name, directory, download)
+        dataset = datasets.load(name, directory, download)
 
     def normalised(examples: Examples) -> tuple[np.ndarray, np.ndarray]:
         images = np.array(examples.image, np.float32)
-        images /= found.white
-        images -= np.array(found.mean, np.float32)
-        images /= np.array(found.std, np.float32)
+        images /= dataset.white
+        images -= np.array(dataset.mean, np.float32)
+        images /= np.array(dataset.std, np.float32)
         return images, np.array(examples.label, np.int32)
 
-    return Dataset(normalised(found.train), normalised(found.test), found.num_validation)
+    return Dataset(normalised(dataset.train), normalised(dataset.test), dataset.num_validation)

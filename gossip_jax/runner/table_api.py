@@ -36,8 +36,15 @@ from gossip_jax.runner.util.flag_names import flag, in_python
 _Path = str | os.PathLike[str]
 TableSource = _Path | Mapping[str, Any]
 
-_PATHS = ("out", "data_dir")
-_OF_A_TASK = ("task", "task_args", "dataset", "model", "validation_examples", "aggregate_statistics")
+_PATH_OPTIONS = ("out", "data_dir")
+_TASK_SETTINGS = (
+    "task",
+    "task_args",
+    "dataset",
+    "model",
+    "validation_examples",
+    "aggregate_statistics",
+)
 
 
 def table(
@@ -83,9 +90,10 @@ def table(
       log: "tensorboard" or "wandb". Each run has a log of its own, below `out`/logs.
       callback: as for `train`, in each run. It also gets the arguments `row` (the label), `seed` and
         `config`, if it names them.
-      epochs: train for this many instead of the table's. Such runs are stored and shown separately.
-      steps: likewise.
-      train_examples: train on a subset of this size, likewise.
+      epochs: train for this many epochs instead of the table's. Such runs are stored and shown
+        separately.
+      steps: train for this many steps, with the same effect.
+      train_examples: train on a subset of this size, with the same effect.
       runs_at_once: the most runs to train together in one program. "auto": as many as fill a device,
         or with a `callback` one.
       jobs: only one, since this process holds the devices.
@@ -103,7 +111,7 @@ def table(
     Raises:
       ValueError: the table, the task, the data or a record is invalid.
       OSError: a file cannot be read or written.
-      KeyboardInterrupt: an interrupt. The first saves the run, and a second does not wait for that.
+      KeyboardInterrupt: an interrupt. The first one saves the run; a second does not wait for the save.
       Failed: some runs have failed. All others have finished, and `load_results` reads them.
     """
     arguments = locals()
@@ -117,27 +125,32 @@ def table(
             "table: `callback` must be a function, and needs runs_at_once=1, since it may end a run"
         )
     with caller.call(quiet) as console:
-        results, outlook = train_table(
-            _source_of(source, task), _options(arguments), console, True, callback
-        )
+        table_source = _read_table(source, task)
+        options = _options_from(arguments)
+        results, outlook = train_table(table_source, options, console, is_call=True, callback=callback)
         outlook.require_success()
     return TableResults(results)
 
 
-def _options(arguments: Mapping[str, Any]) -> TableOptions:
+def _options_from(arguments: Mapping[str, Any]) -> TableOptions:
     """Returns the arguments of `table` as the command would have parsed them."""
-    given: dict[str, Any] = {
-        one.name: values.as_declared(one.name, Path | None if one.name in _PATHS else None, value)
-        for one in dataclasses.fields(TableOptions)
-        if (value := arguments.get(one.name)) is not None
-    }
-    seeds = given.get("seeds")
+    fields: dict[str, Any] = {}
+    for field in dataclasses.fields(TableOptions):
+        value = arguments.get(field.name)
+        if value is not None:
+            declared = (Path | None) if field.name in _PATH_OPTIONS else None
+            fields[field.name] = values.as_declared(field.name, declared, value)
+    seeds = fields.get("seeds")
     if isinstance(seeds, tuple):
-        given["seeds"] = f"{','.join(map(repr, seeds))},"
+        # The final comma marks a list: "3," is the seed 3, whereas "3" is a number of seeds.
+        fields["seeds"] = ",".join(repr(seed) for seed in seeds) + ","
     rows = arguments["rows"]
-    if rows is not None:
-        given["rows"] = (rows,) if isinstance(rows, str) else tuple(map(str, rows))
-    values.require_types(options := TableOptions(**given), "table")
+    if isinstance(rows, str):
+        fields["rows"] = (rows,)
+    elif rows is not None:
+        fields["rows"] = tuple(str(label) for label in rows)
+    options = TableOptions(**fields)
+    values.require_types(options, "table")
     return options
 
 
@@ -148,46 +161,52 @@ def train_table(
     is_call: bool = False,
     callback: Callable[..., object] | None = None,
 ) -> tuple[Results, Outlook]:
-    """Trains and shows a table, for `table` and the command. Raises like `command.train`."""
+    """Trains and shows a table, for `table` and the command. It raises what `command.train` raises."""
     options.check()
-    planned = list[Table]()
+    planned_tables: list[Table] = []
 
     def make_plan() -> Plan:
-        planned[:] = (plan := _plan(source, options)).tables
+        plan = _plan_runs(source, options)
+        planned_tables[:] = plan.tables
         return plan._replace(callback=callback)
 
     outlook = command.train(options, source.max_workers, make_plan, console, is_call=is_call)
-    # With --jobs, other processes have planned.
-    shown = planned or [table_file.with_stored_versions(source.table(), options.out)]
-    results = Results(options.out, shown)
-    if cell_of(console) is None:  # a cell shows what is returned
+    if not planned_tables:  # With --jobs, only the child processes have called `make_plan`.
+        planned_tables.append(table_file.with_stored_versions(source.table(), options.out))
+    results = Results(options.out, planned_tables)
+    if cell_of(console) is None:  # A notebook's cell shows the returned value by itself.
         comparison.show(console, results)
     return results, outlook
 
 
-def _plan(source: Source, options: TableOptions) -> Plan:
+def _plan_runs(source: Source, options: TableOptions) -> Plan:
+    """Matches the selected rows with their stored runs, validates them, and lists their runs."""
     table = table_file.with_stored_versions(source.table(), options.out)
     matcher = Matcher(options)
     table = dataclasses.replace(table, seeds=tuple(sorted({*table.seeds, *options.named_seeds})))
     labels = {row.label for row in table.with_sources(table.select(options.rows))}
     table = matcher.matched(table, labels)
     rows = table.with_sources(table.select(options.rows))
-    runs = functools.partial(options.runs, table, rows, options.named_seeds)
-    paths = {run.record_path(options.out) for run in runs()}  # refuses settings that are out of range
-    Results(options.out, [table])  # a table that contradicts a record must not replace its copy
+    list_runs = functools.partial(options.runs, table, rows, options.named_seeds)
+    # Listing the runs refuses settings that are out of range.
+    record_paths = {run.record_path(options.out) for run in list_runs()}
+    # This raises if the table contradicts a record. Such a table must not replace the folder's copy.
+    Results(options.out, [table])
     require_equal_data(rows, options)
     warnings = [
         *require_equal_defaults(table, options, matcher.num_steps),
         *options.warnings(rows),
         *matcher.warnings,
     ]
-    lacking = [path for path in paths if path.exists() and not model_path(path).exists()]
-    if options.keep_models and lacking:
+    without_model = [path for path in record_paths if path.exists() and not model_path(path).exists()]
+    if options.keep_models and without_model:
         warnings.append(
-            f"{len(lacking)} of the runs finished without {flag('keep_models')}, and have no model; to "
-            f"train one again, move its record out of {options.out / 'runs' / table.group}"
+            f"{len(without_model)} of the runs finished without {flag('keep_models')}, and have no "
+            f"model; to train one again, move its record out of {options.out / 'runs' / table.group}"
         )
-    return Plan(lambda: [runs()], lambda: runs(guess=True), [table], warnings, matcher.datasets)
+    return Plan(
+        lambda: [list_runs()], lambda: list_runs(guess=True), [table], warnings, matcher.datasets
+    )
 
 
 def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = ()) -> TableResults:
@@ -202,14 +221,15 @@ def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = (
       ValueError: it holds no finished run, or a record is damaged.
       OSError: a file cannot be read.
     """
-    is_one = isinstance(folder, str | os.PathLike)
-    paths = [Path(os.path.expanduser(one)) for one in ([folder] if is_one else folder)]  # pyright: ignore
+    folders = [folder] if isinstance(folder, str | os.PathLike) else folder
+    paths = [Path(os.path.expanduser(path)) for path in folders]  # pyright: ignore
     with in_python():
-        return TableResults(Results.of_paths(paths, [table_file.read(Path(one)) for one in tables]))
+        replacements = [table_file.read(Path(path)) for path in tables]
+        return TableResults(Results.of_paths(paths, replacements))
 
 
-def _source_of(table: TableSource, task: Task | str | None) -> Source:
-    """Returns the source of a path, a name or a dict, with `task` in place of its own.
+def _read_table(table: TableSource, task: Task | str | None) -> Source:
+    """Parses a table from a path, a name or a dict. `task`, if given, replaces the table's task.
 
     Raises:
       ValueError: the table cannot be read, or has a value that no setting takes.
@@ -221,7 +241,12 @@ def _source_of(table: TableSource, task: Task | str | None) -> Source:
         )
     if not isinstance(task, Task | str | None):
         raise ValueError(f"table: task must be a Task or 'FILE.py:NAME'; got {type(task).__name__}")
-    task_name = slug(task.name if isinstance(task, Task) else (task or "table").rpartition(":")[2])
+    if isinstance(task, Task):
+        task_name = slug(task.name)
+    elif task:
+        task_name = slug(task.rpartition(":")[2])
+    else:
+        task_name = "table"
     if isinstance(table, Mapping):
         content = dict(table)
         directory = Path.cwd()
@@ -237,148 +262,185 @@ def _source_of(table: TableSource, task: Task | str | None) -> Source:
             task = os.path.abspath(os.path.expanduser(task))
     shared = content.get("settings", {})
     if isinstance(shared, Config):
-        shared = content["settings"] = shared.given()
+        shared = shared.given()
+        content["settings"] = shared
     if task is not None and isinstance(shared, Mapping):
-        replaced = {name for name in ("dataset", "task") if shared.get(name, task) != task}
-        if replaced:
+        settings = dict(shared)
+        has_other_task = any(key in settings and settings[key] != task for key in ("dataset", "task"))
+        if has_other_task:
             content = _for_other_task(content, task_name)
             name = f"{name}-{task_name}"
-        kept = {key: one for key, one in shared.items() if not (replaced and key in _OF_A_TASK)}
-        content["settings"] = kept | {"task": task}
+            settings = {key: value for key, value in settings.items() if key not in _TASK_SETTINGS}
+        content["settings"] = settings | {"task": task}
     with prefixed(f"table {name}", TypeError, ValueError):
         content = _Converter().table(content)
         text = table_file.dumps(content)
     return Source(name, text, directory, content=content)
 
 
-def _for_other_task(content: dict[str, Any], task: str) -> dict[str, Any]:
-    """Keeps the runs apart from the table's own, whose published scores say nothing about them."""
-    found = {key: one for key, one in content.items() if key != "thesis"}
-    if "group" in found:
-        found["group"] = f"{found['group']}-{task.lower().replace('.', '-')}"
-    if "title" in found:
-        found["title"] = f"{found['title']} (with the task {task})"
-    rows = found.get("rows")
+def _for_other_task(content: dict[str, Any], task_name: str) -> dict[str, Any]:
+    """Returns a table's content for use with another task.
+
+    The runs get a separate folder and title. The published scores are dropped, since they say nothing
+    about the new task.
+    """
+    adapted = {key: value for key, value in content.items() if key != "thesis"}
+    if "group" in adapted:
+        adapted["group"] = f"{adapted['group']}-{task_name.lower().replace('.', '-')}"
+    if "title" in adapted:
+        adapted["title"] = f"{adapted['title']} (with the task {task_name})"
+    rows = adapted.get("rows")
     if isinstance(rows, Mapping):
-        found["rows"] = {
+        adapted["rows"] = {
             label: {**row, "published": None} if isinstance(row, Mapping) else row
             for label, row in rows.items()
         }
-    return found
+    return adapted
 
 
 class _Converter:
-    """Converts a table's values to those of TOML. An object becomes an `own.Given`."""
+    """Converts the values of a table from Python to values that TOML can store.
+
+    An object, such as a task or a schedule, becomes a `user_objects.Given`: a name that holds the
+    object. In the methods, `label` is the label of the row that has the value, or "" outside the rows.
+    """
 
     def __init__(self) -> None:
-        self._named: dict[tuple[str, str], user_objects.Given] = {}  # by setting and text
-        self._known: dict[tuple[str, int], user_objects.Given] = {}  # by setting and ID of the object
+        self._by_name: dict[tuple[str, str], user_objects.Given] = {}  # by setting and name
+        self._by_id: dict[tuple[str, int], user_objects.Given] = {}  # by setting and ID of the object
 
     def table(self, content: Mapping[str, Any]) -> dict[str, Any]:
-        """Raises ValueError for a value without such a form. `Source` checks the others."""
-        found = {key: one for key, one in content.items() if one is not None}
-        shared = found.get("settings", {})
+        """Returns the converted table, or raises ValueError for a value that TOML cannot store.
+
+        Parts with a wrong structure are passed on unchanged, since `Source` reports them.
+        """
+        converted = {key: value for key, value in content.items() if value is not None}
+        shared = converted.get("settings", {})
         if isinstance(shared, Mapping):
-            shared = found["settings"] = self._settings(shared, "", {})
-        if "expand" in found:
-            found["expand"] = self._value("expand", found["expand"], "")
-        rows = found.get("rows")
+            shared = self._settings(shared, label="", shared={})
+            converted["settings"] = shared
+        if "expand" in converted:
+            converted["expand"] = self._value("expand", converted["expand"], label="")
+        rows = converted.get("rows")
         if isinstance(rows, Mapping):
-            found["rows"] = {}
+            converted["rows"] = {}
             for label, row in rows.items():
-                row = row.given() if isinstance(row, Config) else row
-                is_valid = isinstance(row, Mapping) and isinstance(shared, Mapping)
-                found["rows"][str(label)] = self._settings(row, str(label), shared) if is_valid else row
-        return found
+                if isinstance(row, Config):
+                    row = row.given()
+                if isinstance(row, Mapping) and isinstance(shared, Mapping):
+                    row = self._settings(row, str(label), shared)
+                converted["rows"][str(label)] = row
+        return converted
 
     def _settings(
-        self, given: Mapping[str, Any], label: str, shared: Mapping[str, Any]
+        self, settings: Mapping[str, Any], label: str, shared: Mapping[str, Any]
     ) -> dict[str, Any]:
-        found = dict[str, Any]()
-        require_known(given.keys() - {"published", "expand", "baseline"}, SETTINGS)
-        for name, value in given.items():
+        """Converts a mapping of settings, and leaves out those that are None."""
+        require_known(settings.keys() - {"published", "expand", "baseline"}, SETTINGS)
+        converted: dict[str, Any] = {}
+        for name, value in settings.items():
             if value is not None:
-                found[name] = self._value(name, value, label)
+                converted[name] = self._value(name, value, label)
             elif name in shared:
                 raise ValueError(f"row {label} cannot unset {name}: move it from settings to the rows")
-        return found
+        return converted
 
     def _value(self, name: str, value: object, label: str) -> object:
-        value = value.value if isinstance(value, user_objects.Given) else value
-        if isinstance(value, list | tuple) and any(one is None for one in value):
+        """Converts the value of one key of a row or of the shared settings."""
+        if isinstance(value, user_objects.Given):
+            value = value.value
+        if isinstance(value, list | tuple) and any(item is None for item in value):
             raise ValueError(
                 f"{name} cannot have None among its values, since a table is stored as TOML: add a "
                 f"row that leaves out {name}"
             )
         if name == "expand" and isinstance(value, Mapping):
-            return {key: self._expanded(key, one, label) for key, one in value.items()}
+            return {key: self._expansion(key, items, label) for key, items in value.items()}
         if name in values.ARGUMENTS and isinstance(value, Mapping):
-            return {key: _argument(name, key, one) for key, one in value.items()}
+            return {key: _convert_argument(name, key, argument) for key, argument in value.items()}
         if isinstance(value, list | tuple) and name in (*user_objects.SETTINGS, "task"):
-            are_edges = name == "graph" and not all(isinstance(one, str) for one in value)
-            if type(value) in (list, tuple) and not are_edges:
-                return self._each(name, value, label)
+            is_edge_list = name == "graph" and not all(isinstance(item, str) for item in value)
+            # A subclass, such as the named tuple of an optimizer, is one object.
+            if type(value) in (list, tuple) and not is_edge_list:
+                return self._alternatives(name, value, label)
         if isinstance(value, Task):
             return self._object(name, value, label)
-        kind = type(value).__name__
+        type_name = type(value).__name__
         if name in DEFAULTS:
             value = values.as_declared(name, str, value)
             if isinstance(value, user_objects.Given):
                 return self._object(name, value.value, label)
         elif isinstance(value, Mapping):  # the published scores
-            return {key: values.plain(one) for key, one in value.items()}
-        if not all(isinstance(one, str | int | float) for one in jax.tree.leaves([value])):
-            raise ValueError(f"{name} cannot be such a {kind}{values.own_form(name)}")
-        return _listed(value)
+            return {key: values.plain(item) for key, item in value.items()}
+        if not all(isinstance(item, str | int | float) for item in jax.tree.leaves([value])):
+            raise ValueError(f"{name} cannot be such a {type_name}{values.own_form(name)}")
+        return _tuples_to_lists(value)
 
-    def _expanded(self, name: str, given: object, label: str) -> object:
+    def _expansion(self, name: str, items: object, label: str) -> object:
         """Converts a list of `expand`: the values of a setting, or mappings of coupled settings."""
-        items: Any = given if name not in DEFAULTS and isinstance(given, list | tuple) else ()
-        if items and all(isinstance(one, Mapping) for one in items):
-            return [self._entry(item, label) for item in items]
-        return self._each(name, given, label)
+        if name in DEFAULTS or not isinstance(items, list | tuple):
+            return self._alternatives(name, items, label)
+        if items and all(isinstance(item, Mapping) for item in items):
+            return [self._coupled_settings(item, label) for item in items]
+        return self._alternatives(name, items, label)
 
-    def _entry(self, given: Mapping[str, Any], label: str) -> dict[str, Any]:
-        """Converts coupled settings, which may have a name."""
-        named = {key: value for key, value in given.items() if key == ENTRY_NAME}
-        settings = {key: value for key, value in given.items() if key != ENTRY_NAME}
-        return named | self._settings(settings, label, {})
+    def _coupled_settings(self, entry: Mapping[str, Any], label: str) -> dict[str, Any]:
+        """Converts an entry of `expand` that sets several settings together, and may have a name."""
+        settings = {key: value for key, value in entry.items() if key != ENTRY_NAME}
+        converted = self._settings(settings, label, shared={})
+        if ENTRY_NAME in entry:
+            return {ENTRY_NAME: entry[ENTRY_NAME]} | converted
+        return converted
 
-    def _each(self, name: str, given: object, label: str) -> object:
-        """Converts several values of a setting. Schedules, which have one name, get their number."""
-        setting, _, entry = str(name).partition(".")
-        if entry:
-            return _argument(setting, entry, list(given) if isinstance(given, tuple) else given)
-        if not isinstance(given, list | tuple) or any(one is None for one in given):
-            return self._value(name, given, label)
-        labels = (f"{label}{n + 1}" if name in user_objects.RATES else label for n in range(len(given)))
-        return list(map(functools.partial(self._value, name), given, labels))
+    def _alternatives(self, name: str, items: object, label: str) -> object:
+        """Converts several values of a setting, or of an argument such as `task_args.width`."""
+        setting, _, argument = str(name).partition(".")
+        if argument:
+            if isinstance(items, tuple):
+                items = list(items)
+            return _convert_argument(setting, argument, items)
+        if not isinstance(items, list | tuple) or any(item is None for item in items):
+            return self._value(name, items, label)
+        if name in user_objects.RATES:
+            # Schedules all have the same name, so a number tells them apart.
+            return [self._value(name, item, f"{label}{n}") for n, item in enumerate(items, start=1)]
+        return [self._value(name, item, label) for item in items]
 
     def _object(self, setting: str, value: object, label: str) -> user_objects.Given:
-        """Objects of one name get their row's label too, since runs with equal settings are one run."""
-        if (setting, id(value)) in self._known:
-            return self._known[setting, id(value)]
+        """Gives an object a name that no other object of this setting has.
+
+        Runs with equal settings are the same run, so the row's label is appended to a taken name.
+        """
+        if (setting, id(value)) in self._by_id:
+            return self._by_id[setting, id(value)]
         if isinstance(value, Task):
-            given = user_objects.Given.named(value.name, value)
+            named = user_objects.Given.named(value.name, value)
         else:
-            given = user_objects.Given.of(setting, value)
-        while self._named.setdefault((setting, given), given) is not given:
-            given = user_objects.Given.named(
-                f"{given}_{slug(label).replace('-', '_').replace('.', '_')}", value
-            )
-        self._known[setting, id(value)] = given
-        return given
+            named = user_objects.Given.of(setting, value)
+        while (setting, named) in self._by_name:
+            suffix = slug(label).replace("-", "_").replace(".", "_")
+            named = user_objects.Given.named(f"{named}_{suffix}", value)
+        self._by_name[setting, named] = named
+        self._by_id[setting, id(value)] = named
+        return named
 
 
-def _listed(value: object) -> object:
-    return list(map(_listed, value)) if isinstance(value, tuple) else value
+def _tuples_to_lists(value: object) -> object:
+    if isinstance(value, tuple):
+        return [_tuples_to_lists(item) for item in value]
+    return value
 
 
-def _argument(setting: str, name: str, value: object) -> object:
-    """A list or an array holds the values to tune, and a tuple is one value."""
+def _convert_argument(setting: str, name: str, value: object) -> object:
+    """Converts an argument of a user's function, such as an entry of `task_args`.
+
+    A list, a range or an array holds the values to tune, and a tuple is one value.
+    """
     if hasattr(value, "__array__") and not isinstance(value, type):
         value = np.asarray(value).tolist()
     if isinstance(value, list | range):
-        return [_argument(setting, name, one) for one in value]
-    value = values.storable(setting, name, value)
-    return value if isinstance(value, str | int | float) else keywords.Written.of(value)
+        return [_convert_argument(setting, name, item) for item in value]
+    literal = values.storable(setting, name, value)
+    if isinstance(literal, str | int | float):
+        return literal
+    return keywords.Written.of(literal)
