@@ -64,18 +64,25 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def parse(arguments: Sequence[str]) -> Options:
     """Parses the flags. Only those that are typed override the settings of a run that is resumed."""
-    markers = (tyro.conf.HelptextFromCommentsOff,)  # which would tokenise the source of each class
+    # Looking for help in comments would tokenise the source of each class.
+    markers = (tyro.conf.HelptextFromCommentsOff,)
     options = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=Options(), config=markers)
     return Options(options.run.as_typed(arguments), options.processes)
 
 
 def count_workers(processes: ProcessOptions, given: Config, may_wait: bool = True) -> tuple[int, ...]:
-    """Returns the workers of each process, by its devices. Unless this one `may_wait`, each has one."""
+    """Returns the number of workers of each process for `--workers auto`, according to its devices.
+
+    With several processes, this waits for the others to report their devices. If `may_wait` is False,
+    it assumes one worker for each process instead.
+    """
     devices_per_worker = max(given.training.devices_per_worker, 1)
     num_processes = processes.num_processes or 1
-    if num_processes > 1:
-        return division.by_devices(processes, devices_per_worker) if may_wait else (1,) * num_processes
-    return (frontend.workers_for(*hardware.probe(), devices_per_worker),)
+    if num_processes <= 1:
+        return (frontend.workers_for(*hardware.probe(), devices_per_worker),)
+    if not may_wait:
+        return (1,) * num_processes
+    return division.by_devices(processes, devices_per_worker)
 
 
 def run(
@@ -84,15 +91,18 @@ def run(
     is_scheduled: bool,
     largest_kept: int = memory.LARGEST_KEPT,
 ) -> None:
-    """Trains. With several processes, that happens in a child process.
+    """Trains a run. With several processes, this process supervises a child process that trains.
 
-    If the processes are scheduled, they were given no ID: the scheduler numbers and restarts them.
-    `largest_kept` goes to `memory.reuse_freed_blocks`.
+    Args:
+      given: the settings as the user gave them.
+      processes: how this process finds the others.
+      is_scheduled: whether the process was given no ID, so that a scheduler numbers and restarts it.
+      largest_kept: the argument of `memory.reuse_freed_blocks`.
     """
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
-        console = make_console(bool(processes.process_id))
+        console = make_console(quiet=bool(processes.process_id))
         may_use_jax = not processes.is_distributed
         count = functools.partial(count_workers, processes)
         divide = functools.partial(workers_per_process, processes=processes)
@@ -108,46 +118,55 @@ def run(
         if config.asynchrony.ray is not None:
             pool.connect(config, processes.trust_network)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
-        if processes.is_distributed:  # the fewest that hold equally many workers each
-            counts = divide(config)
-            make_cpu_devices(counts[processes.process_id or 0] // math.gcd(*counts), exactly=True)
-        out = str(frontend.directory_of(config))
+        if processes.is_distributed:
+            # Create the fewest devices with which all devices of the run hold equally many workers.
+            worker_counts = divide(config)
+            workers_per_device = math.gcd(*worker_counts)
+            local_workers = worker_counts[processes.process_id or 0]
+            make_cpu_devices(local_workers // workers_per_device, exactly=True)
+        proposed_directory = str(frontend.directory_of(config))
 
     def directory(proposal: str) -> Path:
-        """Each machine may name its own; the default name is that of the first process."""
+        """Returns the run's directory on this machine. The default is the first process's proposal."""
         return config.output.resume or config.output.out or Path(proposal)
 
-    def train(group: ProcessGroup, proposal: str) -> str | None:
-        """Returns the run's directory, if the supervisor is to export it."""
-        group.division = config.training.workers_per_process
-        is_launched = not group.spans_hosts and (processes.coordinator or "").startswith("localhost:")
+    def train(process_group: ProcessGroup, proposal: str) -> str | None:
+        """Trains, and returns the run's directory if the supervisor is to export the model."""
+        process_group.division = config.training.workers_per_process
+        has_local_coordinator = (processes.coordinator or "").startswith("localhost:")
+        is_launched = not process_group.spans_hosts and has_local_coordinator  # by `gossip-jax launch`
         if is_scheduled or is_launched:
             flags = "--trust-network" if processes.trust_network else ""
         else:
-            flags = processes.continuation(group.hosts)
+            flags = processes.continuation(process_group.hosts)
         # Once one of its processes has finished, `launch` does not wait long for the others.
-        defers_export = group.size > 1 and not is_launched
-        is_left = _train(config, directory(proposal), group, flags, defers_export)
-        return str(directory(proposal)) if is_left else None
+        defers_export = process_group.size > 1 and not is_launched
+        out = directory(proposal)
+        is_export_pending = _train(config, out, process_group, flags, defers_export)
+        return str(out) if is_export_pending else None
 
-    def save(store: SnapshotStore, proposal: str) -> None:
+    def save_snapshot(store: SnapshotStore, proposal: str) -> None:
         snapshots.save(store, RunDirectory(directory(proposal)).checkpoints)
 
-    def hint(survivors: Mapping[int, str], proposal: str) -> str:
+    def resume_hint(survivors: Mapping[int, str], proposal: str) -> str:
         flags = processes.continuation(survivors, has_coordinator=False)
         return resume.hint(directory(proposal), config, flags)
 
     settings = _shared_settings(config, processes)
     overlaps = config.communication.overlap > 0
     has_pairs = config.spec.needs_schedule or user_objects.is_own(config["protocol"])
-    rescue = Rescue(save, hint)
+    rescue = Rescue(save_snapshot, resume_hint)
     is_branch = bool(config["init_from"])
-    finished = supervise(train, processes, settings, out, rescue, overlaps, has_pairs, is_branch)
-    if finished:  # the processes have parted, so a failure or a delay affects no other
-        _export(config, Path(finished), is_alone=True)
+    directory_to_export = supervise(
+        train, processes, settings, proposed_directory, rescue, overlaps, has_pairs, is_branch
+    )
+    # The processes no longer depend on each other, so a failure or a delay here affects only this one.
+    if directory_to_export:
+        _export(config, Path(directory_to_export), is_alone=True)
 
 
 def _export(config: Resolved, out: Path, is_alone: bool = False) -> None:
+    """Exports the run in `out` to `--export`. `is_alone` says that no other process takes part."""
     if is_alone:  # a TPU would wait for the other hosts of its slice
         jax.config.update("jax_platforms", "cpu")
     assert config.output.export is not None
@@ -156,20 +175,26 @@ def _export(config: Resolved, out: Path, is_alone: bool = False) -> None:
 
 
 def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:
-    """Returns the numbers that are given or stored, or else divides the workers."""
-    settings = config.training
-    count = processes.num_processes or 1
-    path = config.output.resume
-    given = settings.workers_per_process
-    if len(given) == count and min(given) > 0 and sum(given) == settings.workers:
-        return given
-    # A run may resume with another number of processes.
-    if given and not (path and given == resume.stored_config(path).training.workers_per_process):
-        raise ValueError(
-            f"train: --workers-per-process must be {count} positive number(s), one for each process, "
-            f"that add up to --workers {settings.workers}; got {' '.join(map(str, given))}"
-        )
-    return division.of_workers(processes, settings.workers, settings.devices_per_worker)
+    """Returns each process's number of workers: as given or stored, or else by dividing the workers.
+
+    Raises:
+      ValueError: the given numbers do not fit the processes or the workers.
+    """
+    training = config.training
+    num_processes = processes.num_processes or 1
+    counts = training.workers_per_process
+    if len(counts) == num_processes and min(counts) > 0 and sum(counts) == training.workers:
+        return counts
+    if counts:
+        # Stored numbers need not fit, since a run may resume with another number of processes.
+        resumed = config.output.resume
+        if not resumed or counts != resume.stored_config(resumed).training.workers_per_process:
+            raise ValueError(
+                f"train: --workers-per-process must be {num_processes} positive number(s), one for "
+                f"each process, that add up to --workers {training.workers}; "
+                f"got {' '.join(map(str, counts))}"
+            )
+    return division.of_workers(processes, training.workers, training.devices_per_worker)
 
 
 def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:
@@ -177,7 +202,8 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
     del settings["accumulate"]  # it suits a machine's memory
     del settings["origin"]  # the trainers find it together
-    settings |= dict.fromkeys(settings.pop("derived_defaults"))  # a new process has yet to derive them
+    for name in settings.pop("derived_defaults"):
+        settings[name] = None  # a new process has yet to derive it
     return settings | {
         division.SETTING: workers_per_process(config, processes),
         "backend": config.training.backend,
@@ -196,35 +222,39 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     }
 
 
-def _train(config: Resolved, out: Path, group: ProcessGroup, flags: str, defers_export: bool) -> bool:
-    """Trains into a directory, and returns whether this process has yet to export.
+def _train(
+    config: Resolved, out: Path, process_group: ProcessGroup, flags: str, defers_export: bool
+) -> bool:
+    """Trains into the directory `out`, and returns whether this process has yet to export.
 
-    `flags` are those of the processes, for the command that resumes.
+    `flags` describe the processes, and become part of the suggested command that resumes the run.
     """
-    console = make_console(quiet=not group.is_first)
-    watch = Stopwatch("reading")
+    console = make_console(quiet=not process_group.is_first)
+    stopwatch = Stopwatch("reading")
     with reported(ValueError, OSError):
         require_devices()
     with redirected(log, console):
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as stack:
             with reported(ValueError, OSError):
-                run = frontend.prepare(config, out, console, held, watch.enter, group, flags)
+                run = frontend.prepare(
+                    config, out, console, stack, stopwatch.enter, process_group, flags
+                )
                 hint = resume.hint(out, config, flags)
-                signals = held.enter_context(Interrupts(console, hint))
-                group.set_interruptible(hint, signals.request_stop)
+                signals = stack.enter_context(Interrupts(console, hint))
+                process_group.set_interruptible(hint, signals.request_stop)
             with reported(OSError, DisagreementError, UserCodeError, kept=out):
                 try:
                     record = frontend.train(
-                        run, console, signals, watch.enter, flags, source=driver.epochs
+                        run, console, signals, stopwatch.enter, flags, source=driver.epochs
                     )
                 except Interrupted:
                     # If only some processes leave, the coordinator restarts the others from here.
-                    group.barrier(STOP_BARRIER, signals.received or 0)
+                    process_group.barrier(STOP_BARRIER, signals.received or 0)
                     raise
         frontend.show_result(config, record, out, console)
-        watch.enter("saving")
-        exports = export.is_writer(config.output.export, group)
-        if exports and not defers_export:
+        stopwatch.enter("saving")
+        is_exporter = export.is_writer(config.output.export, process_group)
+        if is_exporter and not defers_export:
             _export(config, out)
-        log.info(f"took {watch}")
-    return exports and defers_export
+        log.info(f"took {stopwatch}")
+    return is_exporter and defers_export

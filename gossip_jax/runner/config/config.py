@@ -1,6 +1,6 @@
 """`Config`: the settings of a run, as the user gave them."""
 
-# The groups are frozen, so instances can share their defaults.
+# The sections are frozen, so instances can share their defaults.
 # ruff: noqa: RUF009
 
 import dataclasses
@@ -32,9 +32,9 @@ from gossip_jax.runner.tasks.user import adapter
 
 @dataclasses.dataclass(frozen=True, init=False)
 class Config:
-    """The settings of a run, in groups.
+    """The settings of a run, in sections.
 
-    The constructor takes groups, single settings by the names of their flags, or both. `config[name]`
+    The constructor takes sections, single settings by the names of their flags, or both. `config[name]`
     reads a setting by that name.
 
     Examples:
@@ -56,29 +56,34 @@ class Config:
     output: OutputConfig = OutputConfig()
 
     def __init__(self, **settings: Any):
-        changes: dict[str, dict[str, Any]] = {group: {} for group in GROUPS}
+        changes: dict[str, dict[str, Any]] = {section_name: {} for section_name in GROUPS}
         for name in settings.keys() - GROUPS.keys():
             if name not in FIELDS:
-                close = difflib.get_close_matches(name, FIELDS, n=1)
-                hint = f"; did you mean {close[0]!r}?" if close else ""
+                similar_names = difflib.get_close_matches(name, FIELDS, n=1)
+                hint = f"; did you mean {similar_names[0]!r}?" if similar_names else ""
                 raise TypeError(f"Config has no setting {name!r}{hint}")
-            changes[_GROUP_OF[name]][name] = values.as_declared(name, FIELDS[name].type, settings[name])
-        for group in GROUPS:
-            given = settings.get(group) or getattr(Config, group)
-            changed = dataclasses.replace(given, **changes[group]) if changes[group] else given
-            object.__setattr__(self, group, changed)
+            value = values.as_declared(name, FIELDS[name].type, settings[name])
+            changes[_SECTION_OF[name]][name] = value
+
+        for section_name, section_changes in changes.items():
+            section = settings.get(section_name) or getattr(Config, section_name)
+            if section_changes:
+                section = dataclasses.replace(section, **section_changes)
+            object.__setattr__(self, section_name, section)
+
         named = (name for name in settings.keys() & FIELDS.keys() if settings[name] is not None)
         object.__setattr__(self, "_named", frozenset(named))
 
     def __getitem__(self, name: str) -> Any:
-        return getattr(getattr(self, _GROUP_OF[name]), name)
+        section = getattr(self, _SECTION_OF[name])
+        return getattr(section, name)
 
     def replace(self, **settings: Any) -> Config:
         """Returns a copy with other values of some settings. It is never `Resolved`."""
-        if settings.get("protocol", self["protocol"]) != self["protocol"]:
-            settings.setdefault("protocol_info", None)
-        copy = Config(**self.groups | settings)
-        vars(copy)["_named"] |= self.named - settings.keys()
+        if "protocol" in settings and settings["protocol"] != self["protocol"]:
+            settings.setdefault("protocol_info", None)  # it describes the previous protocol
+        copy = Config(**(self.groups | settings))
+        vars(copy)["_named"] = copy.named | (self.named - settings.keys())
         return copy
 
     def given(self) -> dict[str, Any]:
@@ -88,8 +93,8 @@ class Config:
 
     @property
     def groups(self) -> dict[str, Any]:
-        """The groups, by name."""
-        return {group: getattr(self, group) for group in GROUPS}
+        """The sections, by name."""
+        return {name: getattr(self, name) for name in GROUPS}
 
     @property
     def named(self) -> frozenset[str]:
@@ -99,12 +104,17 @@ class Config:
     def as_typed(self, arguments: Iterable[str]) -> Config:
         """Returns a copy in which exactly the flags of a command line count as named.
 
-        A parser fills in the others, and `--no-nesterov` would look like no flag at all.
+        A parser fills in all other settings, so a flag that repeats a default, such as `--no-nesterov`,
+        would otherwise look like no flag at all.
         """
-        flags = (one.partition("=")[0].replace("-", "_") for one in arguments if one.startswith("--"))
-        names = frozenset(one[2:].removeprefix("no_") for one in flags)
+        typed_names: set[str] = set()
+        for argument in arguments:
+            if argument.startswith("--"):
+                typed_flag = argument.partition("=")[0]
+                name = typed_flag.removeprefix("--").replace("-", "_")
+                typed_names.add(name.removeprefix("no_"))
         copy = self.replace()
-        vars(copy)["_named"] = names.intersection(FIELDS)
+        vars(copy)["_named"] = frozenset(typed_names.intersection(FIELDS))
         return copy
 
     def select(self, names: Iterable[str]) -> dict[str, Any]:
@@ -119,8 +129,13 @@ class Config:
     @property
     def exchanges_apart(self) -> bool:
         """Whether exchanges run between or beside the steps, and not as part of them."""
-        to = self.communication
-        return bool(to.overlap or to.balance or to.participation < 1 or to.worker_weights == "examples")
+        communication = self.communication
+        return bool(
+            communication.overlap
+            or communication.balance
+            or communication.participation < 1
+            or communication.worker_weights == "examples"
+        )
 
     @property
     def averages_statistics(self) -> bool:
@@ -132,25 +147,31 @@ class Config:
         return {name: as_json(self[name]) for name in names_of("result")}
 
 
-GROUPS: dict[str, Any] = {one.name: type(one.default) for one in dataclasses.fields(Config)}
-_GROUP_OF = {one.name: group for group, kind in GROUPS.items() for one in dataclasses.fields(kind)}
+GROUPS: dict[str, Any] = {field.name: type(field.default) for field in dataclasses.fields(Config)}
+"""The class of each section, by the name of its field in `Config`."""
 
-FIELDS = {one.name: one for kind in GROUPS.values() for one in dataclasses.fields(kind)}
+_SECTION_OF = {
+    field.name: section_name
+    for section_name, section in GROUPS.items()
+    for field in dataclasses.fields(section)
+}
+
+FIELDS = {field.name: field for section in GROUPS.values() for field in dataclasses.fields(section)}
 """The field of each setting, by name."""
 
-DEFAULTS: dict[str, Any] = {name: one.default for name, one in FIELDS.items()}
+DEFAULTS: dict[str, Any] = {name: field.default for name, field in FIELDS.items()}
 """The declared default of each setting. None often stands for that of the protocol or task."""
 
 
 @functools.cache
 def names_of(role: str) -> tuple[str, ...]:
     """Returns the settings of a role: "result", "program", "protocol" or "place"."""
-    return tuple(name for name, one in FIELDS.items() if role in one.metadata["of"])
+    return tuple(name for name, field in FIELDS.items() if role in field.metadata["of"])
 
 
 def names_that_may_change() -> list[str]:
     """Returns the settings that may change when a run is resumed."""
-    return [name for name, one in FIELDS.items() if "may_change" in one.metadata]
+    return [name for name, field in FIELDS.items() if "may_change" in field.metadata]
 
 
 def as_json(value: Any) -> Any:
@@ -160,5 +181,8 @@ def as_json(value: Any) -> Any:
     if isinstance(value, Origin):
         return msgspec.json.decode(msgspec.json.encode(value))
     if isinstance(value, tuple):
-        return [str(one) if isinstance(one, str) else one for one in value]
-    return str(value) if isinstance(value, (Path, user_objects.Given)) else value
+        # `str` turns a subclass, such as `keywords.Written`, into a plain string.
+        return [str(item) if isinstance(item, str) else item for item in value]
+    if isinstance(value, (Path, user_objects.Given)):
+        return str(value)
+    return value

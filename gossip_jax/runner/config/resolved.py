@@ -25,7 +25,8 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.spec import Option, Spec
 
-# Records hold α, τ and p for every protocol, also if it does not use them.
+# The defaults of settings for which neither the protocol nor the task has one. Records hold α, τ and p
+# for every protocol, even for one that does not use them.
 FALLBACKS: dict[str, Any] = {
     "alpha": 0.5,
     "period": 1,
@@ -40,28 +41,34 @@ FALLBACKS: dict[str, Any] = {
     "aggregate_statistics": "mean",
 }
 
-# Stands for an α or a gain that changes: all checks pass it, and each step gets the real one.
+# A placeholder for an α or a gain that changes during the run. It passes all checks, and each step gets
+# the real value.
 _STAND_IN = 2**-20
-_TRACED = -1  # no such setting can have this value
+# A placeholder for a setting that is an argument of the compiled program. None of those can be -1.
+_TRACED = -1
 
 DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
     "graph": ("peers", ("graph",)),
     "routes": ("peers", ("graph",)),
-    **dict.fromkeys(("decay_for", "final_rate"), ("schedule", tuple(optimizers.FINAL_RATES))),
+    "decay_for": ("schedule", tuple(optimizers.FINAL_RATES)),
+    "final_rate": ("schedule", tuple(optimizers.FINAL_RATES)),
 }
 """Settings that take effect only if another setting has one of these values."""
 
+_COMPRESSORS_WITHOUT_TOP_K = ("random_k", "quantise", "quantise_std", "sign", "identity")
+
+# Settings that have no effect if another setting has one of these values.
 _IDLE_WITH = {
     "width": ("model", FIXED_WIDTH_MODELS),
     "dropout": ("model", FIXED_WIDTH_MODELS),
     "text_encoding": ("text_file", (None,)),
     "text_field": ("text_file", (None,)),
     "fraction": ("compressor", ("quantise", "quantise_std", "sign", "identity")),
-    **dict.fromkeys(
-        ("chunk", "tile", "value_bits", "pack_indices"),
-        ("compressor", ("random_k", "quantise", "quantise_std", "sign", "identity")),
-    ),
+    "chunk": ("compressor", _COMPRESSORS_WITHOUT_TOP_K),
+    "tile": ("compressor", _COMPRESSORS_WITHOUT_TOP_K),
+    "value_bits": ("compressor", _COMPRESSORS_WITHOUT_TOP_K),
+    "pack_indices": ("compressor", _COMPRESSORS_WITHOUT_TOP_K),
     "bits": ("compressor", ("top_k", "random_k", "sign", "identity")),
 }
 
@@ -77,10 +84,10 @@ class Resolved(Config):
 
     @classmethod
     def unchecked(cls, config: Config, **settings: Any) -> Resolved:
-        """Sets values as they are, for `resolve`. They do not count as named."""
-        found = cls(**config.groups, **settings)
-        vars(found)["_named"] = config.named
-        return found
+        """Returns `config` with these settings, without validating them or adding them to `named`."""
+        resolved = cls(**config.groups, **settings)
+        vars(resolved)["_named"] = config.named
+        return resolved
 
     @property
     def task(self) -> TaskSpec:
@@ -88,15 +95,16 @@ class Resolved(Config):
         data = self.data
         if data.task is None:
             return registry.find(data.dataset)
-        source = adapter.Source(data.task, data.task_args, data.task_dir, data.task_object)
-        return adapter.spec(source, data.task_info)
+        reference = adapter.Source(data.task, data.task_args, data.task_dir, data.task_object)
+        return adapter.spec(reference, data.task_info)
 
     @property
     def source(self) -> tuple[Any, ...]:
-        """Identifies the data: configs with equal sources load the same dataset."""
+        """A key that identifies the data: configs with equal keys load the same dataset."""
         data = self.data
-        task = (data.task, data.task_args, data.task_dir, data.task_object)
-        return (data.dataset, *task, data.data_dir, *self.select(self.task.reads).values())
+        user_task = (data.task, data.task_args, data.task_dir, data.task_object)
+        loader_settings = self.select(self.task.reads)
+        return (data.dataset, *user_task, data.data_dir, *loader_settings.values())
 
     def load(self, may_download: bool = True, scored: str | None = None) -> Dataset:
         """Loads the dataset. Raises ValueError or OSError if that fails.
@@ -112,49 +120,54 @@ class Resolved(Config):
         for name in ("data_dir", "text_file"):
             if settings.get(name) is not None:
                 settings[name] = paths.locate(settings[name], self.data.task_dir)
-        return self.task.load(settings.pop("data_dir"), **settings)
+        data_dir = settings.pop("data_dir")
+        return self.task.load(data_dir, **settings)
 
     @property
     def spec(self) -> Spec:
         """The description of the protocol."""
-        to = self.communication
-        if not user_objects.is_own(to.protocol):
-            return SPECS[to.protocol]
-        source = Source(to.protocol, to.protocol_args, self.data.task_dir)
-        return OwnSpec.of(source, self.training.workers, to.protocol_info or self.describe_protocol())
+        communication = self.communication
+        if not user_objects.is_own(communication.protocol):
+            return SPECS[communication.protocol]
+        reference = Source(communication.protocol, communication.protocol_args, self.data.task_dir)
+        info = communication.protocol_info or self.describe_protocol()
+        return OwnSpec.of(reference, self.training.workers, info)
 
     def describe_protocol(self) -> ProtocolInfo:
         """Imports a user's protocol, and describes it with the given options that its factory names."""
-        source = Source(self["protocol"], self["protocol_args"], self.data.task_dir)
-        options = self._numbers(source.taken(self.given().keys() & vars(self.options).keys()))
-        if user_objects.is_own(reference := options.get("compressor", "")):
+        reference = Source(self["protocol"], self["protocol_args"], self.data.task_dir)
+        given_options = self.given().keys() & vars(self.options).keys()
+        options = self._select_with_stand_ins(reference.taken(given_options))
+        compressor = options.get("compressor", "")
+        if user_objects.is_own(compressor):
+            given_sizes, default_sizes = self._compressor_sizes(options=())
             options["compressor"] = user_objects.compressor(
-                reference, self.data.task_dir, *self._sizes(())
+                compressor, self.data.task_dir, given_sizes, default_sizes
             )
-        return ProtocolInfo.of(source, self.training.workers, options)
+        return ProtocolInfo.of(reference, self.training.workers, options)
 
     @property
     def draw(self) -> CommunicationSchedule:
-        """The communication schedule; always silent if the protocol selects no peers.
+        """The communication schedule. Its rounds are all silent if the protocol selects no peers.
 
-        If p varies, it has only the form of the rounds, and the trainer gives it each step's p.
+        If p varies, the schedule is built with a placeholder, and determines only the form of the
+        rounds. The trainer then supplies each step's p.
         """
-        is_constant = not (isinstance(self["p"], str) or self.is_controlled)
-        return self.schedule(self["p"] if is_constant else 0.5, self["period"])
+        p_varies = isinstance(self["p"], str) or self.is_controlled
+        return self.schedule(0.5 if p_varies else self["p"], self["period"])
 
     def schedule(self, p: float, period: int) -> CommunicationSchedule:
         """Returns what `draw` would be with this probability and period."""
         workers = self.training.workers
-        to = self.communication
+        graph = self.communication.graph
         if not self.spec.needs_schedule:
-            return communication_schedule(workers, 0.0, 1, None, to.graph, None)
+            return communication_schedule(workers, 0.0, 1, None, graph, None)
         if self.has_own_peers:
             function = user_objects.function("peers", self["peers"], self.data.task_dir)
             return OwnSchedule(function, flag("peers", self["peers"]), workers)
-        graph = to.graph
         if self.has_own_graph:
-            graph = user_objects.graph(graph, self.data.task_dir, workers)
-        return communication_schedule(workers, p, period, to.peers, graph, to.routes)
+            graph = user_objects.graph(self.communication.graph, self.data.task_dir, workers)
+        return communication_schedule(workers, p, period, self["peers"], graph, self["routes"])
 
     @property
     def has_own_peers(self) -> bool:
@@ -168,27 +181,34 @@ class Resolved(Config):
 
     def varies(self, name: str) -> bool:
         """Returns whether the run uses "p" or "alpha", and a schedule or a controller sets it."""
-        may_be_set = self.is_controlled if name == "p" else self["controller"] is not None
-        if not (may_be_set or isinstance(self[name], str)):
-            return False
-        return self.depends_on_p if name == "p" else self.spec.has(name)
+        is_scheduled = isinstance(self[name], str)
+        if name == "p":
+            return (is_scheduled or self.is_controlled) and self.depends_on_p
+        # Only a user's controller sets α; `target_distance` controls p alone.
+        return (is_scheduled or self["controller"] is not None) and self.spec.has(name)
 
-    def _numbers(self, names: Iterable[str]) -> dict[str, Any]:
-        found = self.select(names)
-        changes = {"alpha": isinstance(self["alpha"], str), "gain": self["gain"] is None}
-        return {name: _STAND_IN if changes.get(name) else value for name, value in found.items()}
+    def _select_with_stand_ins(self, names: Iterable[str]) -> dict[str, Any]:
+        """Returns these settings, with `_STAND_IN` for a scheduled α and for a gain that is not set."""
+        settings = self.select(names)
+        if "alpha" in settings and isinstance(settings["alpha"], str):
+            settings["alpha"] = _STAND_IN
+        if "gain" in settings and settings["gain"] is None:
+            settings["gain"] = _STAND_IN
+        return settings
 
     @functools.cached_property
     def sync_period(self) -> int:
-        """The period in effect. A user's protocol may have its own, so this imports it."""
+        """The communication period in effect. A user's protocol may fix it, so this may import one."""
         if not user_objects.is_own(self["protocol"]) or self.spec.needs_schedule:
             return self["period"]
         turns = self.spec.build(**self.protocol_options).turns
-        return (turns and turns.period) or self["period"]
+        if turns and turns.period:
+            return turns.period
+        return self["period"]
 
     @property
     def has_own_graph(self) -> bool:
-        """Whether `draw` runs a user's code."""
+        """Whether the rounds follow a user's graph, so that `draw` runs the user's code."""
         return (
             user_objects.is_own(self["graph"]) and self["peers"] == "graph" and self.spec.needs_schedule
         )
@@ -200,13 +220,15 @@ class Resolved(Config):
             return False
         if self.has_own_graph:
             return self.communication.routes in ("at_random", "matcha")
-        often, seldom = (self.schedule(p, self["period"]).route_probability() for p in (1.0, 0.5))
-        return not np.array_equal(often, seldom)
+        at_full_p = self.schedule(1.0, self["period"]).route_probability()
+        at_half_p = self.schedule(0.5, self["period"]).route_probability()
+        return not np.array_equal(at_full_p, at_half_p)
 
     @property
     def protocol_options(self) -> dict[str, Any]:
         """The options that this protocol takes, by name. This imports a user's compressor."""
-        options = self._numbers(option.name for option in self.spec.options) | outer.open_defaults(self)
+        options = self._select_with_stand_ins(option.name for option in self.spec.options)
+        options.update(outer.open_defaults(self))
         if self.has_own_compressor:
             options["compressor"] = user_objects.compressor(
                 self["compressor"], self.data.task_dir, *self.sizes
@@ -215,29 +237,36 @@ class Resolved(Config):
 
     @property
     def has_own_compressor(self) -> bool:
-        """Whether `protocol_options` runs a user's code."""
+        """Whether the protocol has a user's compressor, so that `protocol_options` runs their code."""
         return user_objects.is_own(self["compressor"]) and self.spec.has("compressor")
 
     @property
     def sizes(self) -> tuple[dict[str, object], dict[str, object]]:
-        """The given settings for a user's compressor, and this protocol's defaults of them."""
-        return self._sizes(self.spec.options)
+        """The `SIZES` for a user's compressor: the given ones, and this protocol's defaults of all."""
+        return self._compressor_sizes(self.spec.options)
 
-    def _sizes(self, options: Iterable[Option]) -> tuple[dict[str, object], dict[str, object]]:
-        ours = {one.name: one.default for one in (*COMPRESSION, *options) if one.default}
-        given = {name: self[name] for name in user_objects.SIZES if self[name] is not None}
-        return given, {name: ours[name] for name in user_objects.SIZES}
+    def _compressor_sizes(
+        self, options: Iterable[Option]
+    ) -> tuple[dict[str, object], dict[str, object]]:
+        """Returns `sizes` for a protocol with these options, whose defaults replace the usual ones."""
+        defaults = {
+            option.name: option.default for option in (*COMPRESSION, *options) if option.default
+        }
+        given_sizes = {name: self[name] for name in user_objects.SIZES if self[name] is not None}
+        return given_sizes, {name: defaults[name] for name in user_objects.SIZES}
 
     @property
     def own_optimizer_args(self) -> tuple[str, ...]:
-        """The arguments that a task's own optimizer gets."""
+        """The arguments for an optimizer that the task defines."""
         return self["optimizer_args"] if self.data.plain_task else ()
 
     @property
     def left_to_factories(self) -> list[str]:
-        """The settings in which a stored run may differ if a user's factories get the same."""
-        sizes = user_objects.SIZES if self.has_own_compressor else ()
-        return ["protocol_info", *(name for name in sizes if self[name] is None)]
+        """The settings in which a stored run may differ, if a user's factories get equal arguments."""
+        names = ["protocol_info"]
+        if self.has_own_compressor:
+            names.extend(name for name in user_objects.SIZES if self[name] is None)
+        return names
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -246,18 +275,24 @@ class Resolved(Config):
         A value of 0 is compiled in, since it turns off a part of the step, such as a momentum buffer.
         """
         names = ["learning_rate", "clip", *self.spec.traced]
-        names += ["warmup"] if not isinstance(self["warmup"], str) else []
-        names += ["momentum"] if self["optimizer"] == "sgd" else []
-        found = {name: value for name, value in self._numbers(names).items() if value}
-        decay = optimizers.weight_decay(self["optimizer"], self["optimizer_args"])
-        return found if decay is None else found | {"weight_decay": decay}
+        if not isinstance(self["warmup"], str):
+            names.append("warmup")
+        if self["optimizer"] == "sgd":
+            names.append("momentum")
+        settings = {name: value for name, value in self._select_with_stand_ins(names).items() if value}
+        weight_decay = optimizers.weight_decay(self["optimizer"], self["optimizer_args"])
+        if weight_decay is not None:
+            settings["weight_decay"] = weight_decay
+        return settings
 
     @property
     def scaled_to_length(self) -> str | None:
         """The setting, if any, by which the learning rate depends on the length of the run."""
         if self["schedule"] in optimizers.FINAL_RATES:
             return "schedule"
-        return "warmup" if isinstance(self["warmup"], str) and self["schedule"] != adapter.OWN else None
+        if isinstance(self["warmup"], str) and self["schedule"] != adapter.OWN:  # a percentage
+            return "warmup"
+        return None
 
     def compiled(self) -> Resolved:
         """Returns the settings that are compiled into the program, with all others at their defaults.
@@ -265,33 +300,48 @@ class Resolved(Config):
         A program is built from this alone, so it is also a safe key for sharing programs. The `traced`
         settings hold `_TRACED`.
         """
-        traced: dict[str, Any] = dict.fromkeys(self.traced, _TRACED)
-        if traced.pop("weight_decay", None):
-            given = keywords.by_name(self["optimizer_args"]) | {"weight_decay": str(_TRACED)}
-            traced["optimizer_args"] = tuple(map(keywords.argument, given, given.values()))
-        length = ("epochs", "steps") if self.scaled_to_length else ()
+        placeholders: dict[str, Any] = dict.fromkeys(self.traced, _TRACED)
+        if "weight_decay" in placeholders:  # it is no setting, but one of the optimizer's arguments
+            del placeholders["weight_decay"]
+            arguments = keywords.by_name(self["optimizer_args"])
+            arguments["weight_decay"] = str(_TRACED)
+            placeholders["optimizer_args"] = tuple(
+                keywords.argument(name, text) for name, text in arguments.items()
+            )
+
+        names = set(names_of("program"))
+        names.update(option.name for option in self.spec.options)
+        if self.scaled_to_length:
+            names.update(("epochs", "steps"))
         info = self.communication.protocol_info
-        seed = ("seed",) if info and "key" in (info.arguments or ()) else ()  # `init` gets no key
-        options = (option.name for option in self.spec.options)
-        return Resolved(**self.select({*names_of("program"), *options, *length, *seed}) | traced)
+        if info and info.arguments and "key" in info.arguments:
+            names.add("seed")  # a user's factory gets the run's key, which is then compiled in
+        settings = self.select(names) | placeholders
+        return Resolved(**settings)
 
     @property
     def cursor(self) -> Cursor | None:
-        """The place in the data at which the run begins, if it continues the order of another."""
-        return self.training.origin and self.training.origin.cursor
+        """The position in the data at which the run begins, if it continues another run's order."""
+        origin = self.training.origin
+        return None if origin is None else origin.cursor
 
     def next_kept(self, step: int) -> int | None:
         """Returns the first later step whose checkpoint is kept for other runs to start from."""
-        later = [one for one in self.output.keep_steps if one > step]
-        every = self.output.keep_every
-        return min(later + ([(step // every + 1) * every] if every else []), default=None)
+        later_steps = [kept_step for kept_step in self.output.keep_steps if kept_step > step]
+        interval = self.output.keep_every
+        if interval:
+            later_steps.append((step // interval + 1) * interval)
+        return min(later_steps, default=None)
 
     def with_seed(self, seed: int) -> Resolved:
-        """Returns the settings of another seed, on which no default depends. It must be in range."""
+        """Returns the same settings with another seed, which must be in range.
+
+        No default depends on the seed, so the settings need not be resolved again.
+        """
         return self.unchecked(self, seed=seed)
 
     def of_workers(self, count: int) -> Resolved:
-        """Returns the settings of the program for `count` of the workers, which keep their batches."""
+        """Returns the settings for `count` of the workers, with the same batch size for each worker."""
         return self.unchecked(self, workers=count, batch_size=self.training.local_batch * count)
 
     @property
@@ -299,20 +349,29 @@ class Resolved(Config):
         """The settings that the protocol, the task and the optimizer do not read."""
         spec = self.spec
         task = self.task
-        used = {option.name for option in spec.options}
+        read_by_protocol = {option.name for option in spec.options}
         if spec.needs_schedule and not self.has_own_peers:
-            used.add("period")
+            read_by_protocol.add("period")
         if self.depends_on_p:
-            used.add("p")
-        names = {"p", *vars(self.options)} - used
-        of_tasks = {
-            name for other in registry.TASKS.values() for name in (*other.options, *other.reads)
-        }
-        of_tasks.add("image_size")  # only a user's images read it
-        names |= of_tasks - {*task.options, *task.reads, "model", "train_examples"}  # all have those
-        names |= {name for name, (other, needed) in DEPENDS_ON.items() if self[other] not in needed}
+            read_by_protocol.add("p")
+        names = {"p", *vars(self.options)} - read_by_protocol
+
+        read_by_some_task = {"image_size"}  # no registered task reads it, but a user's images do
+        for other_task in registry.TASKS.values():
+            read_by_some_task.update(other_task.options, other_task.reads)
+        # Every task has a model and a number of training examples.
+        read_by_this_task = {*task.options, *task.reads, "model", "train_examples"}
+        names.update(read_by_some_task - read_by_this_task)
+
+        for name, (other_name, enabling_values) in DEPENDS_ON.items():
+            if self[other_name] not in enabling_values:
+                names.add(name)
         if self.communication.routes in OF_PEERS and not self.has_own_peers:
-            names ^= {"routes"}
+            # Unlike the other values of `routes`, these apply only to peers without a graph.
+            if self["peers"] == "graph":
+                names.add("routes")
+            else:
+                names.discard("routes")
         if not spec.needs_schedule:
             names |= {"peers", "graph", "routes"}
         if not user_objects.is_own(self.communication.protocol):
@@ -349,7 +408,7 @@ class Resolved(Config):
         return sorted(name for name in names if given[name] != DEFAULTS[name])
 
     def not_passed(self, given: Iterable[str]) -> list[str]:
-        """Returns a warning for each given setting that a user's factory names, but does not get."""
+        """Returns a warning for each given setting that a user's factory names, but is not passed."""
         info = self.communication.protocol_info
         if info is None:
             return []
