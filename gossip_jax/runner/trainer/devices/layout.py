@@ -1,6 +1,6 @@
-"""Which devices a run has, how its workers lie on them, and which of them are this process's.
+"""Chooses a run's devices, places its workers on them, and finds those of this process.
 
-With several devices a worker, its parameters, optimizer state, frozen weights and batch are sharded
+If a worker has several devices, its parameters, optimizer state, frozen weights and batch are sharded
 over them (FSDP). XLA inserts the all-gathers and reductions. Each device exchanges only its own shard.
 """
 
@@ -27,55 +27,68 @@ from gossip_jax.runner.util.flag_names import flag
 def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:
     """Returns the devices of each process."""
     devices = group.sort_devices(jax.devices(platform))
-    return [list(own) for _, own in itertools.groupby(devices, lambda device: device.process_index)]
+    by_process = itertools.groupby(devices, lambda device: device.process_index)
+    return [list(local_devices) for _, local_devices in by_process]
 
 
 def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> list[Any]:
-    """Returns the most devices that hold each process's count of workers, equally many on each.
+    """Returns as many devices as possible, such that all of them hold equally many workers.
+
+    Args:
+      by_rank: the devices of each process.
+      counts: the number of workers of each process.
 
     Raises:
       ValueError: a process has too few devices for that.
     """
-    pairs = list(zip(by_rank, counts, strict=True))
-    common = math.gcd(*counts)
-    for each in range(1, common + 1):
-        if common % each == 0 and all(count <= each * len(own) for own, count in pairs):
-            return [device for own, count in pairs for device in own[: count // each]]
+    processes = list(zip(by_rank, counts, strict=True))
+    common_divisor = math.gcd(*counts)
+    for per_device in range(1, common_divisor + 1):
+        if common_divisor % per_device:
+            continue
+        if all(count <= per_device * len(devices) for devices, count in processes):
+            chosen = []
+            for devices, count in processes:
+                chosen.extend(devices[: count // per_device])
+            return chosen
+    worker_counts = ", ".join(str(count) for count in counts)
+    device_counts = ", ".join(str(len(devices)) for devices in by_rank)
     raise ValueError(
         "all devices must hold equally many workers, but the processes have "
-        f"{', '.join(map(str, counts))} workers on {', '.join(str(len(own)) for own in by_rank)} "
-        f"devices: give other {flag('workers_per_process')}"
+        f"{worker_counts} workers on {device_counts} devices: give other {flag('workers_per_process')}"
     )
 
 
 def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> str:
     """Returns a line such as "devices: 4 x NVIDIA L4; 8 workers, 2 on each device"."""
     devices = jax.devices()
-    groups = len(placement.devices)
-    used = groups if placement.mesh is None else placement.mesh.size
+    num_device_sets = len(placement.devices)
+    num_used = num_device_sets if placement.mesh is None else placement.mesh.size
     workers = f"{placement.num_workers} worker{'s' if placement.num_workers > 1 else ''}"
-    if used == 1:
+    if num_used == 1:
         workers += " on it" if len(devices) == 1 else " on one device"
-    elif used == groups:
+    elif num_used == num_device_sets:
         workers += f", {placement.workers_per_device} on each device"
     else:
-        workers += f", each sharded over {used // groups} devices"
+        workers += f", each sharded over {num_used // num_device_sets} devices"
     line = f"devices: {name_devices(devices, group)}; {workers}"
-    if len(set(counts := group.worker_counts(placement.num_workers))) > 1:
-        line += f" ({' + '.join(map(str, counts))} by process)"
-    if used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
-        line += f"; {len(devices) - used} idle (see {flag('workers', 'auto')})"
+    counts = group.worker_counts(placement.num_workers)
+    if len(set(counts)) > 1:
+        line += f" ({' + '.join(str(count) for count in counts)} by process)"
+    if num_used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
+        line += f"; {len(devices) - num_used} idle (see {flag('workers', 'auto')})"
     return line
 
 
 def name_devices(devices: Sequence[Any], group: ProcessGroup) -> str:
     """Returns the number of devices of each kind, and of their processes if there are several."""
     kinds = collections.Counter(
-        group.device_kinds[one.id] if group.device_kinds else one.device_kind for one in devices
+        group.device_kinds[device.id] if group.device_kinds else device.device_kind
+        for device in devices
     )
-    processes = len({device.process_index for device in devices})
+    num_processes = len({device.process_index for device in devices})
     named = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
-    return named if processes == 1 else f"{named} in {processes} processes"
+    return named if num_processes == 1 else f"{named} in {num_processes} processes"
 
 
 def placement_of_process(placement: gj.Placement) -> gj.Placement:
@@ -83,13 +96,13 @@ def placement_of_process(placement: gj.Placement) -> gj.Placement:
     if placement.mesh is None or not placement.has_several_processes:
         return placement
     mesh = placement.mesh
-    own = [device.process_index == device.client.process_index() for device in placement.devices]
-    devices = tuple(device for device, is_own in zip(placement.devices, own, strict=True) if is_own)
+    is_local = [device.process_index == device.client.process_index() for device in placement.devices]
+    devices = tuple(itertools.compress(placement.devices, is_local))
     return dataclasses.replace(
         placement,
         num_workers=len(devices) * placement.workers_per_device,
         devices=devices,
-        mesh=Mesh(mesh.devices[own], mesh.axis_names, axis_types=mesh.axis_types),
+        mesh=Mesh(mesh.devices[is_local], mesh.axis_names, axis_types=mesh.axis_types),
     )
 
 
@@ -123,6 +136,16 @@ def of_devices(placement: gj.Placement) -> gj.Placement:
     return dataclasses.replace(placement, num_workers=len(placement.devices))
 
 
+def as_row(tree: PyTree) -> PyTree:
+    """Adds a leading axis of length 1 to each array."""
+    return jax.tree.map(lambda leaf: leaf[None], tree)
+
+
+def first_row(stacked: PyTree) -> PyTree:
+    """Returns the first row of each array. Inverts `as_row`."""
+    return jax.tree.map(lambda leaf: leaf[0], stacked)
+
+
 def for_each_worker(rows: np.ndarray, num_workers: int) -> np.ndarray:
     """Returns a row for each worker, also if the workers of a device share one. It may be a view."""
     if len(rows) == num_workers:
@@ -138,7 +161,7 @@ def over_devices(
     in_axes: Sequence[int | None],
     donate_argnums: int | None = None,
 ) -> Mapped:
-    """Compiles a function that runs once on each device, where `Placement.map` runs once a worker.
+    """Compiles a function that runs once on each device, whereas `Placement.map` runs once a worker.
 
     Args:
       placement: where the workers are.
@@ -170,14 +193,17 @@ def over_devices(
 def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
     """Returns where exchanges can run during the steps: on the fewest CPU devices of each process.
 
-    An accelerator runs its programs in order, and so do several CPU devices.
+    An accelerator runs its programs in order, and so do several CPU devices, so an exchange on the
+    devices of the steps would not overlap with them.
     """
     if group.size == 1:
         return placement
     counts = group.worker_counts(placement.num_workers)
     cpus = devices_by_rank(group, "cpu")
     fewest = [count // math.gcd(*counts) for count in counts]
-    devices = [device for own, count in zip(cpus, fewest, strict=True) for device in own[:count]]
+    devices = []
+    for local_cpus, count in zip(cpus, fewest, strict=True):
+        devices.extend(local_cpus[:count])
     if len(devices) < sum(fewest):
         return placement
     on_cpu = gj.place(placement.num_workers, devices=devices)
@@ -185,22 +211,26 @@ def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
 
 
 def move(tree: PyTree, source: gj.Placement, target: gj.Placement, copies: bool = False) -> PyTree:
-    """Moves this process's rows to other devices through the host. With `copies`, the old stay."""
+    """Moves this process's rows to other devices through the host.
+
+    The old arrays are deleted, unless `copies` is true.
+    """
     if source is target:
         return tree
-    here, there = map(placement_of_process, (source, target))
+    local_source = placement_of_process(source)
+    local_target = placement_of_process(target)
 
     def moved(leaf: jax.Array) -> jax.Array:
-        rows = np.array(here.gather(view(leaf, source, here)))
+        rows = np.array(local_source.gather(view(leaf, source, local_source)))
         if not copies:
             leaf.delete()
-        return view(there.scatter(rows), there, target)
+        return view(local_target.scatter(rows), local_target, target)
 
     return jax.tree.map(moved, tree)
 
 
 def release(tree: PyTree) -> None:
-    """Frees the memory of arrays, whoever still refers to them."""
+    """Frees the memory of arrays, even if references to them remain."""
     for leaf in jax.tree.leaves(tree):
         leaf.delete()
 
@@ -262,8 +292,8 @@ class ShardedPlacement(gj.Placement):
         def view(leaf: Array) -> Array:
             shards = {shard.device: shard.data for shard in leaf.addressable_shards}
             sharding = NamedSharding(mesh, self._spec(leaf.shape))
-            own = [shards[device] for device in row]
-            return jax.make_array_from_single_device_arrays(leaf.shape, sharding, own)
+            local_shards = [shards[device] for device in row]
+            return jax.make_array_from_single_device_arrays(leaf.shape, sharding, local_shards)
 
         return jax.tree.map(view, tree)
 
@@ -272,7 +302,9 @@ class ShardedPlacement(gj.Placement):
         divisible = [axis for axis, size in enumerate(shape) if size % self.mesh.shape[FSDP_AXIS] == 0]
         if len(shape) < 2 or not divisible:
             return PartitionSpec()
-        return PartitionSpec(*[None] * max(divisible, key=lambda axis: shape[axis]), FSDP_AXIS)
+        largest_axis = max(divisible, key=lambda axis: shape[axis])
+        unsharded = [None] * largest_axis
+        return PartitionSpec(*unsharded, FSDP_AXIS)
 
 
 def place_sharded(
@@ -282,7 +314,8 @@ def place_sharded(
     counts = group.worker_counts(num_workers)
     devices = []
     for process, local, count in zip(group.hosts or [0], devices_by_rank(group), counts, strict=True):
-        if len(local) < (needed := count * devices_per_worker):
+        needed = count * devices_per_worker
+        if len(local) < needed:
             remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" if local[0].platform == "cpu" else ""
             raise ValueError(
                 f"{flag('devices_per_worker', devices_per_worker)} needs {needed} devices in process "
@@ -314,4 +347,6 @@ def data_parallel(placement: gj.Placement, learner: Learner) -> Learner:
         batch = jax.lax.with_sharding_constraint(batch, PartitionSpec(FSDP_AXIS))
         return learner.gradient(params, state, batch, key)
 
-    return learner._replace(backward=divided) if isinstance(placement, ShardedPlacement) else learner
+    if isinstance(placement, ShardedPlacement):
+        return learner._replace(backward=divided)
+    return learner

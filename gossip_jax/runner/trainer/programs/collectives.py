@@ -1,8 +1,9 @@
-"""Describes what the processes' compiled programs must have in common, or they wait for each other.
+"""Checks that the processes' compiled programs can communicate, since otherwise they would deadlock.
 
-Over gloo and on TPUs, that is all but the values of constants: a launch is matched with those of the
-other processes by the program's fingerprint. NCCL matches collectives by their order, which can depend
-on the kernels that each process has chosen (https://github.com/openxla/xla/issues/7716).
+Over gloo and on TPUs, the programs must be equal except for the values of constants: a launch is
+matched with those of the other processes by the program's fingerprint. NCCL matches collectives by
+their order, which can depend on the kernels that each process has chosen
+(https://github.com/openxla/xla/issues/7716).
 """
 
 import re

@@ -1,4 +1,4 @@
-"""`--participation`: who takes part in a period, and how the others cost no computation.
+"""`--participation`: samples the workers that take part in a period, and computes only those.
 
 A device that holds several workers computes all of them in each step. So the steps are compiled for a
 smaller **cohort**, whose rows are copied out of the state and back. If a device has more participants
@@ -25,7 +25,7 @@ Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
 
 
 def num_sampled(share: float, num_workers: int) -> int:
-    """Returns C W, rounded, and at least 1."""
+    """Returns the number of participants: a `share` of the workers, rounded, and at least 1."""
     return max(math.floor(share * num_workers + 0.5), 1)
 
 
@@ -33,22 +33,25 @@ def sampled(config: Resolved, present: Sequence[int], steps: np.ndarray) -> np.n
     """Returns bool [T, W]: who takes part in the period of each step. Steps are counted from 1.
 
     The sample is drawn among all W, so a worker that is lost or joins does not change it for the
-    others. Only if none of it is present does another worker take part.
+    others. Only if no sampled worker is present does another worker take part.
     """
-    periods, index = np.unique(np.maximum(steps - 1, 0) // config.sync_period, return_inverse=True)
-    found = np.zeros((len(periods), config.training.workers), bool)
-    count = num_sampled(config.communication.participation, config.training.workers)
-    for row, period in zip(found, periods.tolist(), strict=True):
+    num_workers = config.training.workers
+    period_of_step = np.maximum(steps - 1, 0) // config.sync_period
+    periods, row_of_step = np.unique(period_of_step, return_inverse=True)
+    takes_part = np.zeros((len(periods), num_workers), bool)
+    sample_size = num_sampled(config.communication.participation, num_workers)
+    for row, period in zip(takes_part, periods.tolist(), strict=True):
         seed = np.random.SeedSequence(config.training.seed, spawn_key=(Purpose.PARTICIPATION, period))
-        order = np.random.default_rng(seed).permutation(len(row))
+        order = np.random.default_rng(seed).permutation(num_workers)  # The sample comes first.
         is_present = np.isin(order, present)
-        row[order[is_present][: max(is_present[:count].sum(), 1)]] = True
-    return found[index]
+        num_participants = max(is_present[:sample_size].sum(), 1)
+        row[order[is_present][:num_participants]] = True
+    return takes_part[row_of_step]
 
 
 @dataclasses.dataclass(frozen=True)
 class Cohorts:
-    """Moves rows between the placement on which the steps would run, and that of a cohort."""
+    """Moves rows between the placement of all workers (`whole`) and that of a cohort."""
 
     whole: gj.Placement
     share: float
@@ -56,22 +59,34 @@ class Cohorts:
 
     @functools.cached_property
     def placement(self) -> gj.Placement:
-        """That of a cohort."""
+        """The placement of a cohort, which holds a `share` of each device's workers."""
         size = num_sampled(self.share, self.whole.workers_per_device) * len(self.whole.devices)
         is_whole = size == self.whole.num_workers
         return self.whole if is_whole else dataclasses.replace(self.whole, num_workers=size)
 
     def divide(self, takes_part: np.ndarray) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Returns, for one cohort or more, its rows and which of them train. The others fill it up."""
+        """Divides the participants into one cohort or more.
+
+        Returns:
+          For each cohort, its rows in the whole state, and which of them train. The other rows only
+          fill the cohort up.
+        """
         if self.placement is self.whole:
             return [(np.arange(len(takes_part)), takes_part)]
-        held = self.whole.workers_per_device
-        size = self.placement.workers_per_device
-        by_device = takes_part.reshape(-1, held)
-        rows = np.argsort(~by_device, kind="stable") + held * np.arange(len(by_device))[:, None]
-        counts = by_device.sum(axis=1, keepdims=True)
-        places = (start + np.arange(size) for start in range(0, max(counts.max(), 1), size))
-        return [(rows[:, own % held].ravel(), (own < counts).ravel()) for own in places]
+        per_device = self.whole.workers_per_device
+        cohort_size = self.placement.workers_per_device
+        by_device = takes_part.reshape(-1, per_device)
+        first_rows = per_device * np.arange(len(by_device))[:, None]
+        # These are the rows of each device, with the participants first.
+        rows = np.argsort(~by_device, kind="stable") + first_rows
+        num_participants = by_device.sum(axis=1, keepdims=True)
+        cohorts = []
+        for start in range(0, max(num_participants.max(), 1), cohort_size):
+            places = start + np.arange(cohort_size)
+            cohort_rows = rows[:, places % per_device]
+            trains = places < num_participants
+            cohorts.append((cohort_rows.ravel(), trains.ravel()))
+        return cohorts
 
     def take(self, stacked: PyTree, rows: np.ndarray) -> PyTree:
         """Returns a cohort's rows."""
@@ -87,6 +102,7 @@ class Cohorts:
         return self.whole.scatter(put(stacked, self._within_devices(rows), cohort))
 
     def _within_devices(self, rows: np.ndarray) -> np.ndarray:
+        """Converts rows of the whole state to indices within each device: [devices, cohort size]."""
         return rows.reshape(len(self.whole.devices), -1) % self.whole.workers_per_device
 
 
@@ -98,19 +114,21 @@ class Sampling(Wrapper):
         self._cohorts = cohorts
         self._send = send
         self._steps = range(0)
-        self._divided = list[tuple[np.ndarray, Block]]()
+        self._divided: list[tuple[np.ndarray, Block]] = []  # the cohorts of the block of `_steps`
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         if block.steps != self._steps:
-            self._steps, self._divided = block.steps, list(divided(block, self._cohorts, self._send))
+            self._divided = list(divided(block, self._cohorts, self._send))
+            self._steps = block.steps
         whole = carry.state, carry.tally
-        for rows, own in self._divided:
+        for rows, cohort_block in self._divided:
             state, tally = self._cohorts.take(whole, rows)
-            after = self._inner.take(carry._replace(state=state, tally=tally), own, limit)
+            after = self._inner.take(carry._replace(state=state, tally=tally), cohort_block, limit)
             whole = self._cohorts.put(whole, rows, (after.state, after.tally))
-            limit = after.step
-        return carry._replace(state=whole[0], tally=whole[1], step=limit)
+            limit = after.step  # The later cohorts stop where this one did.
+        state, tally = whole
+        return carry._replace(state=state, tally=tally, step=limit)
 
 
 def divided(block: Block, cohorts: Cohorts, send: Send) -> Iterator[tuple[np.ndarray, Block]]:
@@ -125,14 +143,14 @@ def _by_device(leaf: Array, rows: Array) -> Array:
 
 
 def _take(stacked: PyTree, rows: Array) -> PyTree:
-    take = jax.vmap(lambda own, rows: own[rows])
+    take = jax.vmap(lambda on_device, rows: on_device[rows])
     return jax.tree.map(
         lambda leaf: take(_by_device(leaf, rows), rows).reshape(rows.size, *leaf.shape[1:]), stacked
     )
 
 
 def _put(stacked: PyTree, rows: Array, cohort: PyTree) -> PyTree:
-    put = jax.vmap(lambda own, rows, new: own.at[rows].set(new, unique_indices=True))
+    put = jax.vmap(lambda on_device, rows, new: on_device.at[rows].set(new, unique_indices=True))
     return jax.tree.map(
         lambda leaf, new: put(_by_device(leaf, rows), rows, _by_device(new, rows)).reshape(leaf.shape),
         stacked,

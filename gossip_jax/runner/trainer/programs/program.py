@@ -58,9 +58,11 @@ class Programs:
         self._dataset = dataset
         self._group = group
         self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
-        self._programs: dict[tuple[Hashable, ...], Program] = {}  # the key begins with the settings
-        self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
-        self._batches = weakref.WeakKeyDictionary[Batches, object]()  # with the settings that they read
+        self._programs: dict[tuple[Hashable, ...], Program] = {}  # Each key begins with the settings.
+        # The frozen parameters, by task and devices, since several programs share them.
+        self._frozen: dict[tuple[Hashable, ...], PyTree] = {}
+        # The batches of the runs that exist, each with the settings that determine them.
+        self._batches = weakref.WeakKeyDictionary[Batches, object]()
 
     def __call__(
         self,
@@ -72,7 +74,7 @@ class Programs:
         once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
         holds_one_model: bool = False,
     ) -> Program:
-        """Returns the cached program for such a `Step`. ValueError if the devices do not fit."""
+        """Returns the cached program for such a `Step`. Raises ValueError if the devices do not fit."""
         # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
         # A program built without that code would be cached for later calls under the wrong key.
         compiled = config.compiled()
@@ -80,19 +82,19 @@ class Programs:
         key = compiled, updates_per_epoch, without_code, values, shared, once_a_step, holds_one_model
         if key not in self._programs:
             placement = _place(config.training, self._group)
-            where = config.source, placement.devices, placement.mesh
-            if where not in self._frozen:
+            frozen_key = config.source, placement.devices, placement.mesh
+            if frozen_key not in self._frozen:
                 host = capacity.Host(share=capacity.host_share(self._group, placement.num_workers))
                 frozen = config.task.frozen(memory_limit=int(host.available))
                 with capacity.with_task_remedy(config.data.task, frozen):
                     capacity.require_frozen_fit(frozen, placement, host)
-                self._frozen[where] = layout.for_all_workers(placement, frozen)
+                self._frozen[frozen_key] = layout.for_all_workers(placement, frozen)
             self._programs[key] = Program(
                 compiled,
                 updates_per_epoch,
                 traces=traces_of(config, self._dataset, self.digests),
                 placement=placement,
-                frozen=self._frozen[where],
+                frozen=self._frozen[frozen_key],
                 usage=usage,
                 values=values,
                 shared=shared,
@@ -104,18 +106,20 @@ class Programs:
 
     def batches(self, config: Resolved, worker: int) -> Batches:
         """Returns a run's batches. Runs that exist at once share them, if they read the same arrays."""
-        key = config.data, config.training, config.asynchrony
-        batches = next((one for one, of in self._batches.items() if of == key), None)
-        if batches is None:
-            batches = Batches(config, self._dataset, worker)
-            self._batches |= {batches: key} if batches.is_in_memory else {}
+        settings = config.data, config.training, config.asynchrony
+        for batches, their_settings in self._batches.items():
+            if their_settings == settings:
+                return batches
+        batches = Batches(config, self._dataset, worker)
+        if batches.is_in_memory:
+            self._batches[batches] = settings
         return batches
 
     def drop(self, compiled: Resolved) -> None:
-        """Forgets the programs of a `Resolved.compiled`, and frozen parameters that no other reads."""
-        self._programs = {key: one for key, one in self._programs.items() if key[0] != compiled}
-        read = {id(program.frozen) for program in self._programs.values()}
-        self._frozen = {where: one for where, one in self._frozen.items() if id(one) in read}
+        """Forgets the programs of a `Resolved.compiled`, and frozen parameters that only they use."""
+        self._programs = {key: program for key, program in self._programs.items() if key[0] != compiled}
+        in_use = {id(program.frozen) for program in self._programs.values()}
+        self._frozen = {key: frozen for key, frozen in self._frozen.items() if id(frozen) in in_use}
 
 
 class Program:
@@ -127,7 +131,7 @@ class Program:
         updates_per_epoch: int,
         traces: Traces,
         placement: gj.Placement,
-        frozen: Any = None,
+        frozen: PyTree = None,
         *,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
@@ -160,15 +164,15 @@ class Program:
         # This placement has a worker for each row of the parameters and of the optimizer's state.
         self.holders = layout.of_devices(placement) if holds_one_model else placement
         # With --balance or --participation, each process runs its steps on its local devices.
-        share = compiled.communication.participation
-        self.stepping = self.local if compiled.communication.balance or share < 1 else placement
+        participation = compiled.communication.participation
+        self.stepping = self.local if compiled.communication.balance or participation < 1 else placement
         self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
-        self.cohorts = Cohorts(self.stepping, share)
+        self.cohorts = Cohorts(self.stepping, participation)
         self.traces = traces
         self.learner = traces.learner
         self.cache = make_cache(placement, for_process=is_reusable and traces.is_portable)
 
-        # A method's cycle would keep arrays alive.
+        # This is no method, since the reference cycle through `step` would keep arrays alive.
         def learner(frozen: PyTree, step: Array | int = 1) -> Learner:
             return layout.data_parallel(placement, traces.learner(frozen, step))
 
@@ -184,10 +188,14 @@ class Program:
         )
         # A user's protocol has no complete trace, so its programs are never reused. The cache key
         # leaves out the task object, which would keep its data alive.
-        is_own = user_objects.is_own(compiled.communication.protocol) or compiled.has_own_compressor
+        has_user_protocol = (
+            user_objects.is_own(compiled.communication.protocol) or compiled.has_own_compressor
+        )
         settings = compiled.select(name for name in FIELDS if name != "task_object")
-        of_task = usage, values, shared, once_a_step, holds_one_model
-        self._code = Unique() if is_own else (repr(settings), updates_per_epoch, *of_task)
+        step_options = usage, values, shared, once_a_step, holds_one_model
+        self._code = (
+            Unique() if has_user_protocol else (repr(settings), updates_per_epoch, *step_options)
+        )
         self._init = self.holders.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
@@ -195,7 +203,7 @@ class Program:
         self.steps: dict[Hashable, Compiled] = {}  # the steps that `Compiler` has compiled
         self.too_large: set[Hashable] = set()  # the launch plans that did not fit in memory
         self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # compiled by `Exchanges`
-        self.drawings: dict[Hashable, Callable[..., gj.Round]] = {}  # with which `plan` draws rounds
+        self.drawings: dict[Hashable, Callable[..., gj.Round]] = {}  # the programs that draw rounds
         self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # set by `MemoryBudget`
 
     def trace(self, name: str, *arguments: PyTree) -> Trace:
@@ -228,9 +236,13 @@ class Program:
 
     def code_of_steps(self, batch: PyTree) -> Hashable:
         """Returns a cache key for all that is compiled into the steps on batches like this one."""
-        sizes = number_of(batch), number_of(batch) // self._config.training.accumulate
-        counts = (self.trace("count", batch_shapes(batch, size)).code for size in sizes)
-        return self._code, self.step.orders_products, self.gradient(batch).code, *counts
+        batch_size = number_of(batch)
+        micro_batch_size = batch_size // self._config.training.accumulate
+        gradient = self.gradient(batch)
+        count_of_batch = self.trace("count", batch_shapes(batch, batch_size))
+        count_of_micro_batch = self.trace("count", batch_shapes(batch, micro_batch_size))
+        codes = gradient.code, count_of_batch.code, count_of_micro_batch.code
+        return self._code, self.step.orders_products, *codes
 
     def matches_peers(
         self, group: ProcessGroup, compiled: jax.stages.Compiled, platform: str, is_fused: bool = False
@@ -243,14 +255,15 @@ class Program:
         Args:
           group: the processes.
           compiled: the program with the collectives.
-          platform: that of its devices.
-          is_fused: whether it also holds the gradient.
+          platform: the platform of the program's devices.
+          is_fused: whether the program also holds the gradient.
 
         Raises:
           DisagreementError: the programs differ even so.
         """
-        own = collectives.digest(compiled, platform)
-        digests, are_fused = zip(*group.barrier("the compiled programs", [own, is_fused]), strict=True)
+        local_digest = collectives.digest(compiled, platform)
+        answers = group.barrier("the compiled programs", [local_digest, is_fused])
+        digests, are_fused = zip(*answers, strict=True)
         if len(set(digests)) == 1:
             return True
         if self.can_fuse and any(are_fused):
@@ -312,11 +325,11 @@ class Program:
             self.local, self.traces, frozen, model, metrics, self.cache, self.step.holds_one_model
         )
 
-    def to_local(self, tree: Any) -> Any:
+    def to_local(self, tree: PyTree) -> PyTree:
         """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
         return layout.view(tree, self.placement, self.local)
 
-    def from_local(self, tree: Any) -> Any:
+    def from_local(self, tree: PyTree) -> PyTree:
         """Returns this process's rows as stacked arrays of all workers. Inverts `to_local`."""
         return layout.view(tree, self.local, self.placement)
 
@@ -332,10 +345,11 @@ class Program:
     def measured(self) -> tuple[str, ...]:
         """The recorded names of what each step measures beside the loss."""
         norms = jax.eval_shape(self.step.gradient_norms, self.worker_state.params)
-        return *(f"training_{name}" for name in self.step.values), *sorted(norms)
+        values = [f"training_{name}" for name in self.step.values]
+        return (*values, *sorted(norms))
 
     def infinite(self, key: Array, traced: dict[str, Any]) -> measurements.Infinite:
-        """Finds the infinities that `init` returns, once. All processes must call it."""
+        """Returns the arrays in which `init` puts infinities. All processes must call it."""
 
         @retracing.anew()
         def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
@@ -343,15 +357,16 @@ class Program:
             return measurements.infinities(self.step.init(*model, traced))
 
         if self._infinite is None:
-            found = self.placement.map(of_worker, in_axes=(None, None))(key, traced)
-            self._infinite = measurements.Infinite.of(self.local.gather(self.to_local(found)))
+            has_infinity = self.placement.map(of_worker, in_axes=(None, None))(key, traced)
+            self._infinite = measurements.Infinite.of(self.local.gather(self.to_local(has_infinity)))
         return self._infinite
 
     @functools.cached_property
     def worker_state(self) -> WorkerState:
         """The shapes and dtypes of one worker's state."""
-        traced = as_arguments(placeholders(self._config))
-        traced |= {} if self.frozen is None else {FROZEN: self.frozen}
+        traced: dict[str, PyTree] = as_arguments(placeholders(self._config))
+        if self.frozen is not None:
+            traced[FROZEN] = self.frozen
         count = self.holders.num_workers
         model = self.initial_model.result
 
@@ -377,20 +392,23 @@ class Program:
         shapes = signature(batch)
         if shapes not in self._workloads:
             state = self.worker_state
-            parts = self._config.training.accumulate
+            micro_batches = self._config.training.accumulate
             if self._config.exchanges_apart:
                 state = state._replace(opt_state=state.opt_state[0])
             forward, _ = self.gradient(batch).part((True, False))
-            self._workloads[shapes] = workload.of(forward, capacity.num_bytes(state), parts)
+            self._workloads[shapes] = workload.of(forward, capacity.num_bytes(state), micro_batches)
         return self._workloads[shapes]
 
     @property
     def temporary_bytes(self) -> int:
         """The temporary memory of the latest check, summed over the devices that share a memory."""
-        return capacity.num_sharing(self.local) * self.memory[0].temporary if self.memory else 0
+        if self.memory is None:
+            return 0
+        on_device, _ = self.memory
+        return capacity.num_sharing(self.local) * on_device.temporary
 
     @property
-    def local_frozen(self) -> Any:
+    def local_frozen(self) -> PyTree:
         """The frozen parameters on the devices of this process's first worker."""
         return layout.on_local_worker(self.placement, self.frozen)
 
@@ -399,23 +417,26 @@ def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) ->
     """Returns the traces of a run's task, and caches them in `known`, which belongs to its dataset."""
     key = ("traces", config.source, *config.select(config.task.options).values())
     if key not in known:
-        if config.data.task is None:  # it has no frozen parameters, and must not keep the dataset
+        if config.data.task is None:
+            # Such a task has no frozen parameters, and its traces must not refer to the dataset.
             learner = make_learner(config, dataset)
             known[key] = Traces(lambda frozen: learner)
         else:
-            is_own = not registry.is_built_in(config.data.task)
-            known[key] = Traces(functools.partial(make_learner, config, None), is_portable=is_own)
+            is_user_task = not registry.is_built_in(config.data.task)
+            known[key] = Traces(functools.partial(make_learner, config, None), is_portable=is_user_task)
     return known[key]
 
 
-def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) -> Learner:
+def make_learner(config: Resolved, dataset: Dataset | None, frozen: PyTree = None) -> Learner:
     """Returns the functions of a run's task. A task with frozen parameters does not read `dataset`."""
     options = config.select(config.task.options)
-    return config.task.make(dataset, **options, **({} if frozen is None else {"frozen": frozen}))
+    if frozen is None:
+        return config.task.make(dataset, **options)
+    return config.task.make(dataset, **options, frozen=frozen)
 
 
 def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
-    """Places the workers. The commands themselves say if devices stay idle."""
+    """Places the workers on devices, without a warning about idle ones: the commands report those."""
     num_workers = settings.workers
     backend = settings.backend
     if settings.devices_per_worker > 1:

@@ -1,11 +1,12 @@
 """Scores replicas batch by batch: the workers of a run or of a group of runs, and their mean.
 
-One launch scores all replicas of a device. It takes them in turn, or small ones a few at a time.
-Only for convolutions on a CPU does each replica get a launch of its own.
+One launch scores all replicas of a device. It scores them one after another, or a few at a time if they
+are small. Only for convolutions on a CPU does each replica get a separate launch.
 """
 
 import functools
 import itertools
+import math
 import operator
 from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple
@@ -43,7 +44,9 @@ class Scored(NamedTuple):
 def score_batch(learner: Learner, model: Model, batch: PyTree) -> Scored:
     """Scores one replica on one batch."""
     size = data.number_of(batch)
-    return Scored(learner.score(*model, batch), learner.count(batch) if learner.count else size, size)
+    scores = learner.score(*model, batch)
+    units = learner.count(batch) if learner.count else size
+    return Scored(scores, units, size)
 
 
 def batches_of(learner: Learner, examples: PyTree) -> list[PyTree]:
@@ -53,6 +56,11 @@ def batches_of(learner: Learner, examples: PyTree) -> list[PyTree]:
     return [data.take(examples, slice(start, start + size)) for start in range(0, total, size)]
 
 
+def _batch_size(learner: Learner, total: int) -> int:
+    """Returns the length of the full batches of a set with `total` examples."""
+    return min(learner.eval_batch_size or total, total)
+
+
 def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
     """Returns a task's metrics, and then one for each further score, in alphabetical order."""
     further = sorted(set(names) - {metric.name for metric in metrics})
@@ -60,11 +68,11 @@ def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
 
 
 def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.ndarray:
-    """Returns each `recorded` score's sum over all units, and then their number. Sums can be added.
+    """Returns the sum of each `recorded` score over all units, followed by the number of units.
 
-    Without `metrics`, the scores are sums already, and their entries are laid end to end. If the
-    batches hold the scores of n replicas, the result has a row for each. No batch at all gives a
-    single 0.
+    The results for several parts of a set can be added. Without `metrics`, the scores are sums already,
+    and their entries are concatenated. If the batches hold the scores of n replicas, the result has a
+    row for each. Without any batch, the result is a single 0.
     """
     total = np.zeros(1)
     for batch in batches:
@@ -81,7 +89,8 @@ def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.n
 def _sum_over_units(metric: Metric, batch: Scored) -> np.ndarray:
     """Returns a score's sum over the units of a batch, as a column."""
     units = np.asarray(batch.units, float)
-    score = np.where(units > 0, np.asarray(batch.scores[metric.name], float), 0)  # it may be NaN
+    # The score of a batch without units may be NaN.
+    score = np.where(units > 0, np.asarray(batch.scores[metric.name], float), 0)
     factor = units / np.maximum(batch.examples, 1) if metric.is_mean else units
     return (score * factor)[..., None]
 
@@ -89,7 +98,8 @@ def _sum_over_units(metric: Metric, batch: Scored) -> np.ndarray:
 def totals_of(sums: np.ndarray, like: PyTree) -> PyTree:
     """Returns what `finish` gets, given `sums_of` a whole set and the shapes of a score."""
     leaves, structure = jax.tree.flatten(like)
-    parts = np.split(sums[:-1].copy(), np.cumsum([leaf.size for leaf in leaves])[:-1])
+    ends = np.cumsum([leaf.size for leaf in leaves])
+    parts = np.split(sums[:-1].copy(), ends[:-1])  # The last sum is the number of units.
     return structure.unflatten(
         part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)
     )
@@ -101,7 +111,7 @@ class Scorer:
     A set of examples is either on the host, or the result of `place`.
 
     Attributes:
-      metrics: those that the task lists.
+      metrics: the metrics that the task lists.
     """
 
     def __init__(
@@ -118,10 +128,10 @@ class Scorer:
 
         Args:
           local: the placement of this process's workers.
-          traces: those of the task.
+          traces: the traces of the task's functions.
           frozen: the task's frozen parameters, placed by `local`.
           model: the shapes of a replica.
-          metrics: those that the task lists.
+          metrics: the metrics that the task lists.
           cache: holds the compiled programs.
           shares_params: whether the workers of a device have one row of parameters together.
         """
@@ -136,15 +146,17 @@ class Scorer:
         self._shares_params = shares_params
 
         def score(models: Model, batch: PyTree, frozen: PyTree) -> Scored:
-            return _of_replicas(traces, frozen, models, _first_row(batch))
+            return _of_replicas(traces, frozen, models, layout.first_row(batch))
 
         def score_chosen(models: Model, rows: Rows, is_chosen: Array, frozen: PyTree) -> Scored:
-            rows = _first_row(rows)
+            rows = layout.first_row(rows)
             return _of_batches(traces, frozen, models, rows, 0, len(rows.leaves[0]), is_chosen[0])
 
         self._score = layout.over_devices(local, score, (0, 0, None))
         self._score_chosen = layout.over_devices(local, score_chosen, (0, 0, 0, None))
-        self._take_row = layout.over_devices(local, lambda *inputs: _as_row(_row(*inputs)), (0, None))
+        self._take_row = layout.over_devices(
+            local, lambda *inputs: layout.as_row(_row(*inputs)), (0, None)
+        )
         self._copy = self._devices.map(lambda model: model, in_axes=None)
 
     def place(self, examples: PyTree) -> Rows:
@@ -153,16 +165,19 @@ class Scorer:
 
     def of_workers(self, models: Model, examples: Rows | PyTree) -> np.ndarray:
         """Returns `sums_of` each of this process's workers, given their stacked models."""
-        if isinstance(examples, data.LazyExamples):  # each part is read once for all devices
-            parts = examples.parts(self._batch_size(len(examples)))
-            return sum((self.of_workers(models, data.read(part)) for part in parts), np.zeros(1))
-        batches = range(len(self._sizes(examples)))
-        groups = [[batch] * self._devices.num_workers for batch in batches]
-        if isinstance(examples, Rows) or self._can_loop(batches_of(self._learner, examples)[0]):
-            sums = self._sums(models, examples, groups)
+        if isinstance(examples, data.LazyExamples):  # Each part is read once for all devices.
+            total = np.zeros(1)
+            for part in examples.parts(_batch_size(self._learner, len(examples))):
+                total = total + self.of_workers(models, data.read(part))
+            return total
+        # Every device scores every batch.
+        num_batches = len(self._sizes(examples))
+        launches = [[batch] * self._devices.num_workers for batch in range(num_batches)]
+        if isinstance(examples, Rows) or self._can_loop(self._first_batch(examples)):
+            sums = self._sums(models, examples, launches)
             return layout.for_each_worker(sums, self._workers.num_workers)
         by_row = [
-            self._sums(self._take_row(models, np.int32(row)), examples, groups)
+            self._sums(self._take_row(models, np.int32(row)), examples, launches)
             for row in range(self._workers.workers_per_device)
         ]
         return np.stack(by_row, axis=1).reshape(self._workers.num_workers, -1)
@@ -188,13 +203,13 @@ class Scorer:
           total: the number of its examples.
           frozen: the task's frozen parameters.
         """
-        num_batches = -(-total // self._batch_size(total))
+        num_batches = math.ceil(total / _batch_size(self._learner, total))
 
         def on_device(models: Model, shared: PyTree) -> tuple[Scored, Scored]:
             mean, are_equal, rows, first, frozen = shared
             is_chosen = jnp.full(num_batches, ~are_equal)
             of_workers = _of_batches(self._traces, frozen, models, rows, first, total, is_chosen)
-            of_mean = _of_batches(self._traces, frozen, _as_row(mean), rows, first, total, None)
+            of_mean = _of_batches(self._traces, frozen, layout.as_row(mean), rows, first, total, None)
             return of_workers, of_mean
 
         mapped = layout.over_devices(self._workers, on_device, (0, None))
@@ -207,28 +222,29 @@ class Scorer:
     def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
         """Returns all scores, given `sums_of` a whole set and the shapes of a user's score."""
         if self._learner.finish is None:
-            names = [one.name for one in recorded(self.metrics, like or ())]
+            names = [metric.name for metric in recorded(self.metrics, like or ())]
             return dict(zip(names, (sums[:-1] / sums[-1]).tolist(), strict=True))
         scores = self._learner.finish(totals_of(sums, like))
-        return {one.name: float(scores[one.name]) for one in recorded(self.metrics, scores)}
+        return {metric.name: float(scores[metric.name]) for metric in recorded(self.metrics, scores)}
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
         """Returns `sums_of` one model on a share of the batches, which the devices divide."""
-        count = self._devices.num_workers
+        num_devices = self._devices.num_workers
         sizes = self._sizes(examples)
-        by_size = [
-            list(equal) for _, equal in itertools.groupby(range(len(sizes))[share], sizes.__getitem__)
-        ]
-        groups = [equal[i : i + count] for equal in by_size for i in range(0, len(equal), count)]
-        return self._sums(self._copies(model), examples, groups).sum(axis=0)
+        batches = range(len(sizes))[share]
+        launches: list[list[int]] = []
+        for _, of_size in itertools.groupby(batches, lambda batch: sizes[batch]):
+            for launch in itertools.batched(of_size, num_devices, strict=False):
+                launches.append(list(launch))
+        return self._sums(self._copies(model), examples, launches).sum(axis=0)
 
     def of_each(self, model: Model, batches: Sequence[PyTree]) -> np.ndarray:
         """Returns `sums_of` one model on each of several batches, which the devices divide."""
         copies = self._place(self._copies(model))
         sums = []
         for _, of_size in itertools.groupby(batches, data.number_of):
-            for group in itertools.batched(of_size, self._devices.num_workers, strict=False):
-                sums.extend(self._sums_of([self._scored(copies, group)]))
+            for launch in itertools.batched(of_size, self._devices.num_workers, strict=False):
+                sums.extend(self._sums_of([self._scored(copies, launch)]))
         return np.array(sums)
 
     def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
@@ -237,46 +253,51 @@ class Scorer:
         errors = self._cache(
             ("rounding", trace.code), lambda: jax.jit(functools.partial(rounding_bounds.errors, trace))
         )
-        frozen, model = (layout.on_local_worker(self._devices, one) for one in (self._frozen, model))
+        frozen = layout.on_local_worker(self._devices, self._frozen)
+        model = layout.on_local_worker(self._devices, model)
         size = data.number_of(batch)
-        count = self._learner.count
-        scored = Scored(errors(frozen, *model, batch), count(batch) if count else size, size)
-        return sums_of(self.metrics, [scored])
+        bounds = errors(frozen, *model, batch)
+        units = self._learner.count(batch) if self._learner.count else size
+        return sums_of(self.metrics, [Scored(bounds, units, size)])
 
     def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
-        """Compiles, and returns a device's memory for the first batch, and its length."""
-        batch = data.read(data.take(examples, slice(self._batch_size(data.number_of(examples)))))
+        """Returns the bytes that a device needs to score the first batch, and that batch's length.
+
+        This compiles the programs for that batch.
+        """
+        batch = data.read(self._first_batch(examples))
         key = "memory", self._code(batch)
         temporary = self._cache(key, functools.partial(self._temporary_bytes, batch))
         return temporary + capacity.num_bytes(batch), data.number_of(batch)
 
     def _temporary_bytes(self, batch: PyTree) -> int:
-        """Compiles the programs for the mean and for the workers, and returns the larger figure."""
-        count = self._devices.num_workers
+        """Compiles the programs for the mean and for the workers, and returns the larger memory."""
+        num_devices = self._devices.num_workers
 
         def zeros(leaf: jax.ShapeDtypeStruct) -> ArrayLike:
             if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-                return jnp.zeros((count, *leaf.shape), leaf.dtype)
-            return np.broadcast_to(np.zeros((), leaf.dtype), (count, *leaf.shape))
+                return jnp.zeros((num_devices, *leaf.shape), leaf.dtype)
+            return np.broadcast_to(np.zeros((), leaf.dtype), (num_devices, *leaf.shape))
 
         def of_all_workers(leaf: Array) -> jax.ShapeDtypeStruct:
             shape = (self._workers.num_workers, *leaf.shape[1:])
             return jax.ShapeDtypeStruct(shape, leaf.dtype, sharding=leaf.sharding)
 
-        # Placed like the arguments of `_scored`, which then finds the compiled programs.
+        # The arguments are placed like those of `_scored`, which then finds the compiled programs.
         params, model_state = self._devices.scatter(jax.tree.map(zeros, self._model))
-        batches = self._place(jax.tree.map(lambda leaf: np.stack([leaf] * count), batch))
-        of_workers = (
-            params if self._shares_params else jax.tree.map(of_all_workers, params),
-            jax.tree.map(of_all_workers, model_state),
-        )
-        most = 0
-        of_mean = (params, model_state)
-        for models in (of_mean, of_workers) if self._can_loop(batch) else (of_mean,):
+        batches = self._place(jax.tree.map(lambda leaf: np.stack([leaf] * num_devices), batch))
+        mean_models = (params, model_state)
+        worker_params = params if self._shares_params else jax.tree.map(of_all_workers, params)
+        worker_models = (worker_params, jax.tree.map(of_all_workers, model_state))
+        variants = [mean_models]
+        if self._can_loop(batch):
+            variants.append(worker_models)
+        most_bytes = 0
+        for models in variants:
             sizes = self._program(models, batches, batch).memory_analysis()
             if sizes is not None:
-                most = max(most, sizes.temp_size_in_bytes)
-        return most
+                most_bytes = max(most_bytes, sizes.temp_size_in_bytes)
+        return most_bytes
 
     def _can_loop(self, batch: PyTree) -> bool:
         """Returns whether a program may loop over replicas. On a CPU, a loop slows convolutions."""
@@ -285,33 +306,37 @@ class Scorer:
         score = self._traces("score", self._frozen, *self._model, batch)
         return not workload.of(score.jaxpr, state_bytes=0).has_convolution
 
-    def _sums(self, models: Model, examples: Rows | PyTree, groups: list[list[int]]) -> np.ndarray:
-        """Returns `sums_of` each row of stacked models, over groups of batches. See `_scored`."""
-        count = self._devices.num_workers
+    def _sums(self, models: Model, examples: Rows | PyTree, launches: list[list[int]]) -> np.ndarray:
+        """Returns `sums_of` each row of stacked models.
+
+        Each of the `launches` lists the index of a batch for each of the first devices. Examples that
+        are on the devices already need only one launch in all.
+        """
+        num_devices = self._devices.num_workers
         models = self._place(models)
         if isinstance(examples, Rows):
-            is_chosen = np.zeros((count, len(self._sizes(examples))), bool)
-            for group in groups:
-                is_chosen[range(len(group)), group] = True
+            is_chosen = np.zeros((num_devices, len(self._sizes(examples))), bool)
+            for launch in launches:
+                is_chosen[range(len(launch)), launch] = True
             scored = self._score_chosen(models, examples, self._place(is_chosen), self._frozen)
             return self._sums_over_batches(jax.device_get(scored))
         batches = batches_of(self._learner, examples)
         total = np.zeros((1, 1))
-        for group in groups:
-            read = {batch: data.read(batches[batch]) for batch in dict.fromkeys(group)}
-            sums = self._sums_of([self._scored(models, [read[batch] for batch in group])])
-            idle = count - len(group)
-            total = total + np.pad(sums, [(0, idle), (0, 0)])
+        for launch in launches:
+            loaded = {batch: data.read(batches[batch]) for batch in dict.fromkeys(launch)}
+            sums = self._sums_of([self._scored(models, [loaded[batch] for batch in launch])])
+            num_idle = num_devices - len(launch)
+            total = total + np.pad(sums, [(0, num_idle), (0, 0)])
         return total
 
     def _scored(self, models: Model, batches: Sequence[PyTree]) -> Scored:
         """Scores the replicas of the first devices on one batch each. The batches have one size."""
-        count = self._devices.num_workers
-        dealt = itertools.islice(itertools.cycle(batches), count)  # all devices run the program
+        num_devices = self._devices.num_workers
+        dealt = itertools.islice(itertools.cycle(batches), num_devices)  # all devices run the program
         stacked = self._place(jax.tree.map(lambda *leaves: np.stack(leaves), *dealt))
         program = self._program(models, stacked, batches[0])
         scored = jax.device_get(program(models, stacked, self._frozen))
-        return jax.tree.map(lambda leaf: leaf[: len(leaf) * len(batches) // count], scored)
+        return jax.tree.map(lambda leaf: leaf[: len(leaf) * len(batches) // num_devices], scored)
 
     def _sums_over_batches(self, scored: Scored) -> np.ndarray:
         """Returns `sums_of` each replica, given their scores [replicas, batches, ...]."""
@@ -342,13 +367,14 @@ class Scorer:
         is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)  # which NumPy cannot hold
         return (jnp if is_key else np).broadcast_to(leaf, (self._devices.num_workers, *leaf.shape))
 
-    def _batch_size(self, total: int) -> int:
-        return min(self._learner.eval_batch_size or total, total)
+    def _first_batch(self, examples: PyTree) -> PyTree:
+        size = _batch_size(self._learner, data.number_of(examples))
+        return data.take(examples, slice(0, size))
 
     def _sizes(self, examples: Rows | PyTree) -> list[int]:
         """Returns the length of each batch."""
         total = examples.leaves[0].shape[1] if isinstance(examples, Rows) else data.number_of(examples)
-        size = self._batch_size(total)
+        size = _batch_size(self._learner, total)
         return [min(size, total - start) for start in range(0, total, size)]
 
 
@@ -361,18 +387,18 @@ def _of_replicas(traces: Traces, frozen: PyTree, models: Model, batch: PyTree) -
 
     count = max((len(leaf) for leaf in jax.tree.leaves(models)), default=1)
     if count == 1:
-        return _as_row(of_row(0))
-    at_once = _replicas_at_once(traces, frozen, _first_row(models), batch, count)
+        return layout.as_row(of_row(0))
+    at_once = _replicas_at_once(traces, frozen, layout.first_row(models), batch, count)
     return lax.map(of_row, jnp.arange(count), batch_size=at_once if at_once > 1 else None)
 
 
 def _replicas_at_once(traces: Traces, frozen: PyTree, model: Model, batch: PyTree, count: int) -> int:
-    """Returns how many of `count` replicas it takes to fill a device. One fills a CPU's cache."""
+    """Returns how many of `count` replicas to score at once. A single replica fills a CPU's cache."""
     if axis.is_on_cpu():
         return 1
     score = traces("score", frozen, *model, batch).jaxpr
     most = workload.of(score, capacity.num_bytes(model)).workers_at_once
-    # A remainder would be compiled separately.
+    # The number divides `count`, since a remainder would be compiled separately.
     return max((size for size in range(1, most + 1) if count % size == 0), default=1)
 
 
@@ -389,7 +415,7 @@ def _of_batches(
 
     A batch that is not chosen has no units.
     """
-    size = min(traces.learner(frozen).eval_batch_size or total, total)
+    size = _batch_size(traces.learner(frozen), total)
 
     def of_batch(index: ArrayLike, length: int) -> Scored:
         def scored() -> Scored:
@@ -400,10 +426,10 @@ def _of_batches(
         zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
         return lax.cond(is_chosen[index], scored, lambda: zeros)
 
-    full, rest = divmod(total, size)
-    scored = lax.map(lambda index: of_batch(index, size), jnp.arange(full, dtype=jnp.int32))
-    if rest:
-        last = _as_row(of_batch(full, rest))
+    num_full, remainder = divmod(total, size)
+    scored = lax.map(lambda index: of_batch(index, size), jnp.arange(num_full, dtype=jnp.int32))
+    if remainder:
+        last = layout.as_row(of_batch(num_full, remainder))
         scored = jax.tree.map(lambda *parts: jnp.concatenate(parts), scored, last)
     return jax.tree.map(lambda leaf: leaf.swapaxes(0, 1), scored)
 
@@ -411,11 +437,3 @@ def _of_batches(
 def _row(models: Model, row: ArrayLike) -> Model:
     """Returns one of a device's models. An array with a single row serves all of them."""
     return jax.tree.map(lambda leaf: leaf[row] if len(leaf) > 1 else leaf[0], models)
-
-
-def _first_row(stacked: PyTree) -> PyTree:
-    return jax.tree.map(lambda leaf: leaf[0], stacked)
-
-
-def _as_row(tree: PyTree) -> PyTree:
-    return jax.tree.map(lambda leaf: leaf[None], tree)

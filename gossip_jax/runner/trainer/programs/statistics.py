@@ -23,11 +23,12 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
 
-_NO_WEIGHT = 1e-20  # a device whose workers all rest divides by their weights
+# This stands for a weight of 0, by which a device whose workers are all inactive would divide.
+_NO_WEIGHT = 1e-20
 
 
 def check(config: Resolved, turns: Turns | None) -> None:
-    """Raises ValueError unless all workers of a run synchronise at the steps `turns`."""
+    """Raises ValueError unless all workers of a run synchronise periodically, at the steps `turns`."""
     if turns is None or config.spec.needs_schedule:
         raise ValueError(
             f"train: {flag('share_statistics', True)} needs a protocol that synchronises all workers "
@@ -41,26 +42,30 @@ def check(config: Resolved, turns: Turns | None) -> None:
 
 
 def count_traffic(turns: Turns, rounds: gj.Round, model_state: PyTree) -> traffic.Traffic:
-    """Counts the bytes for one worker's model state. They belong to the protocol's exchanges."""
+    """Counts the bytes that one worker's model state adds to the protocol's exchanges."""
     return shared_state.count_traffic(rounds, np.asarray(turns.is_due(rounds)), _shared(model_state))
 
 
 class Averager:
-    """Gives all workers the weighted mean of their floating-point arrays.
+    """Gives all workers the weighted mean of the floating-point arrays of their model states.
 
-    Of counters and flags, they get the largest. Random keys stay as they are.
+    Counters and flags get their maximum over the workers. Random keys stay as they are.
     """
 
     def __init__(self, program: Program, stacked: PyTree):
-        """Compiles for model states like these, if that is new."""
-        self._place = place = program.placement
-        arguments = place.scatter(_shared(stacked)), place.share(np.ones(place.num_workers, np.float32))
-        self._mean = compiled_once(program.cache, "statistics", place.map(_mean, (0, None)), *arguments)
+        """Compiles the mean for the shapes of these stacked model states, unless it is cached."""
+        placement = program.placement
+        self._placement = placement
+        leaves = placement.scatter(_shared(stacked))
+        weights = placement.share(np.ones(placement.num_workers, np.float32))
+        mapped = placement.map(_mean, (0, None))
+        self._mean = compiled_once(program.cache, "statistics", mapped, leaves, weights)
 
     def __call__(self, stacked: PyTree, weights: Float32[np.ndarray, " W"]) -> PyTree:
         """Returns the new model states. Workers with a weight of 0 only receive."""
-        arguments = self._place.scatter(_shared(stacked)), self._place.share(weights)
-        means = jax.block_until_ready(self._place.scatter(self._mean(*arguments)))
+        leaves = self._placement.scatter(_shared(stacked))
+        means = self._mean(leaves, self._placement.share(weights))
+        means = jax.block_until_ready(self._placement.scatter(means))
         return shared_state.replaced(stacked, means)
 
 
@@ -81,4 +86,5 @@ def _shared(model_state: PyTree) -> dict[int, Array]:
 def _mean(leaves: dict[int, Array], weights: Array) -> dict[int, Array]:
     positive = jnp.maximum(weights, _NO_WEIGHT)
     mean = functools.partial(exchange.mean, axis_name="workers", weights=positive)
-    return shared_state.combined(leaves, weights[axis.bound("workers").worker()] > 0, mean)
+    takes_part = weights[axis.bound("workers").worker()] > 0
+    return shared_state.combined(leaves, takes_part, mean)

@@ -24,9 +24,9 @@ from gossip_jax.runner.trainer.update.accumulation import Gradient, OnceAStep
 
 _REPLICAS = axis.replica_axis_name("workers")
 
-# The axes of a step's results: None for what the workers of a device share, and 0 for their own.
-_OF_UPDATE = (WorkerState(params=None, opt_state=None, model_state=0), 0)
-_OF_GRADIENT = Gradient(loss=0, grads=None, units=0, values=0, model_state=0)  # pyright: ignore[reportArgumentType]
+# The `out_axes` of a step's results: None if the workers of a device share a value, and otherwise 0.
+_UPDATE_AXES = (WorkerState(params=None, opt_state=None, model_state=0), 0)
+_GRADIENT_AXES = Gradient(loss=0, grads=None, units=0, values=0, model_state=0)  # pyright: ignore[reportArgumentType]
 
 
 def map_workers(
@@ -55,7 +55,7 @@ def map_workers(
             else:
                 values.append(jax.tree.map(lambda rows: rows[0] if len(rows) == 1 else rows, argument))
                 axes.append(jax.tree.map(lambda rows: None if len(rows) == 1 else 0, argument))
-        out_axes = _OF_UPDATE if isinstance(arguments[0], WorkerState) else _OF_GRADIENT
+        out_axes = _UPDATE_AXES if isinstance(arguments[0], WorkerState) else _GRADIENT_AXES
         count = placement.workers_per_device
         results = jax.vmap(function, tuple(axes), out_axes, _REPLICAS, axis_size=count)(*values)
         return jax.tree.map(_as_rows, out_axes, results, is_leaf=lambda out_axis: out_axis is None)
@@ -64,7 +64,8 @@ def map_workers(
 
 
 def _as_rows(out_axis: int | None, result: PyTree) -> PyTree:
-    return jax.tree.map(lambda leaf: leaf[None], result) if out_axis is None else result
+    """Gives a result that the workers of a device share a single row. The others have rows already."""
+    return layout.as_row(result) if out_axis is None else result
 
 
 def for_each_worker(placement: gj.Placement, stacked: PyTree) -> PyTree:
@@ -74,9 +75,9 @@ def for_each_worker(placement: gj.Placement, stacked: PyTree) -> PyTree:
         count = placement.workers_per_device
         return jax.tree.map(lambda row: jnp.broadcast_to(row, (count, *row.shape[1:])), rows)
 
-    return (
-        layout.over_devices(placement, repeated, [0])(stacked) if jax.tree.leaves(stacked) else stacked
-    )
+    if not jax.tree.leaves(stacked):
+        return stacked
+    return layout.over_devices(placement, repeated, [0])(stacked)
 
 
 def of_micro_batch(
@@ -109,8 +110,8 @@ def of_micro_batch(
         weight = accumulation.ratio(units, mean_on_device(units))
         return accumulation.scaled(result.loss, weight), result
 
-    # A gradient under the worker axis would be each worker's own. So the workers' inputs are stacked,
-    # and mapped again inside the gradient.
+    # Under the worker axis, `jax.grad` would compute a separate gradient for each worker. So the
+    # workers' inputs are stacked, and mapped again inside the function that is differentiated.
     workers = axis.bound("workers")
     inputs = jax.tree.map(lambda leaf: axis.stack_replicas(leaf, workers), (model_state, batch, key))
 
@@ -125,8 +126,8 @@ def of_micro_batch(
         grads = jax.tree.map(lambda leaf: jnp.where(has_units, leaf, 0), grads)
     if micro_batches > 1:
         grads = jax.tree.map(lambda leaf: leaf.astype(accumulation.wide_dtype(leaf)), grads)
-    own = jax.tree.map(lambda leaf: leaf[lax.axis_index(_REPLICAS)], results)
-    return own._replace(grads=grads)
+    worker_result = jax.tree.map(lambda leaf: leaf[lax.axis_index(_REPLICAS)], results)
+    return worker_result._replace(grads=grads)
 
 
 def _without_gradient(
@@ -135,14 +136,14 @@ def _without_gradient(
     """Returns the results of the loss, in the form of `Learner.gradient`.
 
     The loss of a batch without units is discarded, but a NaN in it would still reach the gradient. So
-    such a worker computes on the inputs of one that has units.
+    such a worker computes on the inputs of a worker that has units.
     """
     inputs = (model_state, batch, key)
     if learner.count is not None:
         units = learner.count(batch)
         fullest = lax.all_gather(units, _REPLICAS).argmax()
-        source = jnp.where(units > 0, lax.axis_index(_REPLICAS), fullest.astype(jnp.int32))
-        inputs = jax.tree.map(lambda leaf: lax.all_gather(leaf, _REPLICAS)[source], inputs)
+        donor = jnp.where(units > 0, lax.axis_index(_REPLICAS), fullest.astype(jnp.int32))
+        inputs = jax.tree.map(lambda leaf: lax.all_gather(leaf, _REPLICAS)[donor], inputs)
     return learner.loss(params, *inputs), None
 
 
@@ -154,4 +155,4 @@ def mean_on_device(scalar: Array) -> Array:
 def as_one_worker[Result](function: Callable[[], Result]) -> Result:
     """Calls a function once for the workers of this device, as if the device had a single worker."""
     results = jax.vmap(function, in_axes=None, axis_name=_REPLICAS, axis_size=1)()
-    return jax.tree.map(lambda leaf: leaf[0], results)
+    return layout.first_row(results)

@@ -1,4 +1,4 @@
-"""One worker's training step and its parts, as pure functions.
+"""Defines one worker's training step and its parts, as pure functions.
 
 `steps/` compiles them, so they run only while JAX traces. `Step.on_batch` is the place to start.
 """
@@ -48,7 +48,7 @@ from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Protocol, _accumulation
 from gossip_jax.spec._protocol import Correcting, Turns
 
-# Keys of `traced`, the programs' arguments, beside the traced settings.
+# The argument `traced` of a program holds the traced settings, and also these two keys.
 WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all
 FROZEN = "frozen"  # the task's frozen parameters, if it has any
 
@@ -56,21 +56,21 @@ Traced = dict[str, PyTree]
 
 
 class Column(enum.IntEnum):
-    """What a step measures, by its place in a vector. The values of `Program.measured` follow."""
+    """The index of each quantity that a step measures. The values of `Program.measured` follow."""
 
     LOSS = 0  # of the batches of all workers, if their gradients are averaged by their counts
     UNITS = 1  # the task's `count` of the worker's batch; 0 without one
     OWN_LOSS = 2  # of the worker's batch
     STEPS = 3  # 1; in a step that the worker skips, all columns are 0
-    LARGEST_LOSS = 4  # the own loss again, of which a tally keeps the maximum instead of the sum
+    LARGEST_LOSS = 4  # OWN_LOSS again; a tally stores its maximum instead of its sum
 
 
 class Tally(NamedTuple):
-    """What a worker notes while it trains."""
+    """The measurements that a worker accumulates while it trains."""
 
     totals: Array  # float32: the sum of each `Column` and of each further measurement over its steps
-    first_nonfinite: Array | np.ndarray | None = None  # int32: that step, or 0; None unless watched
-    infinite: Infinite | None = None  # if the state is watched
+    first_nonfinite: Array | np.ndarray | None = None  # int32: the step, or 0; None unless checked
+    infinite: Infinite | None = None  # the arrays that may hold infinities, if the state is checked
 
 
 class Shared(NamedTuple):
@@ -78,25 +78,25 @@ class Shared(NamedTuple):
 
     rounds: gj.Round  # [K]
     absent: Array | None  # bool [K, W]: who skips which step; None if nobody can
-    key: Array  # the run's
+    key: Array  # the run's key
     settings: Traced  # the run's traced settings
     common: Traced  # `WORKERS` and `FROZEN`, which runs that train together share
     varying: Traced | None = None  # float32 [K] of each traced setting that changes from step to step
 
     def traced_at(self, index: Array) -> Traced:
         """Returns all `traced` arguments, with the values of one step."""
-        return self.common | self.settings | _at(self.varying or {}, index)
+        return self.common | self.settings | _at_step(self.varying or {}, index)
 
 
 OVER_RUNS = Shared(rounds=0, absent=0, key=0, settings=0, common=None, varying=0)  # pyright: ignore[reportArgumentType]
-"""The `in_axes` of runs that train together."""
+"""The `in_axes` with which `vmap` maps a `Shared` over a group of runs."""
 
 
 class SeparateState(NamedTuple):
     """The protocol's state, if exchanges run in a program of their own, as with `--overlap`."""
 
     state: PyTree
-    correction: PyTree  # of the last exchange; None without --overlap
+    correction: PyTree  # the result of the last exchange; None without --overlap
 
 
 class Trained(NamedTuple):
@@ -147,13 +147,15 @@ class Step:
 
     @property
     def turns(self) -> Turns | None:
-        """A periodic protocol's turns, with a placeholder period; `Setup.turns` has the run's own."""
-        return self._parts[1].turns
+        """When a periodic protocol exchanges, for a placeholder period. `Setup.turns` has the run's."""
+        _, protocol = self._parts
+        return protocol.turns
 
     @property
     def correcting(self) -> Correcting | None:
         """The parts of a protocol that corrects every step."""
-        return self._parts[1].correcting
+        _, protocol = self._parts
+        return protocol.correcting
 
     @functools.cached_property
     def averages_until(self) -> float:
@@ -164,10 +166,14 @@ class Step:
 
     @property
     def sums_until(self) -> float:
-        """The last step with averaged gradients, also if a user's factory returns our All-reduce."""
-        name, arguments = self._parts[1].origin or ("", {})
-        until = {"all_reduce": math.inf, "post_local_sgd": arguments.get("start")}
-        return until.get(name) or self.averages_until
+        """Like `averages_until`, but also recognises a built-in protocol from a user's factory."""
+        _, protocol = self._parts
+        name, arguments = protocol.origin or ("", {})
+        if name == "all_reduce":
+            return math.inf
+        if name == "post_local_sgd" and arguments.get("start"):
+            return arguments["start"]
+        return self.averages_until
 
     @property
     def needs_only_mean_gradient(self) -> bool:
@@ -177,7 +183,7 @@ class Step:
             return False
         if config["wire_dtype"] or config.training.layer_metrics or self.usage.calls:
             return False
-        return self._ends_of_sums(1) is None
+        return self._multi_steps_updates(1) is None
 
     def portable(self, function: Callable[..., PyTree]) -> Callable[..., PyTree]:
         """Returns a function with collectives in the form that all processes compile alike."""
@@ -186,9 +192,12 @@ class Step:
     def exchanged(self, params: PyTree) -> PyTree:
         """Returns the shapes of what the protocol exchanges, given those of the parameters."""
         if self.usage.is_around:
-            params = optimizer_needs.inside_wrapper(self.config, self._parts[0], params)
-        further = self.usage.calls.count("grad_fn") if self.config.spec.averages_gradients else 0
-        return (params,) * (1 + further) if further else params
+            rate, _ = self._parts
+            params = optimizer_needs.inside_wrapper(self.config, rate, params)
+        num_extra_gradients = self.usage.calls.count("grad_fn")
+        if num_extra_gradients and self.config.spec.averages_gradients:
+            return (params,) * (1 + num_extra_gradients)
+        return params
 
     def shared_leaves(self, model_state: PyTree) -> shared_state.Leaves:
         """Returns the arrays of a model state that are averaged with the gradients."""
@@ -197,25 +206,32 @@ class Step:
 
     def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
         """Returns whether All-reduce sends at each step. `optax.MultiSteps` makes it skip some."""
-        protocol = self._parts[1]
-        is_chained = type(protocol) is Protocol and protocol.place == "before"  # a user's own
-        ends = None if is_chained else self._ends_of_sums(int(steps.max()))
-        return np.ones(steps.shape, bool) if ends is None else np.isin(steps, ends)
+        _, protocol = self._parts
+        # A user's protocol is chained in front of the optimizer, so it sends at every step.
+        is_chained = type(protocol) is Protocol and protocol.place == "before"
+        update_steps = None if is_chained else self._multi_steps_updates(int(steps.max()))
+        if update_steps is None:
+            return np.ones(steps.shape, bool)
+        return np.isin(steps, update_steps)
 
     def num_gradients(self, steps: int) -> int:
         """Returns how often All-reduce would send in a run's first steps."""
-        return steps if (ends := self._ends_of_sums(steps)) is None else int((ends <= steps).sum())
+        update_steps = self._multi_steps_updates(steps)
+        if update_steps is None:
+            return steps
+        return int((update_steps <= steps).sum())
 
-    def _ends_of_sums(self, count: int) -> np.ndarray | None:
+    def _multi_steps_updates(self, count: int) -> np.ndarray | None:
         """Returns the first `count` steps at which a task's `optax.MultiSteps` updates, or None."""
         if self.config.optimization.optimizer != OWN or self.usage.accepted_by_wrapper is not None:
             return None
-        local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
-        summing = _accumulation.as_multi_steps(local)
-        if summing is None:
+        rate, _ = self._parts
+        local = optimizer.local_optimizer(self.config, rate, self.usage)
+        multi_steps = _accumulation.as_multi_steps(local)
+        if multi_steps is None:
             return None
         with retracing.anew():
-            lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
+            lengths = jax.vmap(multi_steps._every_k_schedule)(np.arange(count, dtype=np.int32))
         return np.cumsum(np.asarray(lengths, np.int64))
 
     def kinds_of_update(self, rounds: gj.Round, is_group: bool) -> dict[str, range | None]:
@@ -235,20 +251,23 @@ class Step:
         """Returns the state before the first step."""
 
         def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
-            joined = optimizer.decentralised(self.config, _widened(local), protocol)
+            """Joins the two for initialisation only: the update does nothing."""
+            joined = optimizer.decentralised(self.config, _with_widened_state(local), protocol)
             return Optimizer(joined.init, lambda updates, state, *_, **__: (updates, state))
 
         inputs = optimizer_needs.stand_ins(jnp.zeros((), self.usage.value_dtype or float))
-        made = self._optimizer(traced, None, inputs, join)
+        full_optimizer = self._optimizer(traced, None, inputs, join)
         with equal_starts():
-            state: PyTree = (_widened(made) if self.usage.is_around else made).init(params)
+            if self.usage.is_around:
+                full_optimizer = _with_widened_state(full_optimizer)
+            state: PyTree = full_optimizer.init(params)
         if self.usage.evaluated is not None:
             model_of = functools.partial(optimizer.eval_params, self.config, self.usage)
-            jax.eval_shape(model_of, params, state)
+            jax.eval_shape(model_of, params, state)  # A faulty `eval_params` fails before training.
             state = Trained(jax.tree.map(jnp.copy, params), state)
         if self.config.exchanges_apart:
             correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
-            state = state[0], SeparateState(state[1], correction)
+            state = state[0], SeparateState(state=state[1], correction=correction)
         return WorkerState(params, state, model_state)
 
     def parts(
@@ -272,13 +291,13 @@ class Step:
         learner = self.learner(traced.get(FROZEN), round.step)
 
         def gradient_at(params: PyTree) -> Gradient:
-            of_part = functools.partial(self._of_micro_batch, learner, params, batch, key)
-            parts = self.config.training.accumulate
-            return accumulation.of_batch(of_part, parts, params, state.model_state)
+            of_micro_batch = functools.partial(self._of_micro_batch, learner, params, batch, key)
+            micro_batches = self.config.training.accumulate
+            return accumulation.of_batch(of_micro_batch, micro_batches, params, state.model_state)
 
-        found = gradient_at(trained_params(state))
+        gradient = gradient_at(trained_params(state))
         return self._apply(
-            traced, run_key, state, found, round, is_silent=False, gradient_at=gradient_at
+            traced, run_key, state, gradient, round, is_silent=False, gradient_at=gradient_at
         )
 
     def take_step(
@@ -286,13 +305,15 @@ class Step:
     ) -> tuple[WorkerState, Tally]:
         """Takes one step of a block, gradient and update together, and adds it to the tally."""
         update = functools.partial(self.on_batch, shared.traced_at(index), shared.key)
-        # On CPU, transfers do not overlap with computation, and the branches would copy the state.
-        is_own = isinstance(self.config.spec, OwnSpec)  # it gets the round as it was drawn
-        if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_own):
+        # The update gets a branch for each route, so that transfers overlap with computation. On a CPU
+        # they do not overlap, and the branches would copy the state. A user's protocol must get the
+        # round as it was drawn.
+        is_user_protocol = isinstance(self.config.spec, OwnSpec)
+        if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_user_protocol):
             update = training.by_route(update)
         batch = batch_at(batches, index)
-        round = _at(shared.rounds, index)
-        return _tallied(self.portable(update), state, tally, batch, round=round, shared=shared)
+        round = _at_step(shared.rounds, index)
+        return _update_and_tally(self.portable(update), state, tally, batch, round=round, shared=shared)
 
     def take_steps(
         self,
@@ -329,10 +350,11 @@ class Step:
         backward = self.backward
         if self.config.communication.participation < 1 and workers.replicas is None:
             assert shared.absent is not None
-            backward = functools.partial(_unless, shared.absent[index, workers.worker()], backward)
-        own = trained_params(state), (total or state).model_state, batches, workers.worker()
-        found = backward(*own, shared, index, micro_batch)
-        return found if total is None else total.plus(found)
+            backward = functools.partial(_zeros_if, shared.absent[index, workers.worker()], backward)
+        params = trained_params(state)
+        model_state = state.model_state if total is None else total.model_state
+        gradient = backward(params, model_state, batches, workers.worker(), shared, index, micro_batch)
+        return gradient if total is None else total.plus(gradient)
 
     def backward(
         self,
@@ -350,7 +372,7 @@ class Step:
         """
         step = shared.rounds.step[index]
         learner = self.learner(shared.common.get(FROZEN), step)
-        key = keys.derive(shared.key, Purpose.MODEL, step, _worker(shared, position))
+        key = keys.derive(shared.key, Purpose.MODEL, step, _worker_id(shared, position))
         batch = batch_at(batches, index)
         return self._of_micro_batch(learner, params, batch, key, model_state, micro_batch)
 
@@ -363,8 +385,8 @@ class Step:
         model_state: PyTree,
         index: Array | int,
     ) -> Gradient:
-        parts = self.config.training.accumulate
-        arguments = (learner, parts, params, model_state, batch, key, index, self.once_a_step)
+        micro_batches = self.config.training.accumulate
+        arguments = (learner, micro_batches, params, model_state, batch, key, index, self.once_a_step)
         if self.holds_one_model:
             return one_model.of_micro_batch(*arguments, weighs_workers=self.config.data.plain_task)
         return accumulation.of_micro_batch(*arguments)
@@ -380,18 +402,18 @@ class Step:
         counts: range | None,
     ) -> tuple[WorkerState, Tally]:
         """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
-        round = _at(shared.rounds, index)
+        round = _at_step(shared.rounds, index)
         if counts is None and not isinstance(self.config.spec, OwnSpec):
             round = silent_round(round.num_workers, round.step)  # one program for all graphs
         else:
             round = round.replace(num_routes=counts or range(1))
 
-        def apply(state: WorkerState, found: Gradient, round: gj.Round, key: Array):
+        def apply(state: WorkerState, gradient: Gradient, round: gj.Round, key: Array):
             traced = shared.traced_at(index)
-            return self._apply(traced, shared.key, state, found, round, is_silent=counts is None)
+            return self._apply(traced, shared.key, state, gradient, round, is_silent=counts is None)
 
         update = apply if counts is None else self.portable(apply)
-        return _tallied(update, state, tally, gradient, round=round, shared=shared)
+        return _update_and_tally(update, state, tally, gradient, round=round, shared=shared)
 
     @retracing.anew()
     def exchange(
@@ -404,9 +426,16 @@ class Step:
         key: Array,
         traced: Traced,
     ) -> tuple[PyTree, PyTree]:
-        """Returns a correction, or if it `is_at_once` the new parameters; and the protocol's state."""
-        protocol = self.parts(traced, key)[1]
-        if protocol.correcting is not None:  # it needs the pull before that is rounded into the sum
+        """Runs one of the protocol's exchanges outside the steps, on a snapshot of the parameters.
+
+        Returns:
+          The result and the protocol's new state. For a `correcting` protocol, the result is the pull
+          towards the peers. With `--overlap` it is a correction to add later, unless the exchange
+          `is_at_once`. Otherwise it is the new parameters.
+        """
+        _, protocol = self.parts(traced, key)
+        if protocol.correcting is not None:
+            # The protocol needs the exact pull, which adding it to the parameters would round.
             zeros = optax.tree.zeros_like(snapshot)
             update = protocol.correcting.gossip.update
             return update(zeros, state, snapshot, round=round, worker_weights=weights)
@@ -419,43 +448,51 @@ class Step:
     @retracing.anew()
     def learn(self, state: PyTree, pull: PyTree, weight: Array, step: Array, traced: Traced) -> PyTree:
         """Returns the state of a `correcting` protocol after a pull has arrived."""
-        correcting = self.parts(traced)[1].correcting
+        _, protocol = self.parts(traced)
+        correcting = protocol.correcting
         assert correcting is not None
         return correcting.learn(state, pull, step, weight)
 
     def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
         """Returns the gradient's norms that `--layer-metrics` records; none without that flag."""
-        is_wanted = self.config.training.layer_metrics
-        return measurements.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
+        if not self.config.training.layer_metrics:
+            return {}
+        return measurements.gradient_norms(grads, self.config.task.stacked(grads))
 
     def _apply(
         self,
         traced: Traced,
         run_key: Array,
         state: WorkerState,
-        found: Gradient,
+        gradient: Gradient,
         round: gj.Round,
         is_silent: bool,
         gradient_at: Callable[[PyTree], Gradient] | None = None,
     ) -> tuple[WorkerState, Array]:
         """Applies the optimizer and the protocol. An optimizer may call the loss by `gradient_at`."""
         params = trained_params(state)
-        opt_state = state.opt_state
-        norms = self.gradient_norms(found.grads).values()
-        own = found
-        found, weight = (found, None) if is_silent else self._pooled(found, round)
-        if self.shared and not is_silent:
-            found = found._replace(model_state=self._with_shared_mean(found.model_state, weight, round))
-        if self.holds_one_model and weight is not None:  # the gradient is that of the whole device
+        norms = self.gradient_norms(gradient.grads).values()
+        pooled = gradient
+        weight = None
+        if not is_silent:
+            pooled, weight = self._pooled(gradient, round)
+            if self.shared:
+                model_state = self._with_shared_mean(pooled.model_state, weight, round)
+                pooled = pooled._replace(model_state=model_state)
+        if self.holds_one_model and weight is not None:  # The gradient is that of the whole device.
             weight = one_model.mean_on_device(weight)
 
         def weighted(grads: PyTree) -> PyTree:
-            grads = grads if weight is None else accumulation.scaled(grads, weight)
+            if weight is not None:
+                grads = accumulation.scaled(grads, weight)
             return optax.tree.cast_like(grads, params)
 
-        value = found.loss.astype(self.usage.value_dtype or float)
-        inputs = {**optimizer_needs.stand_ins(value)}
+        value = pooled.loss.astype(self.usage.value_dtype or float)
+        inputs = dict(optimizer_needs.stand_ins(value))
         if gradient_at is not None:
+
+            def value_fn(params: PyTree) -> Array:
+                return gradient_at(params).loss.astype(value.dtype)
 
             def grad_fn(params: PyTree, _: int) -> PyTree:
                 grads = weighted(gradient_at(params).grads)
@@ -464,10 +501,7 @@ class Step:
                 wire_dtype = checks.wire_dtype("train", self.config["wire_dtype"])
                 return exchange.mean(grads, "workers", wire_dtype)
 
-            inputs |= dict.fromkeys(
-                ("value_fn", "obj_fn"), lambda at: gradient_at(at).loss.astype(value.dtype)
-            )
-            inputs["grad_fn"] = grad_fn
+            inputs.update(value_fn=value_fn, obj_fn=value_fn, grad_fn=grad_fn)
 
         def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
             if self.config.exchanges_apart:
@@ -476,38 +510,54 @@ class Step:
                 return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
             return optimizer.decentralised(self.config, local, protocol)
 
-        made = self._optimizer(traced, run_key, inputs, join, round.step)
-        has_two = isinstance(opt_state, Trained)
-        inner = opt_state.state if has_two else opt_state
+        full_optimizer = self._optimizer(traced, run_key, inputs, join, round.step)
+        opt_state = state.opt_state.state if isinstance(state.opt_state, Trained) else state.opt_state
         with jax.named_scope("optimizer"):
-            grads = weighted(found.grads)
-            update = functools.partial(gj.apply_gradients, made, grads, inner, params, round=round)
-            params, opt_state = one_model.as_one_worker(update) if self.holds_one_model else update()
-        if has_two:
-            model = optimizer.eval_params(self.config, self.usage, params, opt_state)
-            params, opt_state = model, Trained(params, opt_state)
-        columns = found.loss, 0 if own.units is None else own.units, own.loss, 1, own.loss
-        measured = [
-            jnp.asarray(one, jnp.float32) for one in (*columns, found.values, *norms) if one is not None
-        ]
-        return WorkerState(params, opt_state, found.model_state), jnp.hstack(measured)
+            grads = weighted(pooled.grads)
+            update = functools.partial(
+                gj.apply_gradients, full_optimizer, grads, opt_state, params, round=round
+            )
+            new_params, opt_state = (
+                one_model.as_one_worker(update) if self.holds_one_model else update()
+            )
+        if isinstance(state.opt_state, Trained):
+            model = optimizer.eval_params(self.config, self.usage, new_params, opt_state)
+            new_state = WorkerState(model, Trained(new_params, opt_state), pooled.model_state)
+        else:
+            new_state = WorkerState(new_params, opt_state, pooled.model_state)
 
-    def _pooled(self, found: Gradient, round: gj.Round) -> tuple[Gradient, Array | None]:
+        units = 0 if gradient.units is None else gradient.units
+        columns: list[Array | int] = [
+            pooled.loss,
+            units,
+            gradient.loss,
+            1,
+            gradient.loss,
+        ]  # see `Column`
+        if pooled.values is not None:
+            columns.append(pooled.values)
+        columns.extend(norms)
+        return new_state, jnp.hstack([jnp.asarray(column, jnp.float32) for column in columns])
+
+    def _pooled(self, gradient: Gradient, round: gj.Round) -> tuple[Gradient, Array | None]:
         """Weights the workers, so that averaged gradients equal one gradient on all their batches.
 
         Returns:
           The result with the loss of all batches, and the weight of this worker's gradient in the mean.
         """
-        is_counted = found.units is not None and self.config.data.plain_task
+        is_counted = gradient.units is not None and self.config.data.plain_task
         if not self.averages_until or not (is_counted or self.usage.value_dtype):
-            return found, None
-        units = found.units if is_counted else jnp.float32(1)
+            return gradient, None
+        units = gradient.units if is_counted else jnp.float32(1)
         assert units is not None
-        own = units, accumulation.scaled((found.loss, found.values), units)
-        mean_units, sums = self._if_averaged(round, _mean, exchange.varying(own, "workers"))
+        totals = units, accumulation.scaled((gradient.loss, gradient.values), units)
+        mean_units, sums = self._if_averaged(
+            round, _mean_over_workers, exchange.varying(totals, "workers")
+        )
         (loss, values), weight = accumulation.ratio((sums, units), mean_units)
-        weight = jnp.where(mean_units > 0, weight, 1)  # also a step without units has a mean state
-        return found._replace(loss=loss, values=values), weight if is_counted else None
+        weight = jnp.where(mean_units > 0, weight, 1)  # A step without units averages the state too.
+        pooled = gradient._replace(loss=loss, values=values)
+        return pooled, (weight if is_counted else None)
 
     def _with_shared_mean(self, model_state: PyTree, weight: Array | None, round: gj.Round) -> PyTree:
         """Averages the `shared` leaves of a model state, with the weights of the workers' gradients."""
@@ -515,11 +565,13 @@ class Step:
 
         def combined(leaves: shared_state.Leaves) -> shared_state.Leaves:
             return shared_state.combined(
-                leaves, factor > 0, lambda values: _mean(accumulation.scaled(values, factor))
+                leaves,
+                factor > 0,
+                lambda values: _mean_over_workers(accumulation.scaled(values, factor)),
             )
 
-        own = exchange.varying(self.shared_leaves(model_state), "workers")
-        means = exchange.varying(self._if_averaged(round, combined, own), "workers")
+        worker_leaves = exchange.varying(self.shared_leaves(model_state), "workers")
+        means = exchange.varying(self._if_averaged(round, combined, worker_leaves), "workers")
         return shared_state.replaced(model_state, means)
 
     def _if_averaged(self, round: gj.Round, change: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
@@ -536,12 +588,10 @@ class Step:
         join: optimizer.Join,
         step: Array | None = None,
     ) -> Optimizer:
-        settings = _settings(traced)
-        length = self.updates_per_epoch
         return optimizer.make_optimizer(
             self.config,
-            settings,
-            length,
+            _settings(traced),
+            self.updates_per_epoch,
             key=key,
             usage=self.usage,
             inputs=inputs,
@@ -551,7 +601,7 @@ class Step:
 
 
 def _between_exchanges(protocol: Protocol) -> optax.GradientTransformation:
-    """Returns what a step runs of a protocol whose exchanges run outside the steps."""
+    """Returns the part of a protocol that runs in each step, if its exchanges run outside the steps."""
     correcting = protocol.correcting
     if correcting is None:
         return optax.identity()
@@ -562,7 +612,7 @@ def _between_exchanges(protocol: Protocol) -> optax.GradientTransformation:
     return Optimizer(protocol.init, update)
 
 
-def _mean(tree: PyTree) -> PyTree:
+def _mean_over_workers(tree: PyTree) -> PyTree:
     return exchange.mean(tree, "workers")
 
 
@@ -570,68 +620,72 @@ def _settings(traced: Traced) -> Traced:
     return {name: value for name, value in traced.items() if name not in (WORKERS, FROZEN)}
 
 
-def _widened(made: optax.GradientTransformation) -> Optimizer:
-    """Starts the state in the dtypes that steps give it: with 16-bit parameters, they may be wider."""
-    made = optax.with_extra_args_support(made)
+def _with_widened_state(transformation: optax.GradientTransformation) -> Optimizer:
+    """Initialises the state in the dtypes that steps give it, which may be wider than 16-bit params."""
+    transformation = optax.with_extra_args_support(transformation)
 
     def cast_like(old: Array, new: jax.ShapeDtypeStruct) -> Array:
         return old if jnp.result_type(old) == new.dtype else jnp.asarray(old, new.dtype)
 
     def init(params: PyTree) -> PyTree:
-        state = made.init(params)
+        state = transformation.init(params)
         if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
             return state
-        update = functools.partial(made.update, round=silent_round(1, 1))
+        update = functools.partial(transformation.update, round=silent_round(1, 1))
         for _ in range(2):  # one part may widen another in the next step
             _, after = jax.eval_shape(update, params, state, params)
             state = jax.tree.map(cast_like, state, after)
         return state
 
-    return Optimizer(init, made.update)
+    return Optimizer(init, transformation.update)
 
 
-def _tallied(
+def _update_and_tally(
     update: training.Update,
     state: WorkerState,
     tally: Tally,
-    given: PyTree,
+    batch_or_gradient: PyTree,
     round: gj.Round,
     shared: Shared,
 ) -> tuple[WorkerState, Tally]:
     """Runs an update unless the worker skips the step, and adds its measurements to the tally."""
-    key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker(shared, axis.worker_index()))
+    key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker_id(shared, axis.worker_index()))
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
         gains = (shared.varying or {}).get("gain")
         if gains is not None:
             state = faded(state, gains[round.step - shared.rounds.step[0]])
-    state, measured = update(state, given, round, key)
-    tally = tally._replace(totals=_added(tally.totals, measured))
-    first = tally.first_nonfinite
-    if first is not None:
-        is_first = (first == 0) & ~is_healthy(state, tally.infinite or Infinite())
-        tally = tally._replace(first_nonfinite=jnp.where(is_first, round.step, first))
+    state, measured = update(state, batch_or_gradient, round, key)
+    tally = tally._replace(totals=_add_measurements(tally.totals, measured))
+    first_nonfinite = tally.first_nonfinite
+    if first_nonfinite is not None:
+        is_first = (first_nonfinite == 0) & ~is_healthy(state, tally.infinite or Infinite())
+        tally = tally._replace(first_nonfinite=jnp.where(is_first, round.step, first_nonfinite))
     return state, tally
 
 
-def _added(totals: Array, measured: Array) -> Array:
-    """Adds a step's measurements. Before a first step the largest loss is 0, so it is added too."""
+def _add_measurements(totals: Array, measured: Array) -> Array:
+    """Adds a step's measurements to the totals, except for the largest loss, which is a maximum.
+
+    Before a worker's first step and in a skipped step, one of the two losses is a placeholder of 0, so
+    there the sum is correct too.
+    """
     is_largest = np.arange(len(totals)) == Column.LARGEST_LOSS
     have_steps = (totals[Column.STEPS] > 0) & (measured[Column.STEPS] > 0)
     return jnp.where(is_largest & have_steps, jnp.maximum(totals, measured), totals + measured)
 
 
-def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
-    """Returns the result of a function, or zeros without computing it."""
+def _zeros_if(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
+    """Returns the result of a function, or zeros without computing it if it `is_skipped`."""
     zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(function, *arguments))
-    typed = functools.partial(exchange.varying, axis_name="workers")
-    return lax.cond(is_skipped, lambda: typed(zeros), lambda: typed(function(*arguments)))
+    varying = functools.partial(exchange.varying, axis_name="workers")
+    return lax.cond(is_skipped, lambda: varying(zeros), lambda: varying(function(*arguments)))
 
 
-def _worker(shared: Shared, position: Array) -> Array:
+def _worker_id(shared: Shared, position: Array) -> Array:
     """Returns the ID from which the keys of the worker at a position on the axis are derived."""
     return shared.common[WORKERS][position] if WORKERS in shared.common else position
 
 
-def _at(tree: PyTree, index: Array) -> PyTree:
+def _at_step(tree: PyTree, index: Array) -> PyTree:
     return jax.tree.map(lambda leaf: leaf[index], tree)
