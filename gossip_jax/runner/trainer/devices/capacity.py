@@ -34,8 +34,8 @@ class Memory(NamedTuple):
 class Host(NamedTuple):
     """A process's host memory, and what it held on its accelerators before the run."""
 
-    needed: int = 0  # beside what its devices hold, even if these are CPUs
-    share: float = math.inf  # of limits that it has in common with other processes
+    needed: int = 0  # bytes in addition to what its devices hold, even if these are CPUs
+    share: float = math.inf  # its part of the memory limits that it has in common with other processes
     on_device: int = 0  # the result of `in_use`
 
     @property
@@ -75,12 +75,16 @@ def host_share(group: ProcessGroup, num_workers: int) -> float:
     limits = {"": memory.physical()} | memory.cgroup_limits()
     address = group.hosts[group.processes[group.rank]]
     counts = group.worker_counts(num_workers)
-    own = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
-    every = list(zip(group.barrier("the limits of memory", list(own)), counts, strict=True))
-    return min(
-        limit * counts[group.rank] / sum(count for keys, count in every if key in keys)
-        for key, limit in own.items()
-    )
+    # Processes have a limit in common if its machine and its name agree. A checksum stands for both.
+    by_key = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
+    keys_by_rank = group.barrier("the limits of memory", list(by_key))
+    shares = []
+    for key, limit in by_key.items():
+        workers_under_limit = sum(
+            count for keys, count in zip(keys_by_rank, counts, strict=True) if key in keys
+        )
+        shares.append(limit * counts[group.rank] / workers_under_limit)
+    return min(shares)
 
 
 def states_on_host(config: Resolved, group: ProcessGroup) -> int:
@@ -105,7 +109,7 @@ def with_task_remedy(task: str | None, frozen: PyTree) -> Iterator[None]:
 
 
 def require_fit(
-    state: WorkerState, placement: gj.Placement, frozen: Any = None, host: Host = UNSHARED
+    state: WorkerState, placement: gj.Placement, frozen: PyTree = None, host: Host = UNSHARED
 ) -> None:
     """Raises ValueError if states, gradients and frozen parameters alone exceed the available memory.
 
@@ -114,7 +118,7 @@ def require_fit(
     Args:
       state: shapes of the state of all workers.
       placement: where they run.
-      frozen: the frozen parameters, of which each group of workers holds one copy.
+      frozen: the frozen parameters, of which the workers of a device share one copy.
       host: this process's host memory.
     """
     size = num_bytes(state) + num_bytes(state.params) + len(placement.devices) * num_bytes(frozen)
@@ -140,10 +144,10 @@ def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UN
 
 
 def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
-    """Returns how many devices share a memory, what else it holds, and its size.
+    """Returns how many devices share a memory, the other bytes that it must hold, and its size.
 
     Raises:
-      ValueError: the devices are accelerators, and the host's own memory is too small.
+      ValueError: the devices are accelerators, and the host's memory is too small.
     """
     sharing, available = memory_of(placement)
     if placement.devices[0].platform == "cpu":
@@ -164,6 +168,7 @@ def free(placement: gj.Placement, host: Host, used: float) -> float:
 
 
 def _where(placement: gj.Placement, host: Host) -> str:
+    """Returns the words that say in a message which memory is meant."""
     if placement.devices[0].platform == "cpu":
         return _on_host(host)
     if host.on_device > 0.01 * memory_of(placement)[1]:
@@ -173,10 +178,14 @@ def _where(placement: gj.Placement, host: Host) -> str:
 
 def _on_host(host: Host) -> str:
     """Says why a process has less memory than its machine."""
-    text = " to this one of the machine's processes" if host.share < memory.host_limit() else ""
+    text = ""
+    if host.share < memory.host_limit():
+        text += " to this one of the machine's processes"
     if memory.host_limit() < memory.physical():
-        text += " under the job's limit (raise SLURM's --mem, the container's limit, or systemd's "
-        text += "MemoryMax and MemoryHigh)"
+        text += (
+            " under the job's limit (raise SLURM's --mem, the container's limit, or systemd's "
+            "MemoryMax and MemoryHigh)"
+        )
     return text
 
 
@@ -202,10 +211,13 @@ def require_steps_fit(
     fixed = 3 * sharing * num_bytes(state.params) / _num_devices(placement)
     activations = max(temporary - fixed, 0) * settings.accumulate
     examples = settings.local_batch // settings.devices_per_worker
-    counts = _micro_batches(config)
-    count = next((one for one in counts if held + fixed + activations / one <= available), None)
-    if count:
-        remedy = f"use {flag('accumulate', count)}, which keeps the batch size"
+    sufficient = [
+        count
+        for count in _larger_accumulations(config)
+        if held + fixed + activations / count <= available
+    ]
+    if sufficient:
+        remedy = f"use {flag('accumulate', sufficient[0])}, which keeps the batch size"
     else:
         remedy = _smaller_state(placement)
         if config.communication.overlap:
@@ -241,7 +253,7 @@ def require_evaluation_fit(
     )
 
 
-def num_bytes(tree: Any) -> int:
+def num_bytes(tree: PyTree) -> int:
     """Returns the size of a pytree of arrays or shapes."""
     return sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))
 
@@ -276,15 +288,23 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
     if local[0].platform == "cpu":
         return num_sharing(placement), memory.host_limit()
     # An allocator whose pool grows on demand reports a limit of 0.
-    limit = min((device.memory_stats() or {}).get("bytes_limit") or math.inf for device in local)
-    is_whole = local[0].platform == "gpu" and not os.environ.keys() & _FRACTION_VARIABLES
-    return 1, limit * _LARGEST_FRACTION if is_whole else limit
+    limit = min(_statistic(device, "bytes_limit") or math.inf for device in local)
+    has_fraction = any(variable in os.environ for variable in _FRACTION_VARIABLES)
+    if local[0].platform == "gpu" and not has_fraction:
+        return 1, limit * _LARGEST_FRACTION
+    return 1, limit
+
+
+def _statistic(device: Any, name: str) -> int:
+    """Returns one of a device's memory statistics, or 0 if the device does not report it."""
+    statistics = device.memory_stats() or {}
+    return statistics.get(name, 0)
 
 
 def in_use(placement: gj.Placement, frozen: PyTree) -> int:
     """Returns the most bytes that other arrays take on a device, before a run has made its state."""
-    used = max((one.memory_stats() or {}).get("bytes_in_use", 0) for one in _local_devices(placement))
-    placed = [one for one in jax.tree.leaves(frozen) if isinstance(one, jax.Array)]
+    used = max(_statistic(device, "bytes_in_use") for device in _local_devices(placement))
+    placed = [leaf for leaf in jax.tree.leaves(frozen) if isinstance(leaf, jax.Array)]
     return max(used - on_device(placed), 0)
 
 
@@ -302,12 +322,12 @@ def refusal_of_compiler(what: str, remedy: str) -> Iterator[None]:
 
 def smaller_step(config: Resolved, placement: gj.Placement) -> str:
     """Names what would make a step need less memory, if the compiler has not said how much."""
-    count = next(_micro_batches(config), None)
+    count = next(_larger_accumulations(config), None)
     remedy = _smaller_state(placement)
     return f"{flag('accumulate', count)} or more, or {remedy}" if count else remedy
 
 
-def _micro_batches(config: Resolved) -> Iterator[int]:
+def _larger_accumulations(config: Resolved) -> Iterator[int]:
     """Yields the possible values of `--accumulate` above the present one."""
     settings = config.training
     examples = settings.local_batch // settings.devices_per_worker

@@ -1,8 +1,8 @@
-"""The process group: how a trainer synchronises with the trainers of the other processes.
+"""Defines the process group, by which a trainer synchronises with those of the other processes.
 
-They agree to pause at the same step by polls, without waiting for each other's messages. About once a
-second, at a step that all have computed alike, each posts a vote and reads the votes of the poll
-before. Those have had that second to travel.
+The processes agree to pause at the same step by polls, without waiting for each other's messages. About
+once a second, at a step that all have computed alike, each process posts a vote and reads the votes of
+the previous poll, which have had that second to arrive.
 """
 
 import base64
@@ -20,7 +20,7 @@ import numpy as np
 from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
-_CHARACTERS = 1 << 17  # of all processes in one message
+_CHARACTERS = 1 << 17  # the most that all processes together send at one barrier
 
 
 class DisagreementError(ValueError):
@@ -34,17 +34,17 @@ class ProcessGroup:
     completes messages such as "process 2 did not reach ...".
 
     Attributes:
-      num_processes: their number, with those that are lost or have not joined yet.
+      num_processes: the number of processes, including those that are lost or have not joined yet.
       size: the number of present processes.
       processes: their IDs, in ascending order.
       rank: the position of this one among them, in the order of their IDs.
-      hosts: the address of each, by its ID; empty without a coordinator.
+      hosts: the address of each process, by its ID; empty without a coordinator.
       device_kinds: the model of each device, by its `id`; JAX gives remote GPUs the local one's name.
       division: the number of workers of each process, by its ID; empty if all have equally many.
       has_restarted: whether a process was lost, or has joined, since the command started.
       has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
       snapshots: where to put the state at each pause; None without a supervisor.
-      has_snapshots: whether any process holds one from an earlier generation.
+      has_snapshots: whether any process holds a snapshot from an earlier generation.
       is_branch: whether any of several processes gave `--init-from`, even one that has left.
       newcomers: the processes that are joining a run under way, which continues if they fail.
       lock_timeout: seconds that a lost process has to release the run's directory; None if none is
@@ -97,17 +97,18 @@ class ProcessGroup:
         """Returns a typed value of any size from each process. It waits as long as `barrier`."""
         if self.size == 1:
             return [value]
-        rest = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
+        # The value travels in chunks. A process whose last chunk was full may have more to send.
+        unsent = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
         texts = [""] * self.size
-        senders = self.size
-        while senders:
-            size = _CHARACTERS // senders
-            chunks = self.barrier(name, rest[:size])
-            rest = rest[size:]
+        num_senders = self.size
+        while num_senders:
+            chunk_size = _CHARACTERS // num_senders
+            chunks = self.barrier(name, unsent[:chunk_size])
+            unsent = unsent[chunk_size:]
             texts = [text + chunk for text, chunk in zip(texts, chunks, strict=True)]
-            senders = sum(len(chunk) == size for chunk in chunks)
-        values = (json.loads(zlib.decompress(base64.b64decode(text))) for text in texts)
-        return [msgspec.convert(one, kind) for one in values]
+            num_senders = sum(len(chunk) == chunk_size for chunk in chunks)
+        decoded = (json.loads(zlib.decompress(base64.b64decode(text))) for text in texts)
+        return [msgspec.convert(untyped, kind) for untyped in decoded]
 
     def broadcast(self, text: str, name: str, source: int = 0) -> str:
         """Returns the text of the process of rank `source`."""
@@ -130,7 +131,7 @@ class ProcessGroup:
         Args:
           program: the compiled steps. Their earlier durations set the timeouts.
           schedule: a pytree of local arrays that determines who communicates with whom.
-          name: of the epoch.
+          name: the epoch's name in messages.
 
         Raises:
           DisagreementError: the processes' schedules differ.
@@ -140,8 +141,13 @@ class ProcessGroup:
     def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
         """Returns the workers of some processes; by default, of all that have not been lost."""
         counts = self.division or [num_workers // self.num_processes] * self.num_processes
-        processes = self.processes if processes is None else processes
-        return [sum(counts[:process]) + i for process in processes for i in range(counts[process])]
+        if processes is None:
+            processes = self.processes
+        workers: list[int] = []
+        for process in processes:
+            first = sum(counts[:process])
+            workers.extend(range(first, first + counts[process]))
+        return workers
 
     def local_workers(self, num_workers: int) -> list[int]:
         """Returns the workers of this process."""
@@ -173,8 +179,9 @@ class ProcessGroup:
 SINGLE_PROCESS = ProcessGroup()
 
 
-_SECONDS_BETWEEN, _AT_FIRST = 1.5, 0.1  # the first polls come sooner, so that speeds are known early
-_MEMORY = 15.0  # seconds after which a measurement counts about half
+_POLL_SECONDS = 1.5  # between two polls
+_FIRST_POLL_SECONDS = 0.1  # The first polls come sooner, so that speeds are known early.
+_HALF_LIFE = 15.0  # seconds after which a measurement counts about half
 
 
 class PauseRequest(enum.IntEnum):
@@ -194,9 +201,9 @@ class Timing(NamedTuple):
     """What a process has done since its last vote."""
 
     seconds: float
-    steps: float  # of the run
+    steps: float  # the run's steps
     busy_seconds: float  # without waiting for others
-    busy_steps: float  # that it took in those
+    busy_steps: float  # the steps that the process took in its busy seconds
 
 
 class Polls:
@@ -204,7 +211,8 @@ class Polls:
 
     Attributes:
       next: the number of steps after which `poll` must be called.
-      timings: the recent sums of each process, the same in all; empty before the first votes.
+      timings: a decaying sum of each process's timings, equal in all processes; empty before the first
+        votes.
       seconds: the time that the votes have covered.
     """
 
@@ -212,22 +220,28 @@ class Polls:
         self._group = group
         self._pause_request = pause_request
         self.next = math.inf
-        self.timings = list[Timing]()
+        self.timings: list[Timing] = []
         self.seconds = 0.0
-        self._open: Callable[[], list[list[float]]] | None = None
+        self._collect_votes: Callable[[], list[list[float]]] | None = None
         self.begin(0)
 
     def begin(self, step: int, busy_seconds: float = 0.0) -> None:
-        """Starts to measure after a number of steps, with time that no vote has covered yet."""
+        """Starts a measurement after `step` steps, and chooses the step of the next poll.
+
+        `busy_seconds` is earlier time that no vote has covered yet.
+        """
         self._since = awake_clock.seconds() - busy_seconds
         self._step = step
         self._waited = 0.0
         self._busy_steps = 0
         if self._group.size > 1:
-            pace = max((one.seconds / one.steps for one in self.timings), default=math.inf)
-            busy = [one.busy_seconds / max(one.busy_steps, 1) for one in self.timings]
-            interval = min(_AT_FIRST + self.seconds / 2, _SECONDS_BETWEEN)
-            self.next = step + max(round(max([interval, *busy]) / pace), 1)
+            step_seconds = max(
+                (timing.seconds / timing.steps for timing in self.timings), default=math.inf
+            )
+            interval = min(_FIRST_POLL_SECONDS + self.seconds / 2, _POLL_SECONDS)
+            for timing in self.timings:  # Even the slowest process takes a step between two polls.
+                interval = max(interval, timing.busy_seconds / max(timing.busy_steps, 1))
+            self.next = step + max(round(interval / step_seconds), 1)
 
     def count(self, steps: int) -> None:
         """Notes steps that this process has taken without waiting."""
@@ -257,19 +271,25 @@ class Polls:
             seconds = awake_clock.seconds() - self._since
             timing = Timing(seconds, step - self._step, seconds - self._waited, self._busy_steps)
             self.read()
-            self._open = self._group.post([int(self._pause_request()), *timing], f"step {step}")
+            self._collect_votes = self._group.post(
+                [int(self._pause_request()), *timing], f"step {step}"
+            )
             self.begin(step)
 
     def read(self) -> Sequence[PauseRequest]:
         """Waits for the votes of the open poll, if there is one."""
-        collect = self._open
-        self._open = None
+        collect = self._collect_votes
+        self._collect_votes = None
         if collect is None:
             return []
-        votes = np.array(collect(), float)
-        seconds = float(votes[:, 1].max())
-        # Rational, since `exp` may round differently on another machine.
-        earlier = np.array(self.timings or 0) * (_MEMORY / (_MEMORY + seconds))
-        self.timings = [Timing(*row) for row in (earlier + votes[:, 1:]).tolist()]
+        votes = np.array(collect(), float)  # a row for each process: its request, then its `Timing`
+        requests = votes[:, 0]
+        timings = votes[:, 1:]
+        seconds = float(timings[:, 0].max())
+        if self.timings:
+            # The decay is a rational function, since `exp` may round differently on another machine.
+            decay = _HALF_LIFE / (_HALF_LIFE + seconds)
+            timings = decay * np.array(self.timings) + timings
+        self.timings = [Timing(*row) for row in timings.tolist()]
         self.seconds += seconds
-        return [PauseRequest(int(request)) for request in votes[:, 0]]
+        return [PauseRequest(int(request)) for request in requests]

@@ -16,15 +16,16 @@ _WITHOUT_A_LIMIT = 2**30  # bytes that may stay on a device that does not say ho
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Rows:
-    """Examples whose arrays are flat: [n] or [n, size]. A TPU would pad an image's last two axes."""
+    """Examples whose arrays are flattened to [n] or [n, size]. A TPU would pad an image's last axes."""
 
     leaves: list[Array]
     structure: Any = dataclasses.field(metadata={"static": True})  # a PyTreeDef
-    shapes: tuple[tuple[int, ...], ...] = dataclasses.field(metadata={"static": True})  # of one
+    # The shape of each array of a single example, before it was flattened.
+    shapes: tuple[tuple[int, ...], ...] = dataclasses.field(metadata={"static": True})
 
     @classmethod
     def of(cls, examples: PyTree, num_axes: int) -> Rows:
-        """Flattens examples that are indexed by so many leading axes."""
+        """Flattens examples whose first `num_axes` axes index them."""
         leaves, structure = jax.tree.flatten(examples)
         shapes = tuple(leaf.shape[num_axes:] for leaf in leaves)
         flat = [
@@ -47,7 +48,7 @@ class Rows:
 
 
 class Indexed(NamedTuple):
-    """The batches of K steps, as places in a worker's examples."""
+    """The batches of K steps, as indices into a worker's examples."""
 
     rows: Rows
     indices: Array  # int32 [K, B]
@@ -61,25 +62,32 @@ def batch_at(batches: Indexed | PyTree, index: Array) -> PyTree:
 
 
 def fits(size: int, free: float) -> bool:
-    """Returns whether data may stay in so many free bytes. It leaves as much again for the rest."""
+    """Returns whether `size` bytes of data may stay on a device: they may take half of what is free."""
     return size <= (free / 2 if math.isfinite(free) else _WITHOUT_A_LIMIT)
 
 
 class Resident:
-    """The `Rows` of a run, by the sets on the host that they were made from. They end with the run."""
+    """Caches the `Rows` of a run by the identity of the host's sets that they were made from."""
 
     def __init__(self) -> None:
         self._placed: dict[tuple[int, ...], tuple[Sequence[PyTree], Rows]] = {}
 
     def get(self, *sets: PyTree) -> Rows | None:
         """Returns the rows of these very objects, if they are on the devices."""
-        _, rows = self._placed.get(tuple(map(id, sets)), ((), None))
+        entry = self._placed.get(_key(sets))
+        if entry is None:
+            return None
+        _, rows = entry
         return rows
 
     def put(self, rows: Rows, *sets: PyTree) -> None:
-        """Keeps rows, and their sets, whose IDs then stay unique."""
-        self._placed[*map(id, sets)] = sets, rows
+        """Stores rows. It also holds their sets, so that no other object can get the same IDs."""
+        self._placed[_key(sets)] = sets, rows
 
     def drop(self, *sets: PyTree) -> None:
         """Forgets rows."""
-        self._placed.pop(tuple(map(id, sets)), None)
+        self._placed.pop(_key(sets), None)
+
+
+def _key(sets: Sequence[PyTree]) -> tuple[int, ...]:
+    return tuple(id(examples) for examples in sets)

@@ -1,1 +1,1 @@
-"""How steps are launched: the `interface`, its implementations, and the `workload` of a step."""
+"""Launches steps: their `interface`, its implementations, and the `workload` of a step."""

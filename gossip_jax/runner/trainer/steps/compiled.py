@@ -1,4 +1,4 @@
-"""The steps that launch programs. The model's gradient is in exactly one of those.
+"""The implementations of `Steps` that launch programs, exactly one of which holds the gradient.
 
 `Single` and `Looped` fuse the gradient, the update and the exchange. `Split` launches them in turn.
 """
@@ -34,7 +34,7 @@ class Compiled(abc.ABC):
     """Compiled steps. They serve all runs with the same `Program` and shapes.
 
     Attributes:
-      programs: by name.
+      programs: the compiled programs, by name.
       memory: what a device needs, by the compiler's figures; None if it gives none.
       fastest_step: the fewest seconds that a fused step has taken, as far as `Observed` has seen.
     """
@@ -55,6 +55,7 @@ class Compiled(abc.ABC):
         self._step = step
         self._placement = placement
         self._is_group = bool(inputs.shared.key.ndim)
+        # This maps an index to a scalar on the devices, and transfers each index only once.
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         sharding = inputs.shared.settings["learning_rate"].sharding
         self._index = jax.ShapeDtypeStruct((), np.int32, sharding=sharding)
@@ -89,7 +90,8 @@ class Compiled(abc.ABC):
             if type(error).__name__ != "InternalFloatingPointError":  # of jax.debug_nans
                 raise
             raise FloatingPointError(f"NaN or infinity in training, after step {carry.step}") from error
-        jax.block_until_ready(carry.tally)  # a long queue would delay a pause, and can hang CPU devices
+        # Wait for the previous launch: a long queue would delay a pause, and can hang CPU devices.
+        jax.block_until_ready(carry.tally)
         return carry._replace(state=state, tally=tally, step=carry.step + count)
 
     def wait(self, carry: Carry) -> None:  # noqa: B027
@@ -122,21 +124,26 @@ class Compiled(abc.ABC):
         The first argument is donated.
         """
         placement = self._placement
-        first = [0] * len(stacked)
-        last = [None] * num_indices
+        stacked_axes = [0] * len(stacked)
+        index_axes = [None] * num_indices
         if self._is_group:
-            axes = (_OVER_INDICES if isinstance(one, Indexed) else 0 for one in stacked)
-            function = jax.vmap(function, (*axes, OVER_RUNS, *last))
+            run_axes = (_OVER_INDICES if isinstance(argument, Indexed) else 0 for argument in stacked)
+            function = jax.vmap(function, (*run_axes, OVER_RUNS, *index_axes))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
         if self._step.holds_one_model:
             over_workers = functools.partial(one_model.map_workers, placement)
-        held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
-        mapped = over_workers(lambda *arguments: held[0](*arguments), (*first, None, *last), 0)
-        compiled = self._add(name, mapped, *stacked, shared, *[self._index] * num_indices)
-        held.clear()
+        # `jax.pmap` caches its function for ever. So that this does not keep the run alive, the
+        # function is reached through a list that is emptied after compiling.
+        holder = [function]
+        in_axes = (*stacked_axes, None, *index_axes)
+        mapped = over_workers(lambda *arguments: holder[0](*arguments), in_axes, 0)
+        indices = [self._index] * num_indices
+        compiled = self._add(name, mapped, *stacked, shared, *indices)
+        holder.clear()
         return jax.tree.map(self._placed, compiled.out_info)
 
     def _add(self, name: str, mapped: Mapped, *arguments: PyTree) -> jax.stages.Compiled:
+        """Compiles a mapped function, unless it is cached, and stores it in `programs`."""
         options = xla.compiler_options(self._placement.devices[0].platform)
         self.programs[name] = self._cache(name, lambda: mapped.lower(*arguments).compile(options))
         return self.programs[name]
@@ -150,18 +157,19 @@ class Compiled(abc.ABC):
         return leaf if leaf.size else self._placement.scatter(np.empty(leaf.shape, leaf.dtype))
 
     def _memory(self, state: WorkerState, inputs: Inputs) -> Memory | None:
-        most = 0
+        """Returns the memory of the arguments, and the most temporary memory of any program."""
+        most_temporary = 0
         for name, program in self.programs.items():
             sizes = program.memory_analysis()
             if sizes is None:
                 return None
             temporary = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
-            if name != "gradient":  # which alone is not given the state to overwrite
+            if name != "gradient":  # All other programs are given buffers to overwrite.
                 temporary -= sizes.alias_size_in_bytes
             if self._runs_beside_gradient(name):
                 temporary += on_device(self._grads_like(state.params))
-            most = max(most, temporary)
-        return Memory(on_device((state, inputs)), most)
+            most_temporary = max(most_temporary, temporary)
+        return Memory(on_device((state, inputs)), most_temporary)
 
     def _grads_like(self, params: PyTree) -> PyTree:
         """Returns arrays or shapes like those of a step's stacked gradient."""
@@ -177,12 +185,13 @@ class Compiled(abc.ABC):
         return False
 
 
-_SECONDS = 1.5  # of a launch, for which a signal may have to wait
-_MAX_GROWTH = 8  # from one launch to the next, since a few steps may all have been silent
+_SECONDS = 1.5  # the intended duration of a launch, for which a signal may have to wait
+# A launch is at most this many times as long as the last, whose few steps may all have been silent.
+_MAX_GROWTH = 8
 
 
 class Fused(Compiled):
-    """Steps of one program."""
+    """Steps whose gradient, update and exchange are one program."""
 
     @property
     @override
@@ -218,8 +227,8 @@ class Looped(Fused):
     """
 
     length: int | None = None
-    _affordable = 1  # steps, by the time that the last launch took
-    _running: tuple[float, int] | None = None  # since when, and how many steps
+    _affordable = 1  # the steps that fit into `_SECONDS`, judging by the last launch
+    _running: tuple[float, int] | None = None  # the start time and the length of the timed launch
 
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
@@ -232,7 +241,8 @@ class Looped(Fused):
         indices = indices[: self.length]
         if not self._placement.has_several_processes:
             indices = indices[: self._affordable]
-        self._running = self._running or (awake_clock.seconds(), len(indices))
+        if self._running is None:
+            self._running = awake_clock.seconds(), len(indices)
         bounds = self._number(indices.start), self._number(indices.stop)
         state, tally = self._run("steps", state, tally, *inputs, *bounds)
         return state, tally, len(indices)
@@ -242,14 +252,16 @@ class Looped(Fused):
         """Waits for the launch, so that a signal waits for no second one, and notes its speed."""
         jax.block_until_ready(carry.tally)
         if self._running is not None:
-            (began, count) = self._running
+            began, num_steps = self._running
             self._running = None
-            affordable = count * _SECONDS / max(awake_clock.seconds() - began, 1e-9)
-            self._affordable = max(int(min(affordable, max(_MAX_GROWTH * count, self._affordable))), 1)
+            seconds = max(awake_clock.seconds() - began, 1e-9)
+            affordable = num_steps * _SECONDS / seconds
+            growth_limit = max(_MAX_GROWTH * num_steps, self._affordable)
+            self._affordable = max(int(min(affordable, growth_limit)), 1)
 
 
 class Split(Compiled):
-    """The program "gradient", and then "exchange", or "silent", which holds no collective."""
+    """Launches the program "gradient", and then "exchange" or "silent", which has no collective."""
 
     _on_gradient: Callable[[jax.Array], object] | None = None
 
@@ -268,7 +280,8 @@ class Split(Compiled):
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
         total = self._compile_gradient(state, inputs)
-        for name, counts in self._step.kinds_of_update(inputs.shared.rounds, self._is_group).items():
+        variants = self._step.kinds_of_update(inputs.shared.rounds, self._is_group)
+        for name, counts in variants.items():
             self._compile(name, self._update(counts), (state, tally, total), inputs.shared, 1)
 
     @override
@@ -287,21 +300,22 @@ class Split(Compiled):
         return functools.partial(self._step.update, counts=counts)
 
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
-        """Returns the shapes of the stacked gradient."""
+        """Compiles the programs of the gradient, and returns the shapes of the stacked gradient."""
         gradient = self._step.gradient
-        (batches, shared) = inputs
+        batches, shared = inputs
         if self._step.config.training.accumulate == 1:
-            first = functools.partial(gradient, None)
-            return self._compile_first("gradient", first, (state, batches), shared, 2)
+            without_total = functools.partial(gradient, None)
+            return self._compile_first("gradient", without_total, (state, batches), shared, 2)
         zero = self._compile_first("zero", self._step.no_gradient, (state,), shared, 0)
         return self._compile("gradient", gradient, (zero, state, batches), shared, 2)
 
     def _gradient(self, state: WorkerState, inputs: Inputs, index: jax.Array) -> Gradient:
-        count = self._step.config.training.accumulate
-        if count == 1:
+        """Launches the programs of one step's gradient."""
+        micro_batches = self._step.config.training.accumulate
+        if micro_batches == 1:
             return self._run_first("gradient", state, *inputs, index, self._number(0))
         total = self._run_first("zero", state, inputs.shared)
-        for micro_batch in range(count):
+        for micro_batch in range(micro_batches):
             total = self._run("gradient", total, state, *inputs, index, self._number(micro_batch))
         return total
 
@@ -319,6 +333,7 @@ class Split(Compiled):
         )
 
     def _run_first(self, name: str, state: WorkerState, *arguments: PyTree) -> Gradient:
+        """Runs a program of `_compile_first`."""
         return self._run(name, None, state, *arguments)
 
     @override

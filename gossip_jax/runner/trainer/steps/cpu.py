@@ -1,4 +1,4 @@
-"""What split steps need on CPUs, and on no other device."""
+"""The variants of split steps that save memory and time on CPUs."""
 
 import functools
 from collections.abc import Callable
@@ -18,17 +18,18 @@ from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
 from gossip_jax.runner.trainer.update.accumulation import Gradient
 from gossip_jax.runner.trainer.update.step import OVER_RUNS, Shared, Tally, trained_params
 
-_LEAST_BYTES = 2**20  # of a gradient's memory; smaller ones may wait in the queue together
+# A gradient that needs this much memory runs alone. Smaller ones may wait in the queue together.
+_LEAST_BYTES = 2**20
 
 
 class InPlace(Split):
     """Split steps that allocate little.
 
-    Each queued program gets temporary memory of its own, so a gradient waits for the program before it.
-    It also takes over the buffers of the last gradient, since new ones would fragment the heap.
+    Each queued program gets separate temporary memory, so a gradient waits for the program before it.
+    A gradient also takes over the buffers of the last gradient, since new ones would fragment the heap.
     """
 
-    _spare: PyTree = None
+    _spare: PyTree = None  # the last gradient, whose buffers the next one overwrites
 
     @override
     def _launch(
@@ -44,7 +45,7 @@ class InPlace(Split):
 
     @override
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
-        """Returns the update in a loop of one turn, so that it works in place.
+        """Returns the update in a loop of one iteration, so that it works in place.
 
         XLA copies a device's only row of the state before it updates it, but not a loop's carry.
         """
@@ -53,15 +54,17 @@ class InPlace(Split):
         def in_a_loop(
             state: WorkerState, tally: Tally, gradient: Gradient, shared: Shared, index: Array
         ) -> tuple[WorkerState, Tally]:
-            def once(turn: Array, carry: tuple[WorkerState, Tally]) -> tuple[WorkerState, Tally]:
+            def once(iteration: Array, carry: tuple[WorkerState, Tally]) -> tuple[WorkerState, Tally]:
                 # Otherwise XLA hoists terms such as Adam's g² out of the loop, each into a buffer.
-                found, _ = lax.optimization_barrier((gradient, turn))
-                return update(*carry, found, shared, index)
+                unhoisted, _ = lax.optimization_barrier((gradient, iteration))
+                return update(*carry, unhoisted, shared, index)
 
             return lax.fori_loop(index, index + 1, once, (state, tally))
 
         is_vmapped = self._placement.mesh is None or self._placement.workers_per_device > 1
-        return update if is_vmapped and not self._step.holds_one_model else in_a_loop
+        if is_vmapped and not self._step.holds_one_model:
+            return update
+        return in_a_loop
 
     @override
     def _compile_first(
@@ -73,9 +76,9 @@ class InPlace(Split):
         num_indices: int,
     ) -> Gradient:
         def in_spare(spare: PyTree, *arguments: PyTree) -> Gradient:
-            found = function(*arguments)
-            # JAX would drop an unused argument, and XLA drops this select.
-            return found._replace(grads=optax.tree.where(True, found.grads, spare))
+            gradient = function(*arguments)
+            # JAX would drop an unused argument, so a select reads `spare`. XLA then drops the select.
+            return gradient._replace(grads=optax.tree.where(True, gradient.grads, spare))
 
         spare = self._grads_like(stacked[0].params)
         return self._compile(name, in_spare, (spare, *stacked), shared, num_indices)
@@ -98,6 +101,8 @@ class InPlace(Split):
         return total
 
     def _take_spare(self, like: PyTree) -> PyTree:
+        """Hands over the buffers of the last gradient, or allocates new ones with these shapes."""
+
         def buffer_like(leaf: Array) -> Array:
             if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
                 return jnp.copy(leaf)
@@ -126,16 +131,17 @@ class ByRow(InPlace):
         if self._is_group:
             backward = jax.vmap(backward, (0, 0, 0, None, OVER_RUNS, None, None))
 
-        def of_row(own: PyTree, row: Array, *rest: PyTree) -> Gradient:
-            found = backward(*jax.tree.map(lambda leaf: leaf[row], own), *rest)
-            return jax.tree.map(lambda leaf: leaf[None], found)
+        def of_row(stacked: PyTree, row: Array, *rest: PyTree) -> Gradient:
+            of_worker = jax.tree.map(lambda leaf: leaf[row], stacked)
+            return layout.as_row(backward(*of_worker, *rest))
 
         def of_all(row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
             shape = placement.num_workers, *row.shape[1:]
             return jax.ShapeDtypeStruct(shape, row.dtype, sharding=row.sharding)
 
-        own = trained_params(state), state.model_state, inputs.batches, self._positions
-        gradient = self._compile_for_rows("gradient", of_row, (own,), (zero, inputs.shared, zero, zero))
+        stacked = trained_params(state), state.model_state, inputs.batches, self._positions
+        shared = zero, inputs.shared, zero, zero  # The zeros are the row, the step and the micro-batch.
+        gradient = self._compile_for_rows("gradient", of_row, (stacked,), shared)
         self._shapes = jax.tree.map(of_all, gradient.out_info)
         put = functools.partial(_put, adds=self._step.config.training.accumulate > 1)
         self._compile_for_rows("stack", put, (self._shapes, gradient.out_info), (zero, zero), 0)
@@ -163,16 +169,17 @@ class ByRow(InPlace):
         model_state = state.model_state
         total = self._take_spare(self._shapes._replace(model_state=model_state))
         for number in range(self._step.config.training.accumulate):
-            if number:
+            if number > 0:  # The state is copied, since "stack" overwrites `total`.
                 model_state = self._placement.scatter(jax.tree.map(jnp.copy, total.model_state))
-            own = trained_params(state), model_state, inputs.batches, self._positions
+            stacked = trained_params(state), model_state, inputs.batches, self._positions
             micro_batch = self._number(number)
-            for row in map(self._number, range(self._placement.workers_per_device)):
-                found = self.programs["gradient"](own, row, inputs.shared, index, micro_batch)
+            for row_number in range(self._placement.workers_per_device):
+                row = self._number(row_number)
+                of_row = self.programs["gradient"](stacked, row, inputs.shared, index, micro_batch)
                 if self._bytes_each >= _LEAST_BYTES:
-                    jax.block_until_ready(found)
-                total = self.programs["stack"](total, found, row, micro_batch)
-                del found  # before the next one is allocated
+                    jax.block_until_ready(of_row)
+                total = self.programs["stack"](total, of_row, row, micro_batch)
+                del of_row  # This frees it before the next one is allocated.
         self._spare = total
         return total
 
@@ -181,14 +188,14 @@ class ByRow(InPlace):
         return True
 
 
-def _put(total: Gradient, found: Gradient, row: Array, micro_batch: Array, adds: bool) -> Gradient:
+def _put(total: Gradient, of_row: Gradient, row: Array, micro_batch: Array, adds: bool) -> Gradient:
     """Writes a row in place. Later micro-batches add to all but the model state."""
 
     def added(stacked: Array, new: Array) -> Array:
         return jnp.where(micro_batch > 0, stacked[row][None] + new, new)
 
     if adds:
-        found = total.plus(found, added)
+        of_row = total.plus(of_row, added)
     return jax.tree.map(
-        lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, found
+        lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, of_row
     )

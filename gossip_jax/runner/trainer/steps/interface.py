@@ -14,7 +14,8 @@ from gossip_jax.runner.trainer.update.step import Shared, Tally
 class Carry(NamedTuple):
     """What each launch hands to the next.
 
-    If S runs train together, stacked values are [W, S, ...], and shared ones but `common` [S, ...].
+    If S runs train together, stacked values have the shape [W, S, ...]. The fields of `Shared` then
+    have the shape [S, ...], except for `common`.
     """
 
     state: WorkerState
@@ -36,7 +37,7 @@ class BlockLayout(NamedTuple):
     """The size of the blocks, and where their examples are."""
 
     max_steps: int
-    max_bytes: int  # that are sent for one worker, unless a single step needs more
+    max_bytes: int  # the most that is sent for one worker, unless a single step needs more
     is_resident: bool = False  # whether the shards stay on the devices, and blocks hold indices
 
 
@@ -46,7 +47,7 @@ class Block(NamedTuple):
     steps: range  # for each, the number of steps before it
     communicates: np.ndarray  # bool [steps]
     trains: np.ndarray  # bool [steps, workers of this process]
-    inputs: Inputs | None  # None with --participation, where each cohort gets its own
+    inputs: Inputs | None  # None with --participation, where each cohort has separate inputs
 
     def has_work(self, start: int, stop: int) -> np.ndarray:
         """Returns whether this process trains or communicates in each step from `start` to `stop`."""
@@ -71,7 +72,7 @@ class Steps(Protocol):
 
 
 class Wrapper:
-    """The base of an option, which changes what other steps do."""
+    """The base class of options, such as `--overlap`, that change what another `Steps` does."""
 
     def __init__(self, inner: Steps):
         self._inner = inner

@@ -1,16 +1,15 @@
 """Measures how long the devices wait for other processes within compiled steps.
 
-A thread notes when each program ends, so the steps themselves wait for nothing more. Split steps have
-a program of their own for the exchange and the optimizer, and its whole time counts as waiting.
+A thread notes when each program ends, so that measuring does not delay the steps. Split steps have a
+separate program for the exchange and the optimizer, and its whole time counts as waiting.
 
 In a fused program the exchange cannot be timed alone. The wait is then what a launch takes beyond its
-computation, which lasted no longer than the fastest steps so far, nor, on a CPU, longer than the CPU
-time used. So if every step on an accelerator is fused with an exchange, the exchange's shortest
-duration counts as computing.
+computation. That computation is taken to last no longer than the fastest steps so far and, on a CPU, no
+longer than the CPU time used. So if every step on an accelerator is fused with an exchange, the
+exchange's shortest duration counts as computing.
 """
 
 import contextlib
-import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import override
@@ -27,7 +26,7 @@ from gossip_jax.runner.util import awake_clock
 
 
 class Observed(Wrapper):
-    """Moves the seconds in which compiled steps wait from a timesheet's computing to its peers."""
+    """Records the seconds in which compiled steps wait as time spent on peers, not on computing."""
 
     def __init__(self, inner: Compiled, timesheet: Timesheet):
         super().__init__(inner)
@@ -36,7 +35,7 @@ class Observed(Wrapper):
         self._computed_before = timesheet.spent[COMPUTING]
         self._is_on_cpu = axis.is_on_cpu()
         self._thread = ThreadPoolExecutor(1)
-        self._began = (0.0, 0.0)
+        self._began = (0.0, 0.0)  # the time and the CPU time at which the timed program began
         self._waited = 0.0
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
@@ -69,14 +68,16 @@ class Observed(Wrapper):
         self._began = _clocks_after(result_before)
 
     def _end(self, result: Array, steps: int, communicates: bool) -> None:
-        ended = _clocks_after(result)
+        end_time, end_cpu_time = _clocks_after(result)
+        start_time, start_cpu_time = self._began
+        seconds = end_time - start_time
         compiled = self._compiled
         computed = 0.0
-        seconds = ended[0] - self._began[0]
-        used = ended[1] - self._began[1]
         if not isinstance(compiled, Split):
             compiled.fastest_step = min(compiled.fastest_step, seconds / steps)
-            computed = min(steps * compiled.fastest_step, used if self._is_on_cpu else math.inf)
+            computed = steps * compiled.fastest_step
+            if self._is_on_cpu:
+                computed = min(computed, end_cpu_time - start_cpu_time)
         if communicates:
             self._waited += seconds - computed
 

@@ -1,4 +1,4 @@
-"""Classifies a worker's step by its traced loss, alike on every machine."""
+"""Classifies a worker's step by its traced loss, so that the result is the same on every machine."""
 
 import math
 from typing import NamedTuple
@@ -27,25 +27,28 @@ class Workload(NamedTuple):
 
 def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
     """Classifies a step by the traced loss of a micro-batch, and the size of a worker's state."""
-    found = list(equations(loss, micro_batches))
-    names = {equation.primitive.name for equation, _ in found}
+    repeated_equations = list(equations(loss, micro_batches))
+    names = {equation.primitive.name for equation, _ in repeated_equations}
     # On CPU, XLA computes the gradient of a convolution with naive code inside any loop.
     has_convolution = "conv_general_dilated" in names
     is_unbounded = any(name == "while" or name.endswith(("callback", "ffi_call")) for name in names)
-    operations = sum(times * _operations(equation) for equation, times in found)
+    operations = sum(times * _operations(equation) for equation, times in repeated_equations)
     is_small = operations <= _LIGHT_OPERATIONS and state_bytes <= _LIGHT_STATE
     is_large = operations > _LARGE_OPERATIONS or state_bytes > _LARGE_STATE
     if has_convolution or is_unbounded:
         return Workload(False, has_convolution, is_large)
-    at_once = min(_LIGHT_OPERATIONS // max(operations, 1), _LIGHT_STATE // max(state_bytes, 1))
-    return Workload(is_small, has_convolution, is_large, at_once)
+    workers_at_once = min(_LIGHT_OPERATIONS // max(operations, 1), _LIGHT_STATE // max(state_bytes, 1))
+    return Workload(is_small, has_convolution, is_large, workers_at_once)
 
 
 def _operations(equation: JaxprEqn) -> int:
+    """Estimates the operations of an equation: the size of its results, times the length of any sum."""
     size = sum(math.prod(getattr(result.aval, "shape", ())) for result in equation.outvars)
-    if equation.primitive.name not in ("dot_general", "conv_general_dilated"):
+    if equation.primitive.name == "dot_general":
+        (_, summed_axes), _ = equation.params["dimension_numbers"]
+    elif equation.primitive.name == "conv_general_dilated":
+        summed_axes = equation.params["dimension_numbers"].rhs_spec[1:]  # all but the output features
+    else:
         return size
-    shape = list(getattr(equation.invars[1].aval, "shape", ()))
-    numbers = equation.params["dimension_numbers"]
-    summed = numbers[0][1] if equation.primitive.name == "dot_general" else numbers.rhs_spec[1:]
-    return size * math.prod(shape[one] for one in summed)
+    right_shape = list(getattr(equation.invars[1].aval, "shape", ()))
+    return size * math.prod(right_shape[axis] for axis in summed_axes)

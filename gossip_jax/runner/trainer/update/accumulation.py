@@ -1,4 +1,4 @@
-"""A worker's gradient of one step, summed over micro-batches."""
+"""Computes a worker's gradient of one step, summed over micro-batches."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -17,7 +17,7 @@ class Gradient(NamedTuple):
     """The result of a backward pass. Except for the model state, those of micro-batches add up."""
 
     loss: Array  # float32, or float64 if that is enabled
-    grads: PyTree  # of micro-batches: in float32 or wider
+    grads: PyTree  # in float32 or wider if there are several micro-batches
     units: Array | None  # float32: the task's `count`, if it has one
     values: Array | None  # float32 [n]: the loss's further values, in the order of their names
     model_state: PyTree
@@ -42,8 +42,8 @@ class OnceAStep(NamedTuple):
 
     Attributes:
       leaves: their indices among the leaves of the state.
-      keys: those of them that are random keys. Each micro-batch derives its own from them.
-      reads_size: whether one is computed from the size of the batch, as a count of examples is.
+      keys: those of them that are random keys. Each micro-batch derives a separate key from each.
+      reads_size: whether a leaf is computed from the size of the batch, as a count of examples is.
     """
 
     leaves: tuple[int, ...] = ()
@@ -61,7 +61,7 @@ def of_batch(
 
     Args:
       of_part: maps the model's state and the index of a micro-batch to `of_micro_batch`.
-      micro_batches: their number.
+      micro_batches: the number of micro-batches.
       params: the parameters, for their shapes.
       model_state: the state before the first micro-batch.
     """
@@ -70,13 +70,13 @@ def of_batch(
 
     def add(carry: tuple[PyTree, PyTree], index: Array) -> tuple[tuple[PyTree, PyTree], Gradient]:
         total, state = carry
-        found = of_part(state, index)
-        carry = jax.tree.map(jnp.add, total, found.grads), found.model_state
-        return carry, found._replace(grads=None, model_state=None)
+        gradient = of_part(state, index)
+        carry = jax.tree.map(jnp.add, total, gradient.grads), gradient.model_state
+        return carry, gradient._replace(grads=None, model_state=None)
 
     start = _zeros(params), model_state
-    (grads, model_state), each = jax.lax.scan(add, start, jnp.arange(micro_batches))
-    sums: Gradient = jax.tree.map(lambda leaf: leaf.sum(axis=0), each)
+    (grads, model_state), stacked = jax.lax.scan(add, start, jnp.arange(micro_batches))
+    sums: Gradient = jax.tree.map(lambda leaf: leaf.sum(axis=0), stacked)
     return sums._replace(grads=grads, model_state=model_state)
 
 
@@ -90,32 +90,38 @@ def of_micro_batch(
     index: Array | int,
     once_a_step: OnceAStep,
 ) -> Gradient:
-    """Returns the gradient of one of equal parts of a batch, times its share of the batch's count."""
+    """Returns the gradient of one of a batch's equal parts, times its share of the batch's count."""
     if micro_batches == 1:
         return _unless_empty(_backward(learner, params, model_state, batch, key), model_state)
     part = jax.tree.map(lambda leaf: leaf.reshape(micro_batches, -1, *leaf.shape[1:])[index], batch)
     num_later = micro_batches - 1 - index
     before = jax.tree.leaves(model_state)
-    own_keys = {leaf: _key_of_part(before[leaf], num_later) for leaf in once_a_step.keys}
-    state = shared_state.replaced(model_state, own_keys)
-    raw = _backward(learner, params, state, part, jax.random.split(key, micro_batches)[index])
-    found = _unless_empty(raw, model_state)
+    part_keys = {leaf: _key_of_part(before[leaf], num_later) for leaf in once_a_step.keys}
+    state = shared_state.replaced(model_state, part_keys)
+    unmasked = _backward(learner, params, state, part, jax.random.split(key, micro_batches)[index])
+    gradient = _unless_empty(unmasked, model_state)
 
     units = None if learner.count is None else learner.count(batch)
     if once_a_step.leaves:
-        advances = num_later == 0 if units is None else (num_later == 0) & (units > 0)
-        if once_a_step.reads_size:  # only these leaves are computed: the rest is dead code
-            raw = _backward(learner, params, model_state, batch, key)
-        after = jax.tree.leaves(raw.model_state)
-        held = {leaf: jnp.where(advances, after[leaf], before[leaf]) for leaf in once_a_step.leaves}
-        found = found._replace(model_state=shared_state.replaced(found.model_state, held))
-    share = 1 / micro_batches if units is None else ratio(found.units, units)
-    loss, grads, values = scaled((found.loss, found.grads, found.values), share)
-    return found._replace(loss=loss, grads=grads, values=values)
+        advances = num_later == 0
+        if units is not None:
+            advances = advances & (units > 0)
+        if once_a_step.reads_size:
+            # This pass over the whole batch computes only those leaves, since the rest is dead code.
+            unmasked = _backward(learner, params, model_state, batch, key)
+        after = jax.tree.leaves(unmasked.model_state)
+        once_a_step_leaves = {
+            leaf: jnp.where(advances, after[leaf], before[leaf]) for leaf in once_a_step.leaves
+        }
+        new_state = shared_state.replaced(gradient.model_state, once_a_step_leaves)
+        gradient = gradient._replace(model_state=new_state)
+    share = 1 / micro_batches if units is None else ratio(gradient.units, units)
+    loss, grads, values = scaled((gradient.loss, gradient.grads, gradient.values), share)
+    return gradient._replace(loss=loss, grads=grads, values=values)
 
 
 def _key_of_part(key: Array, num_later: Array | int) -> Array:
-    """Returns a micro-batch's key. The last gets the step's own, and no other gets a worker's."""
+    """Returns a micro-batch's key. The last gets `key` itself; the others differ from any worker's."""
     other = worker_keys.derived(key, jnp.iinfo(jnp.int32).max - num_later)
     return jnp.where(num_later == 0, key, other)
 
@@ -143,17 +149,17 @@ def _backward(
     return Gradient(loss, grads, units=units, values=values, model_state=new_state)
 
 
-def _unless_empty(found: Gradient, model_state: PyTree) -> Gradient:
+def _unless_empty(gradient: Gradient, model_state: PyTree) -> Gradient:
     """Returns zeros and the earlier model state in place of the result of a batch without units."""
-    units = found.units
+    units = gradient.units
     if units is None:
-        return found
+        return gradient
     # A mean over nothing may be NaN, which multiplying by 0 would keep.
-    found = found._replace(units=None)
-    zeros = jax.tree.map(jnp.zeros_like, found._replace(model_state=None))
+    gradient = gradient._replace(units=None)
+    zeros = jax.tree.map(jnp.zeros_like, gradient._replace(model_state=None))
     empty = zeros._replace(model_state=model_state)
-    found = jax.tree.map(lambda new, old: jnp.where(units > 0, new, old), found, empty)
-    return found._replace(units=units)
+    gradient = jax.tree.map(lambda new, old: jnp.where(units > 0, new, old), gradient, empty)
+    return gradient._replace(units=units)
 
 
 def wide_dtype(leaf: Array) -> jnp.dtype:

@@ -1,4 +1,4 @@
-"""What the factories of a user's protocol and compressor get: shown, recorded and compared."""
+"""Shows, records and compares the arguments of the factories of a user's protocol and compressor."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -17,7 +17,7 @@ class _Named(str):
 
 def of(config: Resolved) -> dict[str, dict[str, str]]:
     """Returns each argument of a user's factories as text, by setting. This imports them."""
-    found: dict[str, dict[str, object]] = {}
+    by_setting: dict[str, dict[str, object]] = {}
     spec = config.spec
     if isinstance(spec, OwnSpec):
         options = offered(config, learning_rate(config, 1.0, 1), None)
@@ -26,18 +26,20 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
             options["learning_rate"] = _Named("the run's schedule")
         if config.varies("alpha"):
             options["alpha"] = _Named("each step's α")
-        theirs, arguments = spec.arguments(**options)
-        found["protocol"] = user_objects.defaults_of(theirs.make or theirs.factory) | arguments
+        user_spec, arguments = spec.arguments(**options)
+        by_setting["protocol"] = (
+            user_objects.defaults_of(user_spec.make or user_spec.factory) | arguments
+        )
     if config.has_own_compressor:
         reference = config["compressor"]
         function, arguments = user_objects.compressor_call(
             reference, config.data.task_dir, *config.sizes
         )
-        found["compressor"] = user_objects.defaults_of(function) | arguments
-    return {
-        setting: {name: _text(value) for name, value in arguments.items()}
-        for setting, arguments in found.items()
-    }
+        by_setting["compressor"] = user_objects.defaults_of(function) | arguments
+    texts = {}
+    for setting, values in by_setting.items():
+        texts[setting] = {name: _text(value) for name, value in values.items()}
+    return texts
 
 
 def describe(config: Resolved) -> Iterator[str]:
@@ -54,18 +56,20 @@ def describe(config: Resolved) -> Iterator[str]:
 def warnings(config: Resolved) -> Iterator[str]:
     """Yields a warning wherever a user's factory may not get what the user means."""
     if config.has_own_compressor:
-        given, _ = config.sizes
-        named = {name for arguments in of(config).values() for name in arguments}
-        ignored = ", ".join(flag(name) for name in given if name not in named)
+        size_settings, _ = config.sizes
+        named: set[str] = set()
+        for arguments in of(config).values():
+            named.update(arguments)
+        ignored = ", ".join(flag(name) for name in size_settings if name not in named)
         if ignored:
             yield f"without an effect, since {config['compressor']} has no such argument: {ignored}"
     spec = config.spec
     if not isinstance(spec, OwnSpec):
         return
-    theirs = spec.source.load()[0]
+    user_spec = spec.source.load()[0]
     name = config.communication.protocol
     may_drop_out = config.skips_steps or config.faults.on_nan in ("isolate", "restart")
-    if may_drop_out and not states_dropout(theirs):
+    if may_drop_out and not states_dropout(user_spec):
         yield (
             f"workers may drop out in this run ({flag('drop_rate')}, {flag('pace')}, "
             f"{flag('on_nan')}), and the Spec of {name} does not say that it is correct then: give it "
@@ -81,13 +85,15 @@ def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> N
     stored = {name: typed(name, settings[name]) for name in config.left_to_factories}
     if stored == config.select(stored):
         return
-    there = of(resolve(config.replace(**stored)))
-    here = of(config)
-    for setting in here:
-        if there.get(setting) != here[setting]:
+    stored_arguments = of(resolve(config.replace(**stored)))
+    current_arguments = of(config)
+    for setting in current_arguments:
+        if stored_arguments.get(setting) != current_arguments[setting]:
+            there = _listed(stored_arguments.get(setting, {}))
+            here = _listed(current_arguments[setting])
             raise ValueError(
                 f"{path} belongs to a run in which {config[setting]} got other arguments: "
-                f"({_listed(there.get(setting, {}))}) there, ({_listed(here[setting])}) here. Use "
+                f"({there}) there, ({here}) here. Use "
                 f"another directory, or move it elsewhere to have it run again"
             )
 

@@ -1,4 +1,4 @@
-"""What a run measures of a worker beside its scores: its layers, its protocol's values, its health."""
+"""Measures a worker's health, the norms of its layers, and the values that its protocol reports."""
 
 import functools
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.update.optimizer import nodes_of
 from gossip_jax.runner.util import xla
 
-_CHECKED_BYTES = 2**20  # that NumPy checks at once
+_CHECKED_BYTES = 2**20  # the most that NumPy checks at once
 
 
 @jax.tree_util.register_static
@@ -29,7 +29,7 @@ class Infinite(frozenset[str]):
     @classmethod
     def of(cls, has_infinity: WorkerState) -> Infinite:
         """Returns the paths, given the result of `infinities` for the initial state."""
-        names = {name for name, found in _leaves(has_infinity) if np.any(found)}
+        names = {name for name, flags in _leaves(has_infinity) if np.any(flags)}
         if any(name.startswith(".params") for name in names):  # protocols keep copies of them
             names |= {name for name, _ in _leaves(has_infinity) if name.startswith(".opt_state")}
         return cls(names)
@@ -95,15 +95,17 @@ def _leaves(tree: PyTree) -> list[tuple[str, Array]]:
 
 def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Array]:
     """Returns each array by its path, as in "Dense_0/kernel". A `stacked` one is cut on `axis`."""
-    paths = jax.tree.leaves_with_path(tree)
-    found = dict[str, Array]()
-    for (path, leaf), mark in zip(paths, jax.tree.leaves(stacked) or [False] * len(paths), strict=True):
+    leaves = jax.tree.leaves_with_path(tree)
+    marks = jax.tree.leaves(stacked) or [False] * len(leaves)
+    layers: dict[str, Array] = {}
+    for (path, leaf), is_stacked in zip(leaves, marks, strict=True):
         name = jax.tree_util.keystr(path, simple=True, separator="/") or "params"
-        if mark:
-            found |= {f"{name}/{index}": one for index, one in enumerate(jnp.unstack(leaf, axis=axis))}
+        if is_stacked:
+            for index, layer in enumerate(jnp.unstack(leaf, axis=axis)):
+                layers[f"{name}/{index}"] = layer
         else:
-            found[name] = leaf
-    return found
+            layers[name] = leaf
+    return layers
 
 
 def gradient_norms(grads: PyTree, stacked: PyTree) -> dict[str, Array]:
@@ -122,31 +124,43 @@ def reporting(opt_state: PyTree, method: str = "report") -> list[PyTree]:
 
 
 def reported(opt_state: PyTree) -> dict[str, Array]:
-    """Returns one worker's values by their recorded names, or raises ValueError."""
-    found = dict[str, Array]()
+    """Returns the values that one worker's protocol reports, by their recorded names.
+
+    Raises:
+      ValueError: a method `report` fails, returns no dict of scalars, or repeats a name.
+    """
+    recorded: dict[str, Array] = {}
     for node in reporting(opt_state):
-        with user_code(what := f"{type(node).__name__}.report"):
+        method = f"{type(node).__name__}.report"
+        with user_code(method):
             values = node.report()
-        if not (isinstance(values, Mapping) and all(map(checks.is_scalar, values.values()))):
-            raise ValueError(f"{what} must return a dict of scalars")
-        named = {f"protocol_{name}": jnp.asarray(one, jnp.float32) for name, one in values.items()}
-        twice = sorted(named.keys() & found.keys())
-        if twice:
-            raise ValueError(f"{what}: another part of the state reports {twice[0]} too")
-        found |= named
-    return found
+        if not isinstance(values, Mapping) or not all(
+            checks.is_scalar(value) for value in values.values()
+        ):
+            raise ValueError(f"{method} must return a dict of scalars")
+        named = {f"protocol_{name}": jnp.asarray(value, jnp.float32) for name, value in values.items()}
+        repeated = sorted(named.keys() & recorded.keys())
+        if repeated:
+            raise ValueError(f"{method}: another part of the state reports {repeated[0]} too")
+        recorded.update(named)
+    return recorded
 
 
 def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
     """Returns [workers, 2]: the exchanges and bytes so far, by the method `sent` of stacked states."""
-    found = []
+    by_part = []
     for part in parts:
-        with user_code(what := f"{type(part).__name__}.sent"):
-            rows = range(len(jax.tree.leaves(part)[0]))
-            found.append([jax.tree.map(functools.partial(_wide_row, row), part).sent() for row in rows])
-        if not all(np.shape(one) == (2,) for one in found[-1]):
-            raise ValueError(f"{what} must return two numbers: the exchanges and the bytes so far")
-    return np.array(found, float).sum(axis=0)
+        method = f"{type(part).__name__}.sent"
+        by_worker = []
+        with user_code(method):
+            num_workers = len(jax.tree.leaves(part)[0])
+            for row in range(num_workers):
+                of_worker = jax.tree.map(functools.partial(_wide_row, row), part)
+                by_worker.append(of_worker.sent())
+        if not all(np.shape(sent) == (2,) for sent in by_worker):
+            raise ValueError(f"{method} must return two numbers: the exchanges and the bytes so far")
+        by_part.append(by_worker)
+    return np.array(by_part, float).sum(axis=0)
 
 
 def _wide_row(row: int, leaf: Array) -> object:

@@ -33,21 +33,22 @@ class Usage(NamedTuple):
     rate: float | None = None
     """The peak learning rate, if it is compiled in as a Python number."""
     schedule: Literal["itself", "held", "value"] = "value"
-    """What the task's optimizer gets of a schedule: that function, which it reads by its own count; or
-    its value at the run's step, as a constant function or as a number."""
+    """How the task's optimizer gets a schedule. "itself": as that function, which the optimizer reads
+    by its count. "held": as a constant function with the value at the run's step. "value": as that
+    number."""
     has_own_pace: bool = False
     """Whether the optimizer or the wrapper counts otherwise than the run, as in `optax.MultiSteps`.
     Both then get a schedule that has the value at the run's step for every count."""
     injected: frozenset[str] = frozenset()
-    """The paths of the hyperparameters in its state that it computes from the number at the start, as
-    with `optax.inject_hyperparams`. Each step computes them again."""
+    """The paths of the hyperparameters that the optimizer computes from the rate when it initialises
+    its state, as with `optax.inject_hyperparams`. Each step computes them again."""
     accepted: frozenset[str] = frozenset()
     """The extra arguments that the optimizer's `update` accepts."""
     accepted_by_wrapper: frozenset[str] | None = None  # None without a wrapper
     is_around: bool = False
     """Whether the wrapper goes around the protocol. Behind an all-reduce it does not."""
     value_dtype: str | None = None
-    """That of the loss, if either reads `value`."""
+    """The dtype of the loss, if the optimizer or the wrapper reads `value`."""
     calls: tuple[str, ...] = ()
     """Each call that a step makes to one of the functions among the `Inputs`."""
     evaluated: Any = None
@@ -58,7 +59,7 @@ class Usage(NamedTuple):
 
 GRADIENTS_ONLY = Usage()
 _COUNTS = ("period", "warmup")  # the traced settings that are whole numbers
-_LOCAL = ("learning_rate", "warmup", "clip", "momentum", "weight_decay")  # not the protocol's
+_LOCAL = ("learning_rate", "warmup", "clip", "momentum", "weight_decay")  # the local optimizer's
 
 
 def make_optimizer(
@@ -78,19 +79,23 @@ def make_optimizer(
       traced: the values of `Resolved.traced`.
       updates_per_epoch: converts the milestones of the learning rate to steps.
       key: the run's key, for protocols that are random themselves. Default: that of `compiled`'s seed.
-      usage: that of the task's optimizer and wrapper.
-      inputs: those of this step. They bypass the protocol.
+      usage: how the task's optimizer and wrapper are called.
+      inputs: what the optimizer may need of this step. They bypass the protocol.
       join: combines the local optimizer and the protocol. Default: `decentralise`.
       step: the run's step, counted from 1, if the optimizer is made to take it.
     """
     rate, protocol = make_parts(compiled, traced, updates_per_epoch, key, usage)
     if usage.has_own_pace and step is not None and callable(rate):
         rate = _held_at(rate, step - 1)
-    joined = join or functools.partial(decentralised, compiled)
+    join_with = join or functools.partial(decentralised, compiled)
     local = functools.partial(local_optimizer, compiled, rate, usage, traced=traced)
+
+    def local_with_protocol(inputs: Inputs) -> Optimizer:
+        return join_with(local(inputs), protocol)
+
     if usage.is_around:
-        return wrapped(compiled, rate, usage, lambda given: joined(local(given), protocol), inputs)
-    return joined(wrapped(compiled, rate, usage, local, inputs), protocol)
+        return wrapped(compiled, rate, usage, local_with_protocol, inputs)
+    return join_with(wrapped(compiled, rate, usage, local, inputs), protocol)
 
 
 def _held_at(schedule: optax.Schedule, steps_done: Array) -> optax.Schedule:
@@ -109,8 +114,9 @@ def make_parts(
     numbers = {name: like_a_number(value) for name, value in traced.items()}
     peak = usage.rate or numbers["learning_rate"]
     rate = learning_rate(compiled, peak, updates_per_epoch, numbers.get("warmup"))
-    options = {name: value for name, value in numbers.items() if name not in _LOCAL}
-    return rate, compiled.spec.build(**offered(compiled, rate, key) | options)
+    traced_options = {name: value for name, value in numbers.items() if name not in _LOCAL}
+    options = offered(compiled, rate, key) | traced_options
+    return rate, compiled.spec.build(**options)
 
 
 def decentralised(
@@ -140,8 +146,11 @@ def like_a_number(scalar: Any) -> Any:
 
 def as_arguments(traced: Mapping[str, Any]) -> dict[str, np.generic]:
     """Returns the values of `Resolved.traced` as a program takes them, with all digits that JAX has."""
-    number = jnp.result_type(float).type
-    return {name: (np.int32 if name in _COUNTS else number)(one) for name, one in traced.items()}
+    float_type = jnp.result_type(float).type
+    return {
+        name: np.int32(value) if name in _COUNTS else float_type(value)
+        for name, value in traced.items()
+    }
 
 
 def placeholders(compiled: Resolved) -> dict[str, Any]:
@@ -157,11 +166,13 @@ def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -
     info = config.communication.protocol_info
     if spec.needs_key:
         seed = config.training.seed
-        options["key"] = gj.keys.run_key(seed) if key is None and seed else key
+        if key is None and seed:
+            key = gj.keys.run_key(seed)
+        options["key"] = key
     if callable(rate) and spec.follows_learning_rate:
         options["learning_rate"] = rate
     elif info is not None and info.needs_learning_rate:
-        is_known = config.optimization.schedule != OWN  # else it is inside the task's optimizer
+        is_known = config.optimization.schedule != OWN  # Otherwise the task's optimizer holds it.
         options["learning_rate"] = (lambda step: rate) if is_known else None
     elif info is None and spec.follows_learning_rate:
         options["learning_rate"] = 1.0  # a constant cancels
@@ -173,24 +184,25 @@ def learning_rate(
 ) -> optax.ScalarOrSchedule:
     """Returns `peak` if the rate is constant, else a schedule. `warmup` replaces that of `config`."""
     settings = config.optimization
-    length = config.training
+    training = config.training
     if settings.schedule == OWN:
-        own = config.task.own().schedule  # None if the task's optimizer has its own learning rate
-        return (lambda step: own(jnp.asarray(step))) if own else peak
+        task_schedule = config.task.own().schedule  # None if the task's optimizer sets the rate
+        return (lambda step: task_schedule(jnp.asarray(step))) if task_schedule else peak
     factors: dict[int, float] = {}
     for factor, epochs in ((0.5, settings.halve_after), (0.1, settings.tenth_after)):
-        for step in (epoch * updates_per_epoch for epoch in epochs):
+        for epoch in epochs:
+            step = epoch * updates_per_epoch
             if step < 2**31:  # steps are int32
                 factors[step] = factor * factors.get(step, 1.0)
     rate = optax.piecewise_constant_schedule(peak, factors) if factors else peak
-    end = length.steps or length.epochs * updates_per_epoch
+    end = training.steps or training.epochs * updates_per_epoch
     decay = None
     if settings.schedule in optimizers.FINAL_RATES:
         span = settings.decay_for
         start = None if span is None else max(end - optimizers.steps_of(span, end), 0)
         decay = optimizers.Decay(settings.schedule, end, start, settings.final_rate)
-    rising = optimizers.steps_of(settings.warmup or 0, end) if warmup is None else warmup
-    return optimizers.schedule(rate, rising, decay)
+    warmup_steps = optimizers.steps_of(settings.warmup or 0, end) if warmup is None else warmup
+    return optimizers.schedule(rate, warmup_steps, decay)
 
 
 def local_optimizer(
@@ -208,14 +220,16 @@ def local_optimizer(
     name = cast(str, config.optimization.optimizer)
     momentum = like_a_number(traced.get("momentum", settings.momentum))
     clip = like_a_number(traced.get("clip", settings.clip))
-    decay = {one: like_a_number(traced[one]) for one in traced.keys() & {"weight_decay"}}
+    decay: dict[str, Any] = {}
+    if "weight_decay" in traced:
+        decay["weight_decay"] = like_a_number(traced["weight_decay"])
 
-    def made(rate: Any) -> Optimizer:
+    def with_rate(rate: Any) -> Optimizer:
         if name == OWN:
-            own = adapter.optimizer(config.task.own(), rate, config.own_optimizer_args)
-            return _called(optimizers.clipped(own, clip), usage.accepted, inputs)
+            of_task = adapter.optimizer(config.task.own(), rate, config.own_optimizer_args)
+            return _called(optimizers.clipped(of_task, clip), usage.accepted, inputs)
         stacked = config.task.stacked if settings.layerwise and name in optimizers.LAYERWISE else None
-        found = optimizers.make(
+        built_in = optimizers.make(
             name,
             settings.optimizer_args,
             rate,
@@ -225,27 +239,33 @@ def local_optimizer(
             outputs_first=config.task.outputs_first,
             **decay,
         )
-        return _called(found, frozenset(), inputs)
+        return _called(built_in, frozenset(), inputs)
 
-    passing = "value" if name in optimizers.SCALAR_RATE_ONLY else "held"
-    passing = usage.schedule if name == OWN else passing
+    if name == OWN:  # See `Usage.schedule` for these values.
+        passing = usage.schedule
+    elif name in optimizers.SCALAR_RATE_ONLY:
+        passing = "value"
+    else:
+        passing = "held"
     if not callable(rate) or passing == "itself":
-        return made(rate)
+        return with_rate(rate)
 
-    def at(count: Any) -> Optimizer:
-        now = rate(count)
-        return made((lambda _: now) if passing == "held" else like_a_number(now))
+    def at_count(count: Any) -> Optimizer:
+        value = rate(count)
+        if passing == "held":
+            return with_rate(lambda _: value)
+        return with_rate(like_a_number(value))
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
-        # An optimizer's own count stops while its worker skips steps.
-        current = at(extra["round"].step - 1)
+        # The run's step sets the rate, since an optimizer's count stops while its worker skips steps.
+        current = at_count(extra["round"].step - 1)
         if usage.injected:
             new = worker_keys.select(current.init(params), usage.injected)
             old = worker_keys.select(state, usage.injected)
             state = worker_keys.replaced(state, optax.tree.cast_like(new, old))
         return current.update(updates, state, params)
 
-    return Optimizer(lambda params: at(jnp.int32(0)).init(params), update)
+    return Optimizer(lambda params: at_count(jnp.int32(0)).init(params), update)
 
 
 def wrapped(
@@ -256,26 +276,29 @@ def wrapped(
     if accepted is None:
         return inner(inputs)
 
-    def made(**extra: Any) -> Optimizer:
-        # Many wrappers pass on no extra arguments, so the round goes past them.
-        def update(updates: PyTree, state: PyTree, params: PyTree = None, **given: Any) -> Any:
-            return inner({**inputs, **given}).update(updates, state, params, **extra)
+    def with_extra(**extra: Any) -> Optimizer:
+        # Many wrappers pass on no extra arguments, so `extra`, which holds the round, bypasses them.
+        def update(updates: PyTree, state: PyTree, params: PyTree = None, **from_wrapper: Any) -> Any:
+            return inner({**inputs, **from_wrapper}).update(updates, state, params, **extra)
 
         whole = adapter.wrapped(config.task.own(), Optimizer(inner(inputs).init, update), rate)
         return _called(whole, accepted, inputs)
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
-        return made(**extra).update(updates, state, params)
+        return with_extra(**extra).update(updates, state, params)
 
-    return Optimizer(lambda params: made().init(params), update)
+    return Optimizer(lambda params: with_extra().init(params), update)
 
 
 def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs: Inputs) -> Optimizer:
-    """Returns an optimizer that is called as in a loop of one's own, whatever the protocol passes."""
-    steps = _accumulation.as_multi_steps(optimizer)
-    if steps is not None:  # `all_reduce` must recognise it
-        inner = _called(steps.inner_opt, accepted, inputs)
-        changed: Any = _accumulation.with_inner_update(steps, inner.update)
+    """Returns an optimizer that gets the `accepted` inputs, as in a user's loop, and no others.
+
+    The extra arguments that the protocol passes are dropped.
+    """
+    multi_steps = _accumulation.as_multi_steps(optimizer)
+    if multi_steps is not None:  # `all_reduce` must recognise it
+        inner = _called(multi_steps.inner_opt, accepted, inputs)
+        changed: Any = _accumulation.with_inner_update(multi_steps, inner.update)
         return Optimizer(changed.init, changed.update)
     optimizer = optax.with_extra_args_support(optimizer)
 
@@ -287,8 +310,9 @@ def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs:
                 "optax.lookahead trains two sets of parameters: let the task's init function return "
                 "optax.LookaheadParams.init_synced(params), and its loss read params.fast"
             )
-        given = {name: one for name, one in {"grad": updates, **inputs}.items() if name in accepted}
-        return optimizer.update(updates, state, params, **given)
+        available = {"grad": updates, **inputs}
+        extra = {name: value for name, value in available.items() if name in accepted}
+        return optimizer.update(updates, state, params, **extra)
 
     return Optimizer(optimizer.init, update)
 
@@ -304,23 +328,28 @@ def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -
         state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
     task = config.task.own()
     if task.eval_params is not None:
-        found = adapter.eval_params(task, params, state)
+        evaluated = adapter.eval_params(task, params, state)
     else:
-        found = functools.reduce(_schedule_free_params, schedule_free_states(state), params)
-    return optax.tree.cast_like(found, params)
+        evaluated = params
+        for part in schedule_free_states(state):
+            evaluated = _schedule_free_params(evaluated, part)
+    return optax.tree.cast_like(evaluated, params)
 
 
 def schedule_free_states(state: PyTree) -> list[optax.contrib.ScheduleFreeState]:
-    """Returns those in an optimizer's state: one, or one for each part of the parameters."""
+    """Returns the schedule-free states in an optimizer's state. Each part of a model may have one."""
     return nodes_of(state, lambda node: isinstance(node, optax.contrib.ScheduleFreeState))
 
 
 def _schedule_free_params(params: PyTree, state: optax.contrib.ScheduleFreeState) -> PyTree:
+    """Returns the parameters for evaluation. Those that the state masks out stay as they are."""
+
     def is_masked(node: PyTree) -> bool:
         return isinstance(node, optax.MaskedNode)
 
     def evaluated(z: PyTree, leaf: PyTree) -> PyTree:
-        own = state._replace(z=z)
-        return leaf if is_masked(z) else optax.contrib.schedule_free_eval_params(own, leaf)
+        if is_masked(z):
+            return leaf
+        return optax.contrib.schedule_free_eval_params(state._replace(z=z), leaf)
 
     return jax.tree.map(evaluated, state.z, params, is_leaf=is_masked)

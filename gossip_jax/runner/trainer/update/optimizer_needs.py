@@ -55,52 +55,64 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     """
     task = config.task.own()
     adapter.check_schedule(task)
-    schedule = task.schedule and Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
-    marks = jax.tree.flatten([config.task.stacked(params), config.task.outputs_first(params)])
-    usage = Usage(rate=config.optimization.learning_rate, code=(schedule, *marks[0], marks[1]))
+    schedule_code = None
+    if task.schedule is not None:
+        schedule_code = Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
+    marks, structure = jax.tree.flatten(
+        [config.task.stacked(params), config.task.outputs_first(params)]
+    )
+    usage = Usage(rate=config.optimization.learning_rate, code=(schedule_code, *marks, structure))
     if task.wrapper is None and task.eval_params is None:
         if not config.data.plain_task:
             return Usage(code=Unique())
         if task.optimizer is None:
             return usage._replace(rate=None)
-    inner = params
+
+    # Trace the optimizer alone, on the parameters that the wrapper passes to it.
+    inner_params = params
     trace_for = functools.partial(_trace, config, updates_per_epoch, loss)
     if task.wrapper is not None:
         with user_code("the task's wrapper"):
             rate = optimizer.learning_rate(config, usage.rate, updates_per_epoch)
-            inner = inside_wrapper(config, rate, params)
+            inner_params = inside_wrapper(config, rate, params)
     with user_code("the task's optimizer"):
-        usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner))
+        usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner_params))
         inputs = stand_ins(np.zeros((), loss.dtype))
-        usage = rate_injection.with_injected(config, usage, inner, inputs)
-    rate_injection.require_known_rate(config, updates_per_epoch, usage, inner, inputs)
+        usage = rate_injection.with_injected(config, usage, inner_params, inputs)
+    rate_injection.require_known_rate(config, updates_per_epoch, usage, inner_params, inputs)
+
+    # Trace it in its wrapper. `task_state` is the part of the state that the task's code made.
     trace = functools.partial(trace_for, params)
-    own_state = local_state = traced.result[1]
+    _, local_state = traced.result
+    task_state = local_state
     if task.wrapper is not None:
         with user_code("the task's wrapper"):
             usage, traced = _with_accepted(usage, "accepted_by_wrapper", trace)
-        own_state = traced.result[1]
+        _, task_state = traced.result
         is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(params))
         usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
-    elif config.optimization.clip:  # the chain's first link is ours
-        own_state = own_state[1]
+    elif config.optimization.clip:  # The first link of the chain is the trainer's clipping.
+        task_state = task_state[1]
     usage = usage._replace(
         calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
     )
-    if task.eval_params is not None or optimizer.schedule_free_states(own_state):
-        usage = usage._replace(evaluated=jax.tree.structure(own_state))
+    if task.eval_params is not None or optimizer.schedule_free_states(task_state):
+        usage = usage._replace(evaluated=jax.tree.structure(task_state))
+
     _require_supported(config, updates_per_epoch, usage, params)
     has_own_pace = schedule_count.differs_from_steps(config, updates_per_epoch, usage, params, inputs)
     usage = usage._replace(has_own_pace=has_own_pace)
     if usage.is_around and not optimizer.is_alone(config):
         _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
-        _require_wrapper_fits(config, own_state, local_state, protocol.turns is not None)
+        _require_wrapper_fits(config, task_state, local_state, protocol.turns is not None)
+
+    # Runs can share a program if the rate can be an argument, and the trace covers all of the code.
     of_any_rate = _with_traced_rate(usage, trace, traced)
     if of_any_rate is not None:
         usage = usage._replace(rate=None)
         traced = of_any_rate
-    is_whole = task.eval_params is None and not usage.calls  # else a step runs more than was traced
-    return usage._replace(code=(usage.code, traced.code) if is_whole else Unique())
+    is_fully_traced = task.eval_params is None and not usage.calls
+    return usage._replace(code=(usage.code, traced.code) if is_fully_traced else Unique())
 
 
 def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inputs:
@@ -108,33 +120,38 @@ def stand_ins(value: Array | np.ndarray, calls: list[str] | None = None) -> Inpu
     calls = [] if calls is None else calls
 
     def objective(name: str) -> Callable[[PyTree], Array]:
-        def of(params: PyTree) -> Array:
+        def squared_norm(params: PyTree) -> Array:
             calls.append(name)
             return sum(jnp.abs(leaf).sum().astype(value.dtype) ** 2 for leaf in jax.tree.leaves(params))  # pyright: ignore[reportReturnType]
 
-        return of
+        return squared_norm
 
     def grad_fn(params: PyTree, _: int) -> PyTree:
         calls.append("grad_fn")
         return params
 
-    objectives = {name: objective(name) for name in ("value_fn", "obj_fn")}
-    return {"value": value, "grad_fn": grad_fn} | objectives
+    return {
+        "value": value,
+        "grad_fn": grad_fn,
+        "value_fn": objective("value_fn"),
+        "obj_fn": objective("obj_fn"),
+    }
 
 
 def _trace(
     config: Resolved, updates_per_epoch: int, loss: jax.ShapeDtypeStruct, params: PyTree, usage: Usage
 ) -> _Trace:
-    calls = list[str]()
+    """Traces one step of the task's optimizer in its wrapper, called as `usage` says."""
+    calls: list[str] = []
 
     def step(value: Array, count: Array, peak: Any, params: PyTree, grads: PyTree) -> PyTree:
         peak = usage.rate or optimizer.like_a_number(peak)
         rate = optimizer.learning_rate(config, peak, updates_per_epoch)
         local = functools.partial(optimizer.local_optimizer, config, rate, usage)
-        made = optimizer.wrapped(config, rate, usage, local, stand_ins(value, calls))
-        first = as_unknown(made.init(params))
-        updates, state = made.update(grads, first, params, round=silent_round(1, count))
-        _require_same_shapes(updates, params, state, first)
+        wrapped = optimizer.wrapped(config, rate, usage, local, stand_ins(value, calls))
+        initial_state = as_unknown(wrapped.init(params))
+        updates, state = wrapped.update(grads, initial_state, params, round=silent_round(1, count))
+        _require_same_shapes(updates, params, state, initial_state)
         return updates, state
 
     dtypes = loss.dtype, jnp.int32, jnp.result_type(float)
@@ -147,11 +164,11 @@ def _trace(
 def _of_optimizer(
     config: Resolved, usage: Usage, trace: Callable[[Usage], _Trace]
 ) -> tuple[Usage, _Trace]:
-    """Gives the optimizer a schedule as such, or else its value, as `optax.inject_hyperparams` does."""
+    """Finds how the optimizer takes a schedule: as a function if it can, and otherwise as a value."""
     passing = "held" if schedule_count.may_skip(config) else "itself"
     try:
         return _with_accepted(usage._replace(schedule=passing), "accepted", trace)
-    except TypeError, ValueError:  # without a schedule, the same error comes again
+    except TypeError, ValueError:  # An error that the schedule did not cause is raised again.
         return _with_accepted(usage._replace(schedule="value"), "accepted", trace)
 
 
@@ -159,7 +176,8 @@ def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -
     """Offers all extra arguments, and leaves out those that a part of a chain, such as SAM, rejects."""
     accepted = _OFFERED
     while True:
-        usage = usage._replace(**dict[str, Any]({field: accepted}))
+        change: dict[str, Any] = {field: accepted}
+        usage = usage._replace(**change)
         try:
             return usage, trace(usage)
         except TypeError as error:
@@ -172,17 +190,19 @@ def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -
 def _with_traced_rate(
     usage: Usage, trace: Callable[[Usage], _Trace], with_number: _Trace
 ) -> _Trace | None:
-    """Returns the trace with an argument for the number, if one program can serve all rates."""
+    """Returns the trace that takes the rate as an argument, or None if that changes the step."""
     try:
-        found = trace(usage._replace(rate=None))
+        with_argument = trace(usage._replace(rate=None))
     except Exception:  # whatever the user's code does with a number, and cannot do with a tracer
         return None
-    return found if found and found[:-1] == with_number[:-1] else None
+    if with_argument._replace(code=with_number.code) != with_number:  # Only the code may differ.
+        return None
+    return with_argument
 
 
 def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before: PyTree) -> None:
     def shapes(tree: PyTree) -> object:
-        return jax.tree.structure(tree), *map(jnp.shape, jax.tree.leaves(tree))
+        return jax.tree.structure(tree), [jnp.shape(leaf) for leaf in jax.tree.leaves(tree)]
 
     if shapes(after) != shapes(before):
         raise ValueError(
@@ -224,14 +244,14 @@ def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, p
     @retracing.anew()
     def step(params: PyTree, value: Array, round: Round) -> PyTree:
         inputs = stand_ins(value)
-        made = optimizer.make_optimizer(
+        full_optimizer = optimizer.make_optimizer(
             config, config.traced, updates_per_epoch, usage=usage, inputs=inputs
         )
         with _reworded(f"the task's optimizer does not work inside {protocol}", _MOVE_IT_OUT):
-            state = made.init(params)
+            state = full_optimizer.init(params)
         if usage.is_around:
             with _reworded(f"the task's wrapper does not work around {protocol}", _MOVE_IT_IN):
-                made.update(params, state, params, round=round)
+                full_optimizer.update(params, state, params, round=round)
 
     value = jax.ShapeDtypeStruct((), usage.value_dtype or jnp.float32)
     round = jax.eval_shape(config.draw, keys.run_key(0), 1)
@@ -240,7 +260,7 @@ def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, p
 
 @contextlib.contextmanager
 def _reworded(what: str, remedy: str) -> Iterator[None]:
-    """Keeps the reason of a refusal by `decentralise`, whose remedy is for a loop of one's own."""
+    """Rewords a refusal by `decentralise`: the reason stays, but its remedy is for a user's loop."""
     try:
         yield
     except ValueError as error:
@@ -253,7 +273,7 @@ def _reworded(what: str, remedy: str) -> Iterator[None]:
 @retracing.anew()
 def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
     """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
-    seen = list[PyTree]()
+    seen: list[PyTree] = []
 
     def init(params: PyTree) -> optax.EmptyState:
         seen.append(jax.eval_shape(lambda: params))
@@ -267,16 +287,21 @@ def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTre
 
 
 def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_periodic: bool) -> None:
-    def has(is_wanted: Callable[[PyTree], bool]) -> bool:
-        def is_inner(node: PyTree) -> bool:
-            return jax.tree.structure(node) == jax.tree.structure(inner)
+    """Raises ValueError if the wrapper's `state` shows that it cannot go around the protocol.
 
-        found = nodes_of(state, lambda node: is_inner(node) or is_wanted(node))
-        return not all(map(is_inner, found))
+    `inner` is the state of the optimizer inside the wrapper.
+    """
+
+    def is_inner(node: PyTree) -> bool:
+        return jax.tree.structure(node) == jax.tree.structure(inner)
+
+    def wrapper_has(is_wanted: Callable[[PyTree], bool]) -> bool:
+        nodes = nodes_of(state, lambda node: is_inner(node) or is_wanted(node))
+        return any(not is_inner(node) for node in nodes)
 
     what = f"the task's wrapper does not work around {flag('protocol', config.communication.protocol)}"
     for name, reason in _NOT_AROUND.items():
-        if has(lambda node, name=name: type(node).__name__ == name):
+        if wrapper_has(lambda node, name=name: type(node).__name__ == name):
             raise ValueError(f"{what}: {reason}")
 
     def discards_steps(node: PyTree) -> bool:
@@ -286,7 +311,7 @@ def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_per
     graph = config.communication.graph
     routes = config.communication.routes
     takes_turns = routes == "in_turn" or (graph == "base" and routes is None)
-    if (is_periodic or config["period"] > 1 or takes_turns) and has(discards_steps):
+    if (is_periodic or config["period"] > 1 or takes_turns) and wrapper_has(discards_steps):
         raise ValueError(
             f"{what} with a period or with routes in turn: it discards the result of some steps, and "
             "with it always the same exchanges. Give sam opaque_mode=True, and replace MultiSteps by "

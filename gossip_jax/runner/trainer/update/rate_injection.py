@@ -1,10 +1,10 @@
-"""Makes an optimizer that gets a schedule's value follow it, even if it keeps that in its state.
+"""Makes an optimizer follow a schedule of which it gets only values, even if it stores the rate.
 
 A function that computes with the learning rate, such as `lambda rate: optax.adam(rate / 10)`, cannot
 take a schedule. It is called at each step with a number, but its state is initialised only once.
 """
 
-import operator
+import itertools
 
 import jax
 import jax.numpy as jnp
@@ -21,7 +21,7 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import silent_round
 
 _RATE = jax.ShapeDtypeStruct((), jnp.float32)
-_OF_RATES = optax.ScaleByScheduleState, optax.contrib.ReduceLROnPlateauState
+_RATE_STATES = optax.ScaleByScheduleState, optax.contrib.ReduceLROnPlateauState
 
 
 def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs) -> Usage:
@@ -46,11 +46,15 @@ def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs
 
     def reads_rate(path: KeyPath) -> bool:
         is_wanted = jax.tree.map_with_path(lambda other, _: other == path, initial.result)
-        return initial.part(is_wanted)[1][0]
+        _, is_read = initial.part(is_wanted)
+        return is_read[0]
 
-    paths = (path for path, _ in jax.tree.leaves_with_path(initial.result))
-    injected = (path for path in paths if GetAttrKey("hyperparams") in path and reads_rate(path))
-    usage = usage._replace(injected=frozenset(map(keystr, injected)))
+    injected = [
+        keystr(path)
+        for path, _ in jax.tree.leaves_with_path(initial.result)
+        if GetAttrKey("hyperparams") in path and reads_rate(path)
+    ]
+    usage = usage._replace(injected=frozenset(injected))
 
     def step(first_rate: Array, rate: Array, params: PyTree, grads: PyTree) -> PyTree:
         later = local_optimizer(config, lambda _: rate, usage, inputs)
@@ -74,24 +78,30 @@ def require_known_rate(
     while the run's rate is constant. The other arguments are those of `with_injected`.
     """
     rate, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
-    _, arguments = protocol.origin or ("", optimizer.offered(config, 1.0, None))
+    if protocol.origin:
+        _, arguments = protocol.origin
+    else:
+        arguments = optimizer.offered(config, 1.0, None)
     if arguments.get("learning_rate") is None or optimizer.is_alone(config):
         return
-    local = local_optimizer(config, (lambda _: 1.0) if callable(rate) else 1.0, usage, inputs)
+    constant_rate = (lambda _: 1.0) if callable(rate) else 1.0
+    local = local_optimizer(config, constant_rate, usage, inputs)
     state = Trace(local.init, params).result
 
     def step(state: PyTree, params: PyTree) -> PyTree:
-        return local.update(params, state, params, round=silent_round(1, 1))[0]
+        updates, _ = local.update(params, state, params, round=silent_round(1, 1))
+        return updates
 
-    is_read = Trace(step, state, params).part(True)[1]
-    nodes = jax.tree.leaves_with_path(state, is_leaf=lambda node: isinstance(node, _OF_RATES))
-    is_rate = [
-        isinstance(node, _OF_RATES) or ".hyperparams_states['learning_rate']" in keystr(path)
-        for path, node in nodes
-        for _ in jax.tree.leaves(node)
-    ]
-    what = f"{flag('protocol', config.communication.protocol)} follows the run's learning rate"
-    if any(map(operator.and_, is_rate, is_read)):
+    # The state is the first argument, so `is_read` begins with an entry for each of its leaves.
+    _, is_read = Trace(step, state, params).part(True)
+    nodes = jax.tree.leaves_with_path(state, is_leaf=lambda node: isinstance(node, _RATE_STATES))
+    holds_rate: list[bool] = []
+    for path, node in nodes:
+        is_injected = ".hyperparams_states['learning_rate']" in keystr(path)
+        is_rate = is_injected or isinstance(node, _RATE_STATES)
+        holds_rate.extend(is_rate for _ in jax.tree.leaves(node))
+    if any(itertools.compress(is_read, holds_rate)):
+        what = f"{flag('protocol', config.communication.protocol)} follows the run's learning rate"
         raise ValueError(
             f"{what}, and the task's optimizer changes its rate by itself. Keep the schedule outside, "
             f"as in Task(optimizer=optax.adamw, schedule=...)"

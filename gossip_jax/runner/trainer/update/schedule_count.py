@@ -5,7 +5,6 @@ count falls behind the run, whose schedule would then never reach its end.
 """
 
 import functools
-import itertools
 
 import jax
 import jax.numpy as jnp
@@ -35,9 +34,10 @@ def may_skip(config: Resolved) -> bool:
 def differs_from_steps(
     config: Resolved, updates_per_epoch: int, usage: Usage, params: PyTree, inputs: Inputs
 ) -> bool:
-    """Returns whether the optimizer or the wrapper reads the schedule by a count of its own pace.
+    """Returns whether the optimizer or the wrapper reads the schedule by a count other than the run's.
 
-    That is so unless all that decides where they read it are numbers that grow by one in every step.
+    The count is the run's only if all leaves of the state that it depends on are numbers that grow by
+    one in every step.
 
     Args:
       config: the settings.
@@ -51,26 +51,28 @@ def differs_from_steps(
         return False
 
     def marked_rate(count: ArrayLike) -> Array:
-        jax.debug.callback(lambda count: None, count)  # as an effect, it stays when all results go
+        # The callback is an effect, so it survives in a trace from which all results are removed.
+        jax.debug.callback(lambda count: None, count)
         return jnp.asarray(rate(count))
 
-    def made(schedule: optax.Schedule) -> Optimizer:
+    def make_optimizer(schedule: optax.Schedule) -> Optimizer:
         local = functools.partial(optimizer.local_optimizer, config, schedule, usage)
         return optimizer.wrapped(config, schedule, usage, local, inputs)
 
     def next_state(schedule: optax.Schedule, state: PyTree, params: PyTree) -> list[Array]:
-        _, state = made(schedule).update(params, state, params, round=silent_round(1, 1))
+        _, state = make_optimizer(schedule).update(params, state, params, round=silent_round(1, 1))
         return jax.tree.leaves(state)
 
-    state = Trace(made(rate).init, params).result
+    state = Trace(make_optimizer(rate).init, params).result
     _, is_read = Trace(functools.partial(next_state, marked_rate), state, params).part(False)
-    read = list(itertools.compress(itertools.count(), is_read))
-    if not read:
+    count_leaves = [index for index, decides_count in enumerate(is_read) if decides_count]
+    if not count_leaves:
         return False
-    if may_skip(config) or max(read) >= len(jax.tree.leaves(state)):
+    depends_on_params = max(count_leaves) >= len(jax.tree.leaves(state))
+    if may_skip(config) or depends_on_params:
         return True
     step = Trace(functools.partial(next_state, rate), state, params)
-    return not all(_grows_by_one(step, index) for index in read)
+    return not all(_grows_by_one(step, index) for index in count_leaves)
 
 
 def _grows_by_one(step: Trace, index: int) -> bool:

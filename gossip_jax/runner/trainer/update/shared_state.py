@@ -1,4 +1,4 @@
-"""The mean of model states over workers, for All-reduce and for `--share-statistics`."""
+"""Averages model states over the workers, for All-reduce and for `--share-statistics`."""
 
 from collections.abc import Callable
 
@@ -23,7 +23,7 @@ def replaced(model_state: PyTree, leaves: Leaves) -> PyTree:
 
 
 def count_traffic(rounds: gj.Round, is_due: np.ndarray, leaves: Leaves) -> traffic.Traffic:
-    """Counts the bytes of `combined` in some of the rounds. They belong to the protocol's exchanges."""
+    """Counts the bytes that `combined` adds to the protocol's exchanges in the rounds that are due."""
     sent = traffic.all_reduce(traffic.select_rounds(rounds, is_due), jax.eval_shape(_as_sent, leaves))
     return traffic.Traffic(0, sent.bytes_sent, sent.bytes_unneeded)
 
@@ -46,11 +46,13 @@ def combined(leaves: Leaves, takes_part: Array, mean: Callable[[Leaves], Leaves]
 
     counters = {i: leaf for i, leaf in sent.items() if jnp.issubdtype(leaf.dtype, jnp.integer)}
     values = {i: jnp.where(takes_part, leaf, 0) for i, leaf in sent.items() if i not in counters}
-    found = mean(values) | jax.tree.map(largest, counters)
-    return {index: found[index].astype(leaf.dtype) for index, leaf in leaves.items()}
+    results = mean(values) | jax.tree.map(largest, counters)
+    return {index: results[index].astype(leaf.dtype) for index, leaf in leaves.items()}
 
 
 def _as_sent(leaves: Leaves) -> Leaves:
+    """Widens arrays to at least 32 bits, in which they are sent."""
+
     def widened(leaf: Array) -> Array:
         dtype = jnp.float32 if jnp.issubdtype(leaf.dtype, jnp.floating) else jnp.int32
         return leaf.astype(dtype) if leaf.dtype.itemsize < 4 else leaf
