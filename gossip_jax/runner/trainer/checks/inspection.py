@@ -29,7 +29,8 @@ from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import silent_round
 
-_passed = set[object]()  # the built-in protocols that have taken a step, with options and rounds
+# The built-in protocols that have been traced without an error, with their options and rounds.
+_passed: set[object] = set()
 
 
 class Findings(NamedTuple):
@@ -52,33 +53,36 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
       ValueError: a function fails, or the scores would not be those of the exported model.
     """
     task = config.task.own()
-    model = program.initial_model.result
+    params, model_state = program.initial_model.result
     with user_code("the gradient of the task's loss function"):
         gradient = program.gradient(batch)
     (loss, (_, values)), _ = gradient.result
     sums = score_shapes(config, program, *evaluation_sets)
-    first = len(jax.tree.leaves((program.frozen, model[0])))
     traced = _traced_loss(program, gradient)
-    listed = {metric.name for metric in task.metrics}
-    streams = traced.effects(()).streams if worker_keys.paths_of_keys(model[1]) else frozenset[str]()
+    streams: frozenset[str] = frozenset()
+    if worker_keys.paths_of_keys(model_state):
+        streams = traced.effects(()).streams
     once_a_step = _once_a_step(config, program, traced, batch, streams)
     shared = traced.drifting(streams) if _shares_state(config, program) else ()
     if shared and config.communication.share_statistics is None:
-        path = jax.tree_util.keystr(jax.tree.leaves_with_path(model[1])[shared[0]][0])
+        path = _paths(model_state)[shared[0]]
         raise ValueError(
             f"the task's loss reads state{path}, which depends on a worker's batch. Give "
             f"{flag('share_statistics', True)} to average such state with the gradients, as a bias "
             f"that balances experts needs; or {flag('share_statistics', False)} if it belongs to the "
             f"worker's own examples, as a recurrent carry does"
         )
-    warnings = list[str]()
+    warnings: list[str] = []
     if is_loss_default_score(task):
+        scored_loss = traced
         if isinstance(task.score, LossAsScore):
             size = min(task.eval_batch_size, data.number_of(evaluation_sets[0]))
             scored = data.batch_shapes(evaluation_sets[0], size)
-            inputs = program.frozen, *model, scored, keys.run_key(0)
-            traced = TracedLoss(_in_evaluation_mode(task.score, *inputs), first)
-        warnings += _as_score(config, traced.effects(listed))
+            inputs = program.frozen, params, model_state, scored, keys.run_key(0)
+            first_of_state = len(jax.tree.leaves((program.frozen, params)))
+            scored_loss = TracedLoss(_in_evaluation_mode(task.score, *inputs), first_of_state)
+        metric_names = {metric.name for metric in task.metrics}
+        warnings += _check_loss_as_score(config, scored_loss.effects(metric_names))
         if arguments.takes_step(task.loss):
             warnings.append(
                 f"the task has no score, so its loss is scored, always with the same step: that "
@@ -90,11 +94,10 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
             "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
             "only to a named one, as in Task(defaults={'optimizer': 'lamb'})"
         )
-    names = tuple(sorted(values))
     return Findings(
-        model[0],
+        params,
         loss,
-        values=names,
+        values=tuple(sorted(values)),
         sums=sums,
         streams=streams,
         shared=shared,
@@ -108,19 +111,21 @@ def score_shapes(config: Resolved, program: Program, *evaluation_sets: PyTree) -
     task = config.task.own()
     learner = program.learner(program.frozen)
     model = program.initial_model.result
-    scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
-    shapes = (data.batch_shapes(one, data.number_of(one)) for one in scored)
-    by_shape = {signature(one): one for one in shapes}
-    scores = [program.trace("score", *model, one).result for one in by_shape.values()]
+    by_signature = {}
+    for examples in evaluation_sets:
+        for batch in scoring.batches_of(learner, examples):
+            shapes = data.batch_shapes(batch, data.number_of(batch))
+            by_signature[signature(shapes)] = shapes
+    scores = [program.trace("score", *model, shapes).result for shapes in by_signature.values()]
     sums = scores[0]
-    if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
-        raise ValueError(
-            "the task has a finish function, so its score function must return sums over a batch, "
-            "whose shapes do not depend on the number of examples"
-            if task.finish
-            else "the task's score function must return the same names for batches of any size"
-        )
-    if learner.finish is not None:  # for its errors
+    if any(jax.tree.map(np.shape, score) != jax.tree.map(np.shape, sums) for score in scores):
+        if task.finish:
+            raise ValueError(
+                "the task has a finish function, so its score function must return sums over a batch, "
+                "whose shapes do not depend on the number of examples"
+            )
+        raise ValueError("the task's score function must return the same names for batches of any size")
+    if learner.finish is not None:  # A faulty `finish` then fails before training.
         learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums))
     return sums
 
@@ -128,7 +133,14 @@ def score_shapes(config: Resolved, program: Program, *evaluation_sets: PyTree) -
 def _traced_loss(program: Program, gradient: Trace) -> TracedLoss:
     params, _ = program.initial_model.result
     takes_step = program.learner(program.frozen).loss_at is not None
-    return TracedLoss(gradient, takes_step + len(jax.tree.leaves((program.frozen, params))))
+    first_of_state = len(jax.tree.leaves((program.frozen, params)))
+    if takes_step:
+        first_of_state += 1
+    return TracedLoss(gradient, first_of_state)
+
+
+def _paths(tree: PyTree) -> list[str]:
+    return [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(tree)]
 
 
 def _once_a_step(
@@ -140,23 +152,24 @@ def _once_a_step(
       ValueError: training reads state that micro-batches cannot advance as the whole batch does.
     """
     model = program.initial_model.result
-    paths = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model[1])]
+    paths = _paths(model[1])
     if config.training.accumulate == 1 or not paths:
         return OnceAStep()
-    sources = traced.sources()
-    of_batch = sources.downstream(sources.reads_batch)
-    read = sources.upstream(sources.of_training)
-    if read & of_batch:
+    dependencies = traced.dependencies()
+    depend_on_batch = dependencies.downstream(dependencies.reads_batch)
+    read_by_training = dependencies.upstream(dependencies.of_training)
+    conflicting = read_by_training & depend_on_batch
+    if conflicting:
         raise ValueError(
             f"{flag('accumulate', config.training.accumulate)} would train another model: the task's "
-            f"loss reads state{paths[min(read & of_batch)]}, which depends on the batch, and would "
+            f"loss reads state{paths[min(conflicting)]}, which depends on the batch, and would "
             f"advance with each micro-batch. Give {flag('accumulate', 1)}, and a smaller "
             f"{flag('batch_size')} if memory is short. To follow the run's progress, a loss can take "
             f"the argument step"
         )
-    # What serves only the statistics of batches, such as their count, must advance with them.
-    with_each_batch = sources.upstream(of_batch) - read
-    leaves = sources.of_leaf.keys() - with_each_batch
+    # State that serves only the statistics of batches, such as their count, must advance with them.
+    with_each_batch = dependencies.upstream(depend_on_batch) - read_by_training
+    leaves = dependencies.of_leaf.keys() - with_each_batch
     if not leaves:
         return OnceAStep()
     drawn_from = {index for index, path in enumerate(paths) if path in streams} - with_each_batch
@@ -183,19 +196,21 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     """Returns the paths of the keys in a worker's state that must differ between workers."""
     state = program.worker_state
     step = program.step
-    found = {f".model_state{path}" for path in streams}
+    differing = {f".model_state{path}" for path in streams}
     paths = worker_keys.paths_of_keys(state.opt_state)
     # Behind an all-reduce, other noise would make the replicas differ.
     if paths and not step.config.spec.averages_gradients:
-        init = step.parts(optimizer.placeholders(step.config))[1].join(optax.identity()).init
+        _, protocol = step.parts(optimizer.placeholders(step.config))
+        init = protocol.join(optax.identity()).init
         axes = [("workers", step.config.training.workers)]
-        bound = jax.make_jaxpr(init, axis_env=axes, return_shape=True)
+        trace_init = jax.make_jaxpr(init, axis_env=axes, return_shape=True)
         with retracing.anew():
-            shared = worker_keys.paths_of_keys(bound(step.exchanged(state.params))[1])
+            _, protocol_state = trace_init(step.exchanged(state.params))
+        shared = worker_keys.paths_of_keys(protocol_state)
         # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
         tails = tuple(path.partition("]")[2] or path for path in shared)
-        found |= {f".opt_state{path}" for path in paths if not path.endswith(tails)}
-    return frozenset(found)
+        differing |= {f".opt_state{path}" for path in paths if not path.endswith(tails)}
+    return frozenset(differing)
 
 
 def _shares_state(config: Resolved, program: Program) -> bool:
@@ -214,21 +229,21 @@ def _in_evaluation_mode(score: LossAsScore, *inputs: PyTree) -> Trace:
     return Trace(loss, *inputs)
 
 
-def _as_score(config: Resolved, effects: Effects) -> list[str]:
+def _check_loss_as_score(config: Resolved, effects: Effects) -> list[str]:
     """Refuses a random or stateful loss as the score. An earlier release's run gets a warning."""
     if effects.collects_statistics:
-        does = "collects statistics that it does not use, as batch norm does in training"
+        behaviour = "collects statistics that it does not use, as batch norm does in training"
     elif effects.is_random:
-        does = "draws random numbers, as dropout does in training"
+        behaviour = "draws random numbers, as dropout does in training"
     elif effects.changes_state:
-        does = "changes state that it reads"
+        behaviour = "changes state that it reads"
     else:
         return []
     if config.task.own().score is not None:
-        does += ", even after model.eval()"
+        behaviour += ", even after model.eval()"
     text = (
-        f"the task has no score, and its loss {does}: give it score=, a function that runs the model "
-        f"in evaluation mode, or score=loss if the loss is the right score as it is"
+        f"the task has no score, and its loss {behaviour}: give it score=, a function that runs the "
+        f"model in evaluation mode, or score=loss if the loss is the right score as it is"
     )
     if config.data.strict_task:
         raise ValueError(text)
@@ -237,31 +252,34 @@ def _as_score(config: Resolved, effects: Effects) -> list[str]:
 
 def own_flags(config: Resolved) -> str:
     """Returns the flags that put a user's code into the protocol; empty if there are none."""
-    return " ".join(
-        flag(one, config[one]) for one in ("protocol", "compressor") if user_objects.is_own(config[one])
-    )
+    names = [name for name in ("protocol", "compressor") if user_objects.is_own(config[name])]
+    return " ".join(flag(name, config[name]) for name in names)
 
 
 def check_options(config: Resolved, key: Array) -> None:
     """Raises ValueError if the protocol refuses its options or its rounds."""
     round = jax.eval_shape(config.draw, key, 1)
-    config.spec.check(round, **config.protocol_options)  # in the program, α is traced
+    # The program cannot check α, which it traces.
+    config.spec.check(round, **config.protocol_options)
     if own_flags(config):
         return
-    config.spec.build(**config.protocol_options)  # which checks the ranges of all options
-    traced = config.spec.name, repr(config.select(config.spec.compiled)), signature(round)
-    if traced not in _passed:
+    config.spec.build(**config.protocol_options)  # This checks the ranges of all options.
+    variant = config.spec.name, repr(config.select(config.spec.compiled)), signature(round)
+    if variant not in _passed:
         _trace_protocol(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
-        _passed.add(traced)
+        _passed.add(variant)
 
 
 def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     """Traces a user's code for the shapes of one worker's parameters. Raises ValueError if it fails."""
     what = own_flags(config)
-    drawn = silent_round(config.training.workers, 1)
-    drawn = jax.jit(config.draw)(key, 1) if config.spec.needs_schedule else drawn
-    rounds = [drawn, drawn.replace(num_routes=range(1))] if config.spec.needs_schedule else [drawn]
-    for round in rounds if 0 in rounds[0].num_routes else rounds[:1]:
+    if config.spec.needs_schedule:
+        rounds = [jax.jit(config.draw)(key, 1)]
+        if 0 in rounds[0].num_routes:  # Silent steps are compiled separately.
+            rounds.append(rounds[0].replace(num_routes=range(1)))
+    else:
+        rounds = [silent_round(config.training.workers, 1)]
+    for round in rounds:
         try:
             with user_code("it"):
                 before, after = _trace_protocol(config, params, round)

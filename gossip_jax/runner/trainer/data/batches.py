@@ -27,11 +27,12 @@ from gossip_jax.runner.util import numerics
 
 # Runs store digests of their pieces, so a change to these makes their data count as changed.
 _PIECE_BYTES = 2**20  # unless a single step has more
-_STEPS_OF_STREAM, _STEPS_OF_SOURCE = 64, 8  # at most; a call of a stream may open a file
+_STEPS_OF_STREAM = 64  # the most steps in a piece; each call of a stream may open a file
+_STEPS_OF_SOURCE = 8
 
 
 class Batches:
-    """Reads each worker's batches. Steps are the worker's own, and count from 1.
+    """Reads each worker's batches. Each worker counts its steps separately, from 1.
 
     A source or a stream is read in **pieces** of consecutive steps, which count from 0. The pieces
     divide each epoch evenly, and depend neither on the devices nor on where the run pauses.
@@ -52,15 +53,17 @@ class Batches:
         self._worker = worker
         self._steps_before = cursor.steps if cursor else 0
         key = keys.run_key(self.settings.seed)
-        parts = partition(config, dataset, key)
-        self.shards, self.validation, self.label_counts = parts[:3]
+        divided = partition(config, dataset, key)
+        self.shards = divided.shards
+        self.validation = divided.validation
+        self.label_counts = divided.label_counts
         if cursor and cursor.resized:
             self.shards = _dealt(config, dataset, *cursor.resized)
             self.label_counts = None
-        self.updates_per_epoch = parts.updates_per_epoch
-        self.warnings = parts.warnings
+        self.updates_per_epoch = divided.updates_per_epoch
+        self.warnings = divided.warnings
         self._dataset = dataset
-        self._used = set[KeyPath]()
+        self._used: set[KeyPath] = set()
         self.missing_validation = missing_validation(dataset)
         self.is_streamed = isinstance(dataset.train, Stream)
         self.is_in_memory = not (self.is_streamed or isinstance(dataset.train, LazyExamples))
@@ -68,8 +71,8 @@ class Batches:
         sizes = None if self.shards is None else sizes_of(self.shards)
         self.order = Order(config, key, sizes, self.updates_per_epoch)
         if self.is_streamed:
-            self._first = self._call(worker, range(1, 2))
-        examples = data.take(self._first, 0) if self.is_streamed else self.train
+            self._first_batch = self._call_stream(worker, range(1, 2))
+        examples = data.take(self._first_batch, 0) if self.is_streamed else self.train
         self.batch = data.batch_shapes(examples, self.settings.local_batch)
 
     @property
@@ -82,7 +85,7 @@ class Batches:
         """Whether a second reading gives the same. Random augmentation and one-pass streams do not."""
         if not self.is_streamed:
             return data.is_repeatable(self.train)
-        return _are_equal(self._first, self._call(self._worker, range(1, 2)))
+        return _are_equal(self._first_batch, self._call_stream(self._worker, range(1, 2)))
 
     def require(self, used: set[KeyPath]) -> None:
         """Raises ValueError, now or when they are read, unless JAX can hold the task's columns."""
@@ -92,7 +95,9 @@ class Batches:
             if isinstance(examples, LazyExamples):
                 examples.require(used)
             elif isinstance(examples, Stream):
-                indexed.require_32_bits(self._first, used, "the task's stream", range(1, 2), "step")
+                indexed.require_32_bits(
+                    self._first_batch, used, "the task's stream", range(1, 2), "step"
+                )
             elif examples is not None:
                 indices = range(data.number_of(examples))
                 indexed.require_32_bits(examples, used, f"the {name} set", indices)
@@ -104,12 +109,14 @@ class Batches:
           ValueError: the task's source or stream failed.
         """
         if self.is_streamed and not self.settings.shuffle_intervals:
-            return self._call(worker, range(int(steps[0]), int(steps[-1]) + 1))
+            return self._call_stream(worker, range(int(steps[0]), int(steps[-1]) + 1))
         passes, places = self.order.visits(worker, steps)
         if self.shards is None:
-            epoch = self._call(worker, self.order.steps_of(self.order.epoch_of(steps[0])))
+            epoch = self._call_stream(worker, self.order.steps_of(self.order.epoch_of(steps[0])))
             return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[places], epoch)
-        indices = self.shards[worker][places] + (0 if self.is_in_memory else passes * len(self.train))
+        indices = self.shards[worker][places]
+        if not self.is_in_memory:  # A source finds the number of the pass in the index.
+            indices = indices + passes * len(self.train)
         examples = data.read(data.take(self.train, indices.ravel()))
         return jax.tree.map(lambda leaf: leaf.reshape(*places.shape, *leaf.shape[1:]), examples)
 
@@ -128,9 +135,11 @@ class Batches:
 
     def steps_of(self, piece: int) -> range:
         """Returns the steps of a piece."""
-        (epoch, index) = divmod(piece, self._pieces_per_epoch)
-        count = self._pieces_per_epoch
-        start, stop = (-(-one * self.order.interval // count) for one in (index, index + 1))
+        num_pieces = self._pieces_per_epoch
+        epoch, index = divmod(piece, num_pieces)
+        # Both bounds are rounded up.
+        start = -(-index * self.order.interval // num_pieces)
+        stop = -(-(index + 1) * self.order.interval // num_pieces)
         return self.order.steps_of(epoch + 1)[start:stop]
 
     @property
@@ -140,8 +149,9 @@ class Batches:
 
     @functools.cached_property
     def _pieces_per_epoch(self) -> int:
-        most = _STEPS_OF_STREAM if self.is_streamed else _STEPS_OF_SOURCE
-        length = min(max(_PIECE_BYTES // max(num_bytes(self.batch), 1), 1), most)
+        most_steps = _STEPS_OF_STREAM if self.is_streamed else _STEPS_OF_SOURCE
+        fitting_steps = _PIECE_BYTES // max(num_bytes(self.batch), 1)
+        length = min(max(fitting_steps, 1), most_steps)
         count = math.ceil(self.order.interval / length)
         if count > 1 and self.is_streamed and self._needs_whole_epochs(max(length, 2)):
             return 1
@@ -152,16 +162,19 @@ class Batches:
 
         A stream may seed a generator with the first step of a call, or pad to its longest example.
         """
-        if self.settings.shuffle_intervals or not self.is_repeatable:
-            return self.settings.shuffle_intervals
+        if self.settings.shuffle_intervals:
+            return True
+        if not self.is_repeatable:
+            return False
         steps = self.order.steps_of(1)[:length]
-        together = self._call(self._worker, steps)
-        first, last = (data.take(together, one) for one in (slice(1), slice(-1, None)))
-        return not (
-            _are_equal(first, self._first) and _are_equal(last, self._call(self._worker, steps[-1:]))
-        )
+        together = self._call_stream(self._worker, steps)
+        if not _are_equal(data.take(together, slice(1)), self._first_batch):
+            return True
+        last_alone = self._call_stream(self._worker, steps[-1:])
+        return not _are_equal(data.take(together, slice(-1, None)), last_alone)
 
-    def _call(self, worker: int, steps: range) -> PyTree:
+    def _call_stream(self, worker: int, steps: range) -> PyTree:
+        """Returns a worker's batches [steps, B, ...] from the task's stream, and checks them."""
         settings = self.settings
         shape = (len(steps), self.settings.local_batch)
         with user_code("the task's stream"), numerics.precise_products():
@@ -188,5 +201,5 @@ def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> 
     return before.order.dealt(before.shards, config.training.workers)
 
 
-def _are_equal(one: PyTree, other: PyTree) -> bool:
-    return hashing.of_arrays(one) == hashing.of_arrays(other)
+def _are_equal(first: PyTree, second: PyTree) -> bool:
+    return hashing.of_arrays(first) == hashing.of_arrays(second)

@@ -23,7 +23,7 @@ def has_epochs(config: Resolved) -> bool:
 
 
 class Order:
-    """Gives each step of a worker its examples. Steps are the worker's own, and count from 1.
+    """Gives each step of a worker its examples. Each worker counts its steps separately, from 1.
 
     With equal shards and `--epochs`, each epoch is a new permutation of the shard. Otherwise a worker
     cycles through its shard and shuffles each pass, so the order does not depend on the validations.
@@ -46,8 +46,9 @@ class Order:
         self._read_before = -(-self._cursor.examples // self._settings.workers)  # by each worker
         self._cycles = config.cursor is not None or not has_epochs(config)
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
-        self._epochs: dict[int, tuple[int, np.ndarray]] = {}  # each worker's latest, and its places
-        self._passes: dict[int, tuple[int, np.ndarray]] = {}  # likewise
+        # These cache each worker's latest epoch and latest pass, as its number and its places.
+        self._epochs: dict[int, tuple[int, np.ndarray]] = {}
+        self._passes: dict[int, tuple[int, np.ndarray]] = {}
 
     def copy(self) -> Order:
         """Returns the same order, for use in another thread."""
@@ -62,48 +63,61 @@ class Order:
 
     def steps_of(self, epoch: int) -> range:
         """Returns the steps of an epoch. The last epoch of a run may be shorter."""
-        end = epoch * self.interval
-        last = end if self._is_asynchronous else min(end, self._settings.steps or end)
-        return range(end - self.interval + 1, last + 1)
+        first = (epoch - 1) * self.interval + 1
+        last = epoch * self.interval
+        if self._settings.steps and not self._is_asynchronous:
+            last = min(last, self._settings.steps)
+        return range(first, last + 1)
 
     def places(self, worker: int, steps: np.ndarray) -> np.ndarray:
         """Returns int [steps, B]: places in the worker's shard, for ascending steps of one epoch.
 
         For a stream, the places are among the examples that the stream gives in that epoch.
         """
-        return self.visits(worker, steps)[1]
+        _, places = self.visits(worker, steps)
+        return places
 
     def visits(self, worker: int, steps: np.ndarray) -> tuple[np.ndarray | int, np.ndarray]:
         """Returns the number of the pass to which each of the `places` belongs, and the places."""
+        epoch = self.epoch_of(steps[0])
         if self._shuffles_epochs:
-            self.shuffle([worker], self.epoch_of(steps[0]))
-            found = self._epochs[worker][1][(steps - 1) % self.interval]
+            self.shuffle([worker], epoch)
+            _, of_epoch = self._epochs[worker]
+            positions = of_epoch[(steps - 1) % self.interval]
         else:
-            found = self._in_turn(worker, range(steps[0], steps[-1] + 1))[steps - steps[0]]
+            of_range = self._cycled(worker, range(steps[0], steps[-1] + 1))
+            positions = of_range[steps - steps[0]]
         if self._sizes is None or not self._cycles:
-            return self.epoch_of(steps[0]) - 1, found
-        passes, places = np.divmod(found, self._sizes[worker])
-        # Shards that were dealt count their passes anew. No earlier run took more passes than steps.
-        return passes + (self._cursor.resized[1].steps if self._cursor.resized else 0), places
+            return epoch - 1, positions
+        passes, places = np.divmod(positions, self._sizes[worker])
+        if self._cursor.resized:
+            # Shards that were dealt count their passes anew. No earlier run took more passes than
+            # steps, so this offset gives them numbers that have not been used.
+            _, earlier_cursor = self._cursor.resized
+            passes = passes + earlier_cursor.steps
+        return passes, places
 
     def shuffle(self, workers: Iterable[int], epoch: int) -> None:
         """Draws the order of an epoch. That is faster for several workers than for each in turn."""
-        workers = [one for one in workers if self._epochs.get(one, (0,))[0] != epoch]
+        workers = [worker for worker in workers if not _is_cached(self._epochs, worker, epoch)]
         if not (workers and self._shuffles_epochs):
             return
         steps = self.steps_of(epoch)
-        size = self._settings.local_batch
-        count = len(steps) * size
+        batch_size = self._settings.local_batch
+        num_examples = len(steps) * batch_size
         indices = np.array([(steps.start, worker) for worker in workers])  # as in `train_epoch`
         if self._is_asynchronous:
             seeds = ([self._settings.seed, worker, steps.start] for worker in workers)
-            orders = [np.random.default_rng(seed).permutation(count) for seed in seeds]
+            orders = [np.random.default_rng(seed).permutation(num_examples) for seed in seeds]
         else:
-            length = count if self._cycles or self._sizes is None else int(self._sizes[0])
+            length = num_examples if self._cycles or self._sizes is None else int(self._sizes[0])
             orders = permutations(self._key, Purpose.SHUFFLE, indices, length)
         for worker, order in zip(workers, orders, strict=True):
-            places = self._in_turn(worker, steps).ravel()[order] if self._cycles else order[:count]
-            self._epochs[worker] = epoch, places.reshape(len(steps), size)
+            if self._cycles:
+                places = self._cycled(worker, steps).ravel()[order]
+            else:
+                places = order[:num_examples]
+            self._epochs[worker] = epoch, places.reshape(len(steps), batch_size)
 
     def dealt(self, shards: np.ndarray, count: int) -> np.ndarray:
         """Returns `count` equal shards whose workers together read on in this order, from its cursor.
@@ -117,35 +131,46 @@ class Order:
         in_turn = np.stack(rows, axis=1).ravel()
         return in_turn[: len(in_turn) // count * count].reshape(-1, count).T
 
-    def _in_turn(self, worker: int, steps: range) -> np.ndarray:
+    def _cycled(self, worker: int, steps: range) -> np.ndarray:
         """Returns the places of a worker that cycles through its shard, as if that were repeated."""
-        size = self._settings.local_batch
-        start = (steps.start - 1) * size
-        count = len(steps) * size
+        batch_size = self._settings.local_batch
+        start = (steps.start - 1) * batch_size
+        num_examples = len(steps) * batch_size
         if self._sizes is None:
-            return start % (self.interval * size) + np.arange(count).reshape(-1, size)
-        whole = int(self._sizes[worker])
-        start = start + self._read_before
-        length = self._pass_length(whole)
-        numbers = range(start // length, (start + count - 1) // length + 1)
-        passes = [self._pass(worker, number, whole)[:length] for number in numbers]
-        passes[0] = passes[0][start % length :][:count]
-        before = (start + np.arange(count)) // length * whole
-        return (before + np.concatenate(passes)[:count]).reshape(-1, size)
+            within_epoch = start % (self.interval * batch_size)
+            return within_epoch + np.arange(num_examples).reshape(-1, batch_size)
+        shard_size = int(self._sizes[worker])
+        start += self._read_before
+        length = self._pass_length(shard_size)
+        numbers = range(start // length, (start + num_examples - 1) // length + 1)
+        passes = [self._pass(worker, number, shard_size)[:length] for number in numbers]
+        passes[0] = passes[0][start % length :][:num_examples]
+        places = np.concatenate(passes)[:num_examples]
+        pass_numbers = (start + np.arange(num_examples)) // length
+        return (pass_numbers * shard_size + places).reshape(-1, batch_size)
 
     def _pass_length(self, size: int) -> int:
         """Returns how much of a shard a pass reads. An epoch leaves out an incomplete batch."""
-        epoch = self._cursor.epoch
-        return size if epoch is None else min(size, -(-epoch[1] // self._settings.workers))
+        if self._cursor.epoch is None:
+            return size
+        _, epoch_examples = self._cursor.epoch
+        return min(size, -(-epoch_examples // self._settings.workers))
 
     def _pass(self, worker: int, number: int, length: int) -> np.ndarray:
-        if self._passes.get(worker, (-1,))[0] != number:
-            if self._cursor.resized and not number:
+        """Returns the order of a shard of that length in one of a worker's passes, counted from 0."""
+        if not _is_cached(self._passes, worker, number):
+            if self._cursor.resized and number == 0:
                 order = np.arange(length)
             elif self._cursor.epoch is None:
                 order = seeding.generator(self._settings.seed, worker, number).permutation(length)
             else:
-                indices = np.array([(number * self._cursor.epoch[0] + 1, worker)])
+                epoch_steps, _ = self._cursor.epoch
+                indices = np.array([(number * epoch_steps + 1, worker)])
                 (order,) = permutations(self._key, Purpose.SHUFFLE, indices, length)
             self._passes[worker] = number, order
         return self._passes[worker][1]
+
+
+def _is_cached(latest: dict[int, tuple[int, np.ndarray]], worker: int, number: int) -> bool:
+    """Returns whether a worker's latest epoch or pass has this number."""
+    return worker in latest and latest[worker][0] == number

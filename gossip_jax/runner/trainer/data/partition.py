@@ -29,7 +29,7 @@ class Partition(NamedTuple):
 
 
 def as_first_run(config: Resolved) -> Resolved:
-    """Returns the settings that split and order the data. A branch keeps those of its source."""
+    """Returns the settings that split and order the data. A branch keeps those of its parent run."""
     cursor = config.cursor
     if cursor is None:
         return config
@@ -55,11 +55,11 @@ def validation_set(config: Resolved, dataset: Dataset) -> PyTree:
 def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     """Holds out the validation set and divides the rest among the workers, or raises ValueError."""
     settings = config.training
-    how = config.data
+    options = config.data
     if isinstance(dataset.train, Stream):
         if settings.eval_every is None:
             raise ValueError(f"the task streams its training data, so it needs {flag('steps')}")
-        if how.shards != "iid" or how.train_examples or how.validation_examples:
+        if options.shards != "iid" or options.train_examples or options.validation_examples:
             raise ValueError(
                 f"the task streams its training data: leave out {flag('shards')}, "
                 f"{flag('train_examples')} and {flag('validation_examples')}"
@@ -69,40 +69,46 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     train, validation = _split(config, dataset, key)
     total = len(train)
     workers = settings.workers
-    warnings = list[str]()
+    warnings: list[str] = []
     reason = missing_validation(dataset)
     if reason:
         warnings.append(f"{reason}. Without one, the test set is scored in its place")
         validation = dataset.test
-    is_equal = how.shards in sharding.EQUAL
-    if is_equal and how.train_examples is None and total > workers and total % workers:
+    is_equal = options.shards in sharding.EQUAL
+    if is_equal and options.train_examples is None and total > workers and total % workers:
         warnings.append(
             f"{total % workers} of the {total:,} training examples are left out, so that the {workers} "
             f"shards are equal"
         )
-        train = train[: (total := total - total % workers)]
-    # Only to count the classes, a source is not read whole.
-    is_needed = how.shards not in ("iid", "by_group") or not isinstance(dataset.train, LazyExamples)
-    classify = config.task.labels if is_needed else None
-    ids = labels = classify and data.classes_of(dataset.train, classify, train)
-    if how.shards == "by_group":
+        total -= total % workers
+        train = train[:total]
+    # A source is not read whole merely to count its classes.
+    are_labels_needed = options.shards not in ("iid", "by_group")
+    is_source = isinstance(dataset.train, LazyExamples)
+    labels = None
+    if are_labels_needed or not is_source:
+        classify = config.task.labels
+        if classify is not None:
+            labels = data.classes_of(dataset.train, classify, train)
+    ids = labels  # by which the examples are divided
+    if options.shards == "by_group":
         ids = data.classes_of(dataset.train, config.task.groups, train)
         if ids is None:
             raise ValueError(
                 f"{flag('shards', 'by_group')} needs IDs, from your own task with Task(groups=...)"
             )
-        count = len(np.unique(ids))
-        if count > workers:
+        num_groups = len(np.unique(ids))
+        if num_groups > workers:
             warnings.append(
-                f"the {count:,} groups go to the {workers} workers in turn, so some share one"
+                f"the {num_groups:,} groups go to the {workers} workers in turn, so some share one"
             )
-    elif labels is None and how.shards != "iid":
+    elif labels is None and options.shards != "iid":
         raise ValueError(
-            f"{flag('shards', how.shards)} needs classes, and the task has no labels function"
+            f"{flag('shards', options.shards)} needs classes, and the task has no labels function"
         )
     divide = sharding.divide if is_equal else sharding.divide_unequally
     shards, labels = divide(
-        (train, labels), np.asarray(ids), workers, how.shards, how.dirichlet_alpha, key
+        (train, labels), np.asarray(ids), workers, options.shards, options.dirichlet_alpha, key
     )
     if settings.batch_size > total:
         average = "" if is_equal else " on average"
@@ -117,7 +123,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
 
 
 def missing_validation(dataset: Dataset) -> str | None:
-    """Says why a source's held-out examples cannot validate, if there is no other validation set."""
+    """Returns why a source's held-out examples cannot validate, if the run needs them to; else None."""
     if dataset.validation is None and isinstance(dataset.train, LazyExamples) and dataset.train.unfit:
         return (
             f"the training set {dataset.train.unfit}, so it needs a validation set of its own, as in "
@@ -129,26 +135,28 @@ def missing_validation(dataset: Dataset) -> str | None:
 def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, PyTree]:
     """Returns the indices of the training examples in random order, and the validation examples."""
     settings = config.data
-    everything = np.arange(data.number_of(dataset.train))
+    indices = np.arange(data.number_of(dataset.train))
     if dataset.validation is not None:
         if settings.validation_examples is not None:
             raise ValueError(
                 f"{config.task.name} has a validation set of its own: {flag('validation_examples')} "
                 f"must be left out; got {settings.validation_examples}"
             )
-        return data.shuffled(data.first(everything, settings.train_examples), key), dataset.validation
+        return data.shuffled(data.first(indices, settings.train_examples), key), dataset.validation
     if missing_validation(dataset) and not settings.holds_out_tenth:
-        return data.first(data.shuffled(everything, key), settings.train_examples), None
-    given = settings.validation_examples or dataset.num_validation
-    tenth = max(len(everything) // 10, 1)
-    num_scored = given or min(tenth, MOST_VALIDATED)
-    count = (given or tenth) if settings.holds_out_tenth else num_scored
-    train, held_out = data.hold_out(everything, count, key)
+        return data.first(data.shuffled(indices, key), settings.train_examples), None
+    requested = settings.validation_examples or dataset.num_validation
+    tenth = max(len(indices) // 10, 1)
+    num_scored = requested or min(tenth, MOST_VALIDATED)
+    num_held_out = num_scored
+    if settings.holds_out_tenth and not requested:
+        num_held_out = tenth
+    train, held_out = data.hold_out(indices, num_held_out, key)
     train = data.first(train, settings.train_examples)
     if settings.shards == "by_group":
         ids = data.classes_of(dataset.train, config.task.groups, train)
         if ids is not None and len(np.unique(ids)) < config.training.workers:
-            train, held_out = _hold_out_sparing_groups(config, dataset.train, count, key)
+            train, held_out = _hold_out_sparing_groups(config, dataset.train, num_held_out, key)
     return train, data.take(dataset.train, held_out[:num_scored])
 
 

@@ -33,7 +33,7 @@ class PieceKey(NamedTuple):
 class _Piece(NamedTuple):
     batches: PyTree = None
     sketch: Sketch | None = None
-    error: ValueError | None = None  # of reading; it is raised only if a step needs this piece
+    error: ValueError | None = None  # from reading; it is raised only if a step needs this piece
 
 
 class ReadAhead:
@@ -66,18 +66,22 @@ class ReadAhead:
           wanted: the pieces of the next steps, in order. All other pieces are freed.
         """
         with self._changed:
-            for key in sorted(self._pieces) if self._is_digested else ():
-                (run, worker, number) = key
-                piece = self._pieces[key]
-                batches = self._batches[run]
-                before = self.readings[run]
-                if piece.error is None and batches.steps_of(number).start <= steps_done[worker]:
-                    reading = before.get(worker, Reading()).with_piece(batches, number, piece.sketch)
-                    self.readings[run] = {**before, worker: reading}
+            if self._is_digested:
+                self._digest_begun(steps_done)
             wanted = list(wanted)
             self._pieces = {key: self._pieces[key] for key in wanted if key in self._pieces}
             self._wanted = [key for key in reversed(wanted) if key not in self._pieces]
             self._changed.notify_all()
+
+    def _digest_begun(self, steps_done: Mapping[int, int]) -> None:
+        """Adds the pieces whose first step has been taken to `readings`."""
+        for key in sorted(self._pieces):
+            piece = self._pieces[key]
+            batches = self._batches[key.run]
+            if piece.error is None and batches.steps_of(key.piece).start <= steps_done[key.worker]:
+                before = self.readings[key.run]
+                reading = before.get(key.worker, Reading()).with_piece(batches, key.piece, piece.sketch)
+                self.readings[key.run] = {**before, key.worker: reading}
 
     def get(self, key: PieceKey) -> PyTree:
         """Returns the batches of a piece, and waits for them if necessary.
@@ -143,16 +147,19 @@ class ReadAhead:
             return self._needed[0] if self._needed else self._wanted.pop()
 
     def _read(self, key: PieceKey) -> None:
+        """Reads a piece unless it is held already, and wakes the thread that waits for it."""
         piece = self._pieces.get(key)
         if piece is None:
             batches = self._batches[key.run]
             try:
-                found = batches.read_piece(key.worker, key.piece)
-                sketch = read_digests.sampled(batches, key.piece, found) if self._is_digested else None
-                piece = _Piece(found, sketch)
+                examples = batches.read_piece(key.worker, key.piece)
+                sketch = (
+                    read_digests.sampled(batches, key.piece, examples) if self._is_digested else None
+                )
+                piece = _Piece(examples, sketch)
             except ValueError as error:
                 piece = _Piece(error=error)
         with self._changed:
             self._pieces[key] = piece
-            self._needed = [one for one in self._needed if one != key]
+            self._needed = [needed for needed in self._needed if needed != key]
             self._changed.notify_all()

@@ -1,4 +1,4 @@
-"""A digest of what a worker has read from a source or a stream, which can be compared by reading again.
+"""Digests what a worker has read from a source or a stream, so that it can be read again and compared.
 
 Beyond a budget of bytes, the digest covers only every second piece, then every fourth, and so on. For
 that, it holds a sum of sketches for each **level**: level k has the pieces whose number is an odd
@@ -22,7 +22,7 @@ BUDGET = 2**26
 """The bytes of a stream or a source that are read to compare it, for all workers together."""
 
 _FEWEST_PIECES = 4  # in each worker's sample, whatever the budget
-_LEVEL_OF_FIRST = 63
+_LEVEL_OF_FIRST = 63  # Piece 0 is in every sample.
 
 
 class Reading(NamedTuple):
@@ -40,13 +40,17 @@ class Reading(NamedTuple):
         *earlier, (start, stop) = self.pieces or [(piece, piece)]
         if piece < stop:
             return self
-        added = [(start, piece + 1)] if piece == stop else [(start, stop), (piece, piece + 1)]
-        level = max(self.level, _lowest_level(batches, piece))
-        own = _level_of(piece)
-        sums = {one: text for one, text in self.sums if one >= level}
-        if sketch is not None and own >= level:
-            sums[own] = sketches.to_text(sketches.from_text(sums.get(own, "")) + sketch)
-        return Reading((*earlier, *added), level, tuple(sorted(sums.items())))
+        if piece == stop:
+            pieces = (*earlier, (start, piece + 1))
+        else:
+            pieces = (*earlier, (start, stop), (piece, piece + 1))
+        lowest_level = max(self.level, _lowest_level(batches, piece))
+        sums = {level: text for level, text in self.sums if level >= lowest_level}
+        piece_level = _level_of(piece)
+        if sketch is not None and piece_level >= lowest_level:
+            before = sketches.from_text(sums.get(piece_level, ""))
+            sums[piece_level] = sketches.to_text(before + sketch)
+        return Reading(pieces, lowest_level, tuple(sorted(sums.items())))
 
     @property
     def sketch(self) -> Sketch:
@@ -57,11 +61,12 @@ class Reading(NamedTuple):
         """Yields the pieces in the sample."""
         stride = 2**self.level
         for start, stop in self.pieces:
-            yield from range(start + -start % stride, stop, stride)
+            first_multiple = start + (-start) % stride
+            yield from range(first_multiple, stop, stride)
 
 
 Readings = Mapping[int, Reading]
-"""By worker."""
+"""The digest of each worker, by its ID."""
 
 
 def sampled(batches: Batches, piece: int, examples: PyTree) -> Sketch | None:
@@ -72,8 +77,8 @@ def sampled(batches: Batches, piece: int, examples: PyTree) -> Sketch | None:
 
 def read_again(batches: Batches, worker: int, pieces: Iterable[int]) -> Sketch:
     """Returns the sketch that some pieces have now. Raises ValueError if the source or stream fails."""
-    found = (batches.sketch(piece, batches.read_piece(worker, piece)) for piece in pieces)
-    return sum(found, sketches.from_text(""))
+    of_pieces = (batches.sketch(piece, batches.read_piece(worker, piece)) for piece in pieces)
+    return sum(of_pieces, sketches.from_text(""))
 
 
 def of_whole_run(batches: Batches, worker: int) -> Reading:
@@ -92,11 +97,18 @@ def of_held_out(examples: LazyExamples) -> Sketch:
 
 
 def _level_of(piece: int) -> int:
-    return (piece & -piece).bit_length() - 1 if piece else _LEVEL_OF_FIRST
+    """Returns the exponent of the largest power of two that divides a piece's number."""
+    if piece == 0:
+        return _LEVEL_OF_FIRST
+    return (piece & -piece).bit_length() - 1
 
 
 def _lowest_level(batches: Batches, piece: int) -> int:
     """Returns the level from which the sample fits the budget, once all workers have read a piece."""
     size = (piece + 1) * batches.piece_bytes * batches.settings.workers
-    wanted = (math.ceil(size / BUDGET) - 1).bit_length() if size else 0
-    return min(wanted, max(((piece + 1) // _FEWEST_PIECES).bit_length() - 1, 0))
+    if size == 0:
+        return 0
+    fitting_level = (math.ceil(size / BUDGET) - 1).bit_length()  # log2(size / BUDGET), rounded up
+    largest_stride = (piece + 1) // _FEWEST_PIECES
+    highest_level = max(largest_stride.bit_length() - 1, 0)  # log2(largest_stride), rounded down
+    return min(fitting_level, highest_level)

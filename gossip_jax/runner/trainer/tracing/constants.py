@@ -15,7 +15,8 @@ from gossip_jax.runner.tasks.fingerprints import hashing
 
 _DENSE = re.compile(r"(?<=constant dense<)([^>]+)(?=> : tensor<(?:\d+x)*f(32|64)>)")
 _NUMBER = re.compile(r"[^\[\], ]+")
-_MOST_WRITTEN = 16  # values in an array
+# An array counts as written by the user if it has at most so many values, of so many digits each.
+_MOST_WRITTEN = 16
 _WRITTEN_DIGITS = 6
 
 
@@ -29,18 +30,20 @@ def separate(text: str, arguments: Sequence[ArrayLike]) -> tuple[str, list[str],
     Returns:
       The text without those floats, the digests of the other arguments, and the floats.
     """
-    computed = list[np.ndarray]()
+    computed: list[np.ndarray] = []
 
     def without_values(match: re.Match[str]) -> str:
-        values = _parsed(match[1], np.dtype(f"<f{int(match[2]) // 8}"))
+        literal, bits = match.groups()
+        values = _parsed(literal, np.dtype(f"<f{int(bits) // 8}"))
         if not _may_be_computed(values):
-            return match[1]
+            return literal
         computed.append(values)
         return "..."
 
     form = _DENSE.sub(without_values, text)
     digests = []
-    for array in map(hashing.on_host, arguments):
+    for argument in arguments:
+        array = hashing.on_host(argument)
         if _may_be_computed(array):
             computed.append(array)
             digests.append("...")
@@ -69,5 +72,5 @@ def _may_be_computed(array: np.ndarray) -> bool:
         return True
     if array.size == 1 and abs(array.item() - 1) < 0.01:  # a decay rate acts by its distance from 1
         return False
-    short = [float(f"{value:.{_WRITTEN_DIGITS}g}") for value in array.ravel().tolist()]
-    return not np.array_equal(np.array(short, array.dtype), array.ravel(), equal_nan=True)
+    rounded = [float(f"{value:.{_WRITTEN_DIGITS}g}") for value in array.ravel().tolist()]
+    return not np.array_equal(np.array(rounded, array.dtype), array.ravel(), equal_nan=True)

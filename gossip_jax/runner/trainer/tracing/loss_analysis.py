@@ -32,8 +32,8 @@ class Effects(NamedTuple):
     streams: frozenset[str]
 
 
-class Sources(NamedTuple):
-    """From what a loss computes its results. The leaves of the model's state go by their indices.
+class Dependencies(NamedTuple):
+    """The dependencies of a loss's results. The leaves of the model's state are given by index.
 
     Attributes:
       of_leaf: for each leaf that changes, the leaves from which its new value is computed.
@@ -47,13 +47,15 @@ class Sources(NamedTuple):
 
     def upstream(self, leaves: Set[int]) -> set[int]:
         """Returns these leaves, and all that affect them in any number of steps."""
-        more = set(leaves).union(*(self.of_leaf.get(index, ()) for index in leaves))
-        return more if more == leaves else self.upstream(more)
+        reached = set(leaves)
+        for index in leaves:
+            reached.update(self.of_leaf.get(index, ()))
+        return reached if reached == leaves else self.upstream(reached)
 
     def downstream(self, leaves: Set[int]) -> set[int]:
         """Returns these leaves, and all that they affect in any number of steps."""
-        more = set(leaves) | {index for index, read in self.of_leaf.items() if read & leaves}
-        return more if more == leaves else self.downstream(more)
+        reached = set(leaves) | {index for index, read in self.of_leaf.items() if read & leaves}
+        return reached if reached == leaves else self.downstream(reached)
 
 
 class TracedLoss:
@@ -70,29 +72,29 @@ class TracedLoss:
         self._first = first
         (_, (state, self._values)), _ = trace.result
         self._leaves, self._structure = jax.tree.flatten_with_path(state)
+        # The results begin with the loss and the state. A leaf is unchanged if it repeats its argument.
         origins = _origins(trace.jaxpr)[1 : 1 + len(self._leaves)] if self._leaves else []
-        self._changed = {index for index, one in enumerate(origins) if one != first + index}
+        self._changed = {index for index, origin in enumerate(origins) if origin != first + index}
 
     def effects(self, scored: Container[str]) -> Effects:
         """Returns the effects. The further values named in `scored` count as part of the value."""
         code, is_read = self._part(loss=True, values={name: name in scored for name in self._values})
         used = {equation.primitive.name for equation, _ in equations(code)}
-        changed = [(self._leaves[index][1].dtype, is_read[index]) for index in self._changed]
+        dtypes = [leaf.dtype for _, leaf in self._leaves]
         # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.
-        has_counter = any(jnp.issubdtype(dtype, jnp.integer) for dtype, _ in changed)
-        streams = {
-            jax.tree_util.keystr(path)
-            for index, (path, leaf) in enumerate(self._leaves)
-            if worker_keys.is_typed_key(leaf)
-            or (worker_keys.may_be_key(leaf) and "random_wrap" in used)
-            if index in self._changed or has_counter
-        }
+        has_counter = any(jnp.issubdtype(dtypes[index], jnp.integer) for index in self._changed)
+        streams: set[str] = set()
+        for index, (path, leaf) in enumerate(self._leaves):
+            is_raw_key = worker_keys.may_be_key(leaf) and "random_wrap" in used
+            advances = index in self._changed or has_counter
+            if advances and (is_raw_key or worker_keys.is_typed_key(leaf)):
+                streams.add(jax.tree_util.keystr(path))
+        unread = [index for index in self._changed if not is_read[index]]
+        reads_key = is_read[-1]
         return Effects(
-            changes_state=any(read for _, read in changed),
-            collects_statistics=any(
-                jnp.issubdtype(dtype, jnp.floating) and not read for dtype, read in changed
-            ),
-            is_random=is_read[-1] or bool(used & _DRAWS),
+            changes_state=any(is_read[index] for index in self._changed),
+            collects_statistics=any(jnp.issubdtype(dtypes[index], jnp.floating) for index in unread),
+            is_random=reads_key or bool(used & _DRAWS),
             streams=frozenset(streams),
         )
 
@@ -104,33 +106,41 @@ class TracedLoss:
         """
         if not self._changed:
             return ()
-        count = len(self._leaves)
         paths = [jax.tree_util.keystr(path) for path, _ in self._leaves]
         keys = {index for index, path in enumerate(paths) if path in streams}
-        # By leaf: the arguments from which its new value is computed. The batch and the key come last.
-        sources = dict[int, set[int]]()
-        reached = _indices(self._part(loss=True, grads=True)[1])
-        while pending := (reached & self._changed) - keys - sources.keys():
-            for index in pending:
-                sources[index] = _indices(self._part(state=self._only(index))[1])
-                reached |= sources[index]
-        differing = keys | {index for index in reached if index >= count}
-        while more := {index for index in sources.keys() - differing if sources[index] & differing}:
-            differing |= more
-        return tuple(sorted(differing & sources.keys()))
 
-    def sources(self) -> Sources:
+        # Go backwards from the loss and its gradient, and note from which arguments each changing leaf
+        # is computed. The arguments are the leaves of the state, and then the batch and the key.
+        inputs_of: dict[int, set[int]] = {}
+        _, is_read = self._part(loss=True, grads=True)
+        reached = _indices(is_read)
+        while pending := (reached & self._changed) - keys - inputs_of.keys():
+            for index in pending:
+                _, is_read = self._part(state=self._only(index))
+                inputs_of[index] = _indices(is_read)
+                reached |= inputs_of[index]
+
+        # Go forwards from the arguments that differ between workers.
+        batch_and_key = {index for index in reached if index >= len(self._leaves)}
+        differing = keys | batch_and_key
+        while True:
+            affected = {index for index, inputs in inputs_of.items() if inputs & differing}
+            if affected <= differing:
+                return tuple(sorted(differing & inputs_of.keys()))
+            differing |= affected
+
+    def dependencies(self) -> Dependencies:
         """Returns from what each leaf of the state that the loss changes is computed."""
-        count = len(self._leaves)
-        of_leaf = dict[int, set[int]]()
-        reads_batch = set[int]()
+        num_leaves = len(self._leaves)
+        of_leaf: dict[int, set[int]] = {}
+        reads_batch: set[int] = set()
         for index in self._changed:
             _, is_read = self._part(state=self._only(index))
-            of_leaf[index] = _indices(is_read[:count])
-            if any(is_read[count:-1]):
+            of_leaf[index] = _indices(is_read[:num_leaves])
+            if any(is_read[num_leaves:-1]):
                 reads_batch.add(index)
         _, is_read = self._part(loss=True, grads=True)
-        return Sources(of_leaf, reads_batch, _indices(is_read[:count]))
+        return Dependencies(of_leaf, reads_batch, _indices(is_read[:num_leaves]))
 
     def code_of_leaf(self, index: int) -> Hashable:
         """Returns the `Trace.code` that computes the new value of one leaf of the state."""
@@ -166,7 +176,7 @@ def _origins(jaxpr: Jaxpr) -> list[int | None]:
     for equation in jaxpr.eqns:
         for result, place in zip(equation.outvars, _repeated(equation), strict=False):
             known[result] = None if place is None else origin(equation.invars[place])
-    return list(map(origin, jaxpr.outvars))
+    return [origin(variable) for variable in jaxpr.outvars]
 
 
 def _repeated(equation: JaxprEqn) -> list[int | None]:
@@ -175,8 +185,10 @@ def _repeated(equation: JaxprEqn) -> list[int | None]:
         return [0]
     params = equation.params
     by_body = []
-    for body in params.get("branches") or [params[name] for name in _BODIES if name in params]:
+    bodies = params.get("branches") or [params[name] for name in _BODIES if name in params]
+    for body in bodies:
         jaxpr = getattr(body, "jaxpr", body)
         skipped = len(equation.invars) - len(jaxpr.invars)  # such as the index of a branch
-        by_body.append([None if one is None else skipped + one for one in _origins(jaxpr)])
+        by_body.append([None if origin is None else skipped + origin for origin in _origins(jaxpr)])
+    # A result repeats an operand only if it does so in all branches.
     return [places[0] if len(set(places)) == 1 else None for places in zip(*by_body, strict=True)]

@@ -44,32 +44,37 @@ def digest_program(trace: Callable[[], Trace]) -> str:
     try:
         traced = trace()
         return cached(("digest", traced.code), functools.partial(_digest, traced))
-    except Exception:  # training reports a user's error, and any primitive may lack a lowering for CPUs
+    except Exception:  # Training reports a user's error, and any primitive may lack a CPU lowering.
         return INCOMPLETE
 
 
 def _digest(traced: Trace) -> str:
-    logging = {
-        effect for one, _ in equations(traced.jaxpr) if _is_callback(one) for effect in one.effects
-    }
+    callback_effects: set[Any] = set()
+    for equation, _ in equations(traced.jaxpr):
+        if _is_callback(equation):
+            callback_effects.update(equation.effects)
     # Without their effects, the callbacks whose results are not used are dead code.
-    traced = traced.with_jaxpr(rewritten(traced.jaxpr, lambda one: one, logging))
-    live = [one for one, _ in equations(traced.jaxpr)]
+    traced = traced.with_jaxpr(rewritten(traced.jaxpr, lambda equation: equation, callback_effects))
+    live = [equation for equation, _ in equations(traced.jaxpr)]
+
     staged: Any = traced.with_jaxpr(rewritten(traced.jaxpr, _for_cpu)).staged()
     lowered = staged.lower(lowering_platforms=("cpu",))
     text = lowered.compiler_ir().operation.get_asm()
-    # Those of inner functions are arguments too. No public name gives their values.
-    constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
+    # The constants of inner functions are arguments too. No public name gives their values.
+    inner_constants = lowered._lowering.const_args if "jax.const" in text else ()
+    constants = traced.constants, inner_constants
+
     program = hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
-    choices = [one.params["platforms"] for one in live if _chooses_platform(one)]
-    digest = hashing.of_text([program, choices or ""])  # stored runs hold digests of this form
-    # A library's own primitive may become a callback only when it is lowered.
-    calls_python = any(map(_is_callback, live)) or _CALLBACK.search(text)
-    digest = INCOMPLETE + digest if calls_python else digest
-    form, others, computed = separate(text, jax.tree.leaves(constants))
+    choices = [equation.params["platforms"] for equation in live if _chooses_platform(equation)]
+    digest = hashing.of_text([program, choices or ""])  # Stored runs hold digests of this form.
+    # A library's primitive may become a callback only when it is lowered.
+    if any(_is_callback(equation) for equation in live) or _CALLBACK.search(text):
+        digest = INCOMPLETE + digest
+
+    form, other_digests, computed = separate(text, jax.tree.leaves(constants))
     if not computed:
         return digest
-    floats = Floats.of(computed, [_of_main(form), others, choices])
+    floats = Floats.of(computed, [_of_main(form), other_digests, choices])
     return Digest(digest, lambda: floats)
 
 
@@ -83,7 +88,7 @@ def _chooses_platform(equation: JaxprEqn) -> bool:
 
 
 def _names_devices(branches: Sequence[Sequence[str] | None]) -> bool:
-    """Returns whether branches are for kinds of devices. One of `jnp.diagonal` is only for kernels."""
+    """Returns whether a branch is for a type of device. That of `jnp.diagonal` is only for kernels."""
     return any(_PLATFORMS.intersection(platforms or ()) for platforms in branches)
 
 
@@ -93,8 +98,10 @@ def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
     params = dict(equation.params)
     if _chooses_platform(equation):
         return equation.replace(params={"platforms": (None,)})
-    if name == "cond" and _names_devices(params.pop("branches_platforms", None) or ()):
-        return equation.replace(params=params)  # an ordinary conditional keeps all its branches
+    if name == "cond":
+        platforms = params.pop("branches_platforms", None)
+        if platforms and _names_devices(platforms):
+            return equation.replace(params=params)  # An ordinary conditional keeps all its branches.
     if name == "pallas_call" and params["interpret"] is not True:
         return equation.replace(params=params | {"interpret": True})
     if name.startswith(_CUDNN):
@@ -104,9 +111,11 @@ def _for_cpu(equation: JaxprEqn) -> JaxprEqn:
 
 def _opaque(equation: JaxprEqn, name: str) -> JaxprEqn:
     """Returns a call to an external function of this name, with the same arguments and results."""
-    call = jax.ffi.ffi_call(name, [shape_of(one.aval) for one in equation.outvars])
-    (made,) = jax.make_jaxpr(call)(*(shape_of(one.aval) for one in equation.invars)).eqns
-    return equation.replace(primitive=made.primitive, params=made.params)
+    results = [shape_of(variable.aval) for variable in equation.outvars]
+    call = jax.ffi.ffi_call(name, results)
+    operands = [shape_of(variable.aval) for variable in equation.invars]
+    (external,) = jax.make_jaxpr(call)(*operands).eqns
+    return equation.replace(primitive=external.primitive, params=external.params)
 
 
 def rewritten(
@@ -119,12 +128,15 @@ def rewritten(
 
     def of_parameter(value: Any) -> Any:
         if type(value) is tuple:
-            new = tuple(map(of_parameter, value))
-            return value if _are_same(new, value) else new
-        if isinstance(value, Jaxpr) and (new := rewritten(value, rewrite, dropped)) is not value:
-            live, constants = without_dead_code(new, value.consts)
-            return live.with_consts(constants)
-        return value
+            entries = tuple(of_parameter(entry) for entry in value)
+            return value if _are_same(entries, value) else entries
+        if not isinstance(value, Jaxpr):
+            return value
+        inner = rewritten(value, rewrite, dropped)
+        if inner is value:
+            return value
+        live, constants = without_dead_code(inner, value.consts)
+        return live.with_consts(constants)
 
     def of_equation(equation: JaxprEqn) -> JaxprEqn:
         old = tuple(equation.params.values())
@@ -141,19 +153,21 @@ def rewritten(
 
 
 def _are_same(first: Sequence[object], second: Sequence[object]) -> bool:
-    return all(one is other for one, other in zip(first, second, strict=True))
+    return all(left is right for left, right in zip(first, second, strict=True))
 
 
 def _of_main(text: str) -> str:
-    """Digests the main function, with the digest of each that it calls in place of its name."""
-    named = (one.removesuffix("\n}\n").partition("(") for one in _FUNCTION.split(text)[1:])
-    bodies = {name: body for name, _, body in named}
+    """Digests the main function, with the digest of each callee in place of the callee's name."""
+    bodies: dict[str, str] = {}
+    for function in _FUNCTION.split(text)[1:]:
+        name, _, body = function.removesuffix("\n}\n").partition("(")
+        bodies[name] = body
 
     @functools.cache
-    def of(name: str) -> str:
+    def digest_of(name: str) -> str:
         if name not in bodies:
             return name
-        body = _SYMBOL.sub(lambda symbol: of(symbol[0]), bodies[name])
+        body = _SYMBOL.sub(lambda symbol: digest_of(symbol[0]), bodies[name])
         return xxhash.xxh3_64_hexdigest(body.encode())
 
-    return of("@main")
+    return digest_of("@main")

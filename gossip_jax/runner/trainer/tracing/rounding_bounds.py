@@ -17,7 +17,7 @@ from jaxtyping import PyTree
 
 from gossip_jax.runner.trainer.tracing.traces import Trace
 
-_LEAST = 1e-4  # relative error of one operation; a long sum in float32 may reach that
+_LEAST_ERROR = 1e-4  # relative, for one operation; a long sum in float32 may reach that
 _ADDING = {"add", "add_any", "sub", "neg", "abs", "max", "min", "convert_element_type", "copy"}
 _LINEAR = {"reduce_sum", "broadcast_in_dim", "reshape", "squeeze", "slice", "transpose", "concatenate"}
 
@@ -31,9 +31,9 @@ class _Inexact(NamedTuple):
 
 def errors(trace: Trace, *arguments: PyTree) -> PyTree:
     """Returns a bound on the absolute rounding error of each result of `trace(*arguments)`."""
-    inputs = list(map(_exact, (*trace.constants, *jax.tree.leaves(arguments))))
-    found = [one.error for one in _evaluate(trace.jaxpr, inputs)]
-    return jax.tree.unflatten(jax.tree.structure(trace.result), found)
+    inputs = [_exact(value) for value in (*trace.constants, *jax.tree.leaves(arguments))]
+    bounds = [result.error for result in _evaluate(trace.jaxpr, inputs)]
+    return jax.tree.unflatten(jax.tree.structure(trace.result), bounds)
 
 
 def _exact(value: ArrayLike) -> _Inexact:
@@ -48,32 +48,33 @@ def _evaluate(jaxpr: Jaxpr, inputs: Sequence[_Inexact]) -> list[_Inexact]:
         return _exact(variable.val) if isinstance(variable, Literal) else known[variable]
 
     for equation in jaxpr.eqns:
-        operands = list(map(read, equation.invars))
+        operands = [read(variable) for variable in equation.invars]
         if equation.primitive.name in ("jit", "remat2"):
             body = equation.params["jaxpr"]
-            constants = list(map(_exact, getattr(body, "consts", ())))
+            constants = [_exact(constant) for constant in getattr(body, "consts", ())]
             results = _evaluate(getattr(body, "jaxpr", body), constants + operands)
         else:
-            values = _apply(equation, *(one.value for one in operands))
+            values = _apply(equation, *(operand.value for operand in operands))
             results = [_Inexact(value, _error(equation, operands, value)) for value in values]
         known.update(zip(equation.outvars, results, strict=True))
-    return list(map(read, jaxpr.outvars))
+    return [read(variable) for variable in jaxpr.outvars]
 
 
 def _apply(equation: JaxprEqn, *operands: Array) -> list[Array]:
     primitive = equation.primitive
     with equation.ctx.manager:
-        found = primitive.bind(*operands, **primitive.get_bind_params(equation.params))
-    return found if primitive.multiple_results else [found]
+        results = primitive.bind(*operands, **primitive.get_bind_params(equation.params))
+    return results if primitive.multiple_results else [results]
 
 
 def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array:
-    """Returns the operation's own error, and what it passes on from its operands."""
-    if not jnp.issubdtype(dtype := jax.typeof(result).dtype, jnp.floating):
+    """Returns the error that an operation adds, plus what it passes on from its operands."""
+    dtype = jax.typeof(result).dtype
+    if not jnp.issubdtype(dtype, jnp.floating):
         return _exact(result).error
     name = equation.primitive.name
-    passed = [one.error for one in operands]
-    error = max(float(jnp.finfo(dtype).eps) / 2, _LEAST) * _size(result)
+    passed = [operand.error for operand in operands]
+    error = max(float(jnp.finfo(dtype).eps) / 2, _LEAST_ERROR) * _magnitude(result)
     if name in _ADDING:
         return error + sum(passed)
     if name in _LINEAR:
@@ -81,11 +82,15 @@ def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array
     if name == "select_n":
         return _apply(equation, operands[0].value, *passed[1:])[0]
     if name == "mul":
-        return error + passed[0] * _size(operands[1].value) + passed[1] * _size(operands[0].value)
+        return (
+            error
+            + passed[0] * _magnitude(operands[1].value)
+            + passed[1] * _magnitude(operands[0].value)
+        )
     if name == "div":
-        return error + (passed[0] + passed[1] * _size(result)) / _size(operands[1].value)
+        return error + (passed[0] + passed[1] * _magnitude(result)) / _magnitude(operands[1].value)
     return error
 
 
-def _size(value: Array) -> Array:
+def _magnitude(value: Array) -> Array:
     return jnp.abs(jnp.asarray(value, jnp.float32))

@@ -32,7 +32,7 @@ CACHE_SIZE = 32
 """The number of results that `cached` holds for later runs. A run adds about fifteen."""
 
 _EMBEDDED_BYTES = 1024  # a program refers to a larger constant instead of copying it
-_COPIED_BYTES = 2**22  # of a constant, such as a table of positions, that cached programs may hold
+_COPIED_BYTES = 2**22  # the largest constant, such as a table of positions, that a cached program holds
 
 
 class Unique:
@@ -49,7 +49,7 @@ class Trace:
       is_lowered: whether JAX has expanded a user's own primitives, which loses their derivatives.
     """
 
-    _structure: Any  # of the result
+    _structure: Any  # the tree structure of the result
 
     def __init__(self, function: Callable[..., PyTree], *arguments: PyTree):
         """Traces the function, and raises whatever the function raises."""
@@ -63,16 +63,16 @@ class Trace:
             traced = jax.jit(flat).trace(*shapes)
             closed = traced.lojax.jaxpr
         self.is_lowered: bool = traced.jaxpr.is_high
-        self.result = self._structure.unflatten(map(shape_of, traced.out_info))
+        self.result = self._structure.unflatten(shape_of(info) for info in traced.out_info)
         self.jaxpr, used = without_dead_code(closed.jaxpr, closed.consts)
-        self.constants = [np.array(one) if _is_copied(one) else one for one in used]
+        self.constants = [np.array(constant) if _is_copied(constant) else constant for constant in used]
 
     def with_jaxpr(self, jaxpr: Jaxpr) -> Self:
         """Returns a copy with another jaxpr, which takes the same constants and arguments."""
         if jaxpr is self.jaxpr:
             return self
         other = copy.copy(self)
-        vars(other).pop("code", None)
+        vars(other).pop("code", None)  # This resets the cached property.
         other.jaxpr, other.constants = without_dead_code(jaxpr, self.constants)
         return other
 
@@ -84,11 +84,13 @@ class Trace:
     def staged(self) -> jax.stages.Traced:
         """Returns the function, ready for lowering. Its first arguments are the `constants`."""
 
-        def flat(constants: list[Any], *leaves: Any) -> list[Any]:  # names would be in the program
+        # The function takes and returns lists, since the keys of a tree would appear in the program.
+        def flat(constants: list[Any], *leaves: Any) -> list[Any]:
             return jax.tree.leaves(self(*leaves, constants=constants))
 
-        shapes = list(map(shape_of, self.constants)), *(shape_of(one.aval) for one in self.jaxpr.invars)
-        return jax.jit(flat, keep_unused=True).trace(*shapes)
+        constants = [shape_of(constant) for constant in self.constants]
+        arguments = [shape_of(variable.aval) for variable in self.jaxpr.invars]
+        return jax.jit(flat, keep_unused=True).trace(constants, *arguments)
 
     def part(self, is_wanted: PyTree) -> tuple[Jaxpr, list[bool]]:
         """Returns the jaxpr of the results that a tree prefix marks, and which arguments it reads."""
@@ -100,13 +102,19 @@ class Trace:
 
         It is `Unique` if the trace has effects, or a large constant that its owner may change or free.
         """
-        inner = list[Any]()
-        described = _described(self.jaxpr, {}, inner)
-        del inner[: len(self.jaxpr.consts)]  # it names its own too
-        foreign = [*itertools.filterfalse(_is_copied, self.constants), *inner]
-        if self.jaxpr.effects or any(getattr(one, "nbytes", 0) > _EMBEDDED_BYTES for one in foreign):
+        inner_constants: list[Any] = []
+        described = _described(self.jaxpr, {}, inner_constants)
+        del inner_constants[: len(self.jaxpr.consts)]  # These belong to the outermost jaxpr.
+        not_copied = [constant for constant in self.constants if not _is_copied(constant)]
+        has_large_constant = any(
+            getattr(constant, "nbytes", 0) > _EMBEDDED_BYTES
+            for constant in not_copied + inner_constants
+        )
+        if self.jaxpr.effects or has_large_constant:
             return Unique()
-        return _token((described, hashing.of_arrays([self.constants, inner]), self._structure))
+        return _token(
+            (described, hashing.of_arrays([self.constants, inner_constants]), self._structure)
+        )
 
 
 class Traces:
@@ -121,7 +129,7 @@ class Traces:
     def __init__(self, make: Callable[[PyTree], Learner], is_portable: bool = True):
         self._make = make
         self.is_portable = is_portable
-        self._made = dict[Hashable, Trace]()
+        self._by_signature: dict[Hashable, Trace] = {}
 
     def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
         """Returns the cached trace of a `Learner`'s function, such as `gradient`, for these shapes.
@@ -130,15 +138,17 @@ class Traces:
         """
 
         def function(steps_done: jax.Array | None, frozen: PyTree, *arguments: PyTree) -> PyTree:
-            found = getattr(self._make(frozen).at(steps_done), name)
-            return found and found(*arguments)
+            of_learner = getattr(self._make(frozen).at(steps_done), name)
+            if of_learner is None:  # A task need not have a `count`.
+                return None
+            return of_learner(*arguments)
 
         key = (name, signature(jax.tree.map(shape_of, (frozen, arguments))))
-        if key not in self._made:
+        if key not in self._by_signature:
             takes_step = name in ("loss", "gradient") and self._make(frozen).loss_at is not None
             steps_done = jax.ShapeDtypeStruct((), jnp.int32) if takes_step else None
-            self._made[key] = Trace(function, steps_done, frozen, *arguments)
-        return self._made[key]
+            self._by_signature[key] = Trace(function, steps_done, frozen, *arguments)
+        return self._by_signature[key]
 
     def learner(self, frozen: PyTree, step: jax.Array | int = 1) -> Learner:
         """Returns the task's functions, in a form that evaluates their cached traces if it can.
@@ -146,8 +156,8 @@ class Traces:
         The loss is that of a step of the run, counted from 1.
         """
 
-        def traced(name: str, first: jax.Array | None = None) -> Callable[..., PyTree]:
-            return lambda *arguments: self(name, frozen, *arguments)(first, frozen, *arguments)
+        def traced(name: str, steps_done: jax.Array | None = None) -> Callable[..., PyTree]:
+            return lambda *arguments: self(name, frozen, *arguments)(steps_done, frozen, *arguments)
 
         plain = self._make(frozen)
         steps_done = None if plain.loss_at is None else jnp.asarray(step - 1, jnp.int32)
@@ -159,7 +169,7 @@ class Traces:
             loss=traced("loss", steps_done),
             backward=traced("gradient", steps_done),
             score=traced("score"),
-            count=plain.count and traced("count"),
+            count=None if plain.count is None else traced("count"),
         )
 
 
@@ -172,9 +182,9 @@ def without_dead_code(jaxpr: Jaxpr, constants: list[Any]) -> tuple[Jaxpr, list[A
 
 def _is_copied(constant: Any) -> bool:
     """Returns whether a trace copies a constant into NumPy, which holds no keys or weak types."""
-    found = shape_of(constant)
-    is_plain = not (found.weak_type or jnp.issubdtype(found.dtype, jax.dtypes.extended))
-    return is_plain and _EMBEDDED_BYTES < found.size * found.dtype.itemsize <= _COPIED_BYTES
+    shape = shape_of(constant)
+    is_plain = not (shape.weak_type or jnp.issubdtype(shape.dtype, jax.dtypes.extended))
+    return is_plain and _EMBEDDED_BYTES < shape.size * shape.dtype.itemsize <= _COPIED_BYTES
 
 
 def as_unknown(state: PyTree) -> PyTree:
@@ -186,15 +196,16 @@ def as_unknown(state: PyTree) -> PyTree:
 
 def shape_of(leaf: Any) -> jax.ShapeDtypeStruct:
     """Returns the type that tracing gives a value, without its sharding."""
-    found = leaf if isinstance(leaf, jax.ShapeDtypeStruct | ShapedArray) else jax.typeof(leaf)
-    dtype = jax.dtypes.canonicalize_dtype(found.dtype, allow_extended_dtype=True)
-    return jax.ShapeDtypeStruct(found.shape, dtype, weak_type=found.weak_type)
+    abstract = leaf if isinstance(leaf, jax.ShapeDtypeStruct | ShapedArray) else jax.typeof(leaf)
+    dtype = jax.dtypes.canonicalize_dtype(abstract.dtype, allow_extended_dtype=True)
+    return jax.ShapeDtypeStruct(abstract.shape, dtype, weak_type=abstract.weak_type)
 
 
 def signature(tree: PyTree) -> Hashable:
     """Returns the structure, shapes and dtypes of arguments, as a cache key."""
     leaves, structure = jax.tree.flatten(tree)
-    return structure, *((one.shape, one.dtype, getattr(one, "weak_type", False)) for one in leaves)
+    types = [(leaf.shape, leaf.dtype, getattr(leaf, "weak_type", False)) for leaf in leaves]
+    return structure, *types
 
 
 def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
@@ -203,8 +214,9 @@ def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
         yield equation, times
         length = equation.params["length"] if equation.primitive.name == "scan" else 1
         for value in equation.params.values():
-            for one in value if isinstance(value, tuple) else (value,):
-                inner = getattr(one, "jaxpr", one)
+            candidates = value if isinstance(value, tuple) else (value,)
+            for candidate in candidates:
+                inner = getattr(candidate, "jaxpr", candidate)
                 if isinstance(inner, Jaxpr):
                     yield from equations(inner, times * length)
 
@@ -225,13 +237,13 @@ def cached[T](key: Hashable, make: Callable[[], T]) -> T:
 
 def make_cache(scope: Hashable, for_process: bool) -> Cache:
     """Returns a cache for one run's programs. With `for_process`, later runs reuse them by `cached`."""
-    made = dict[Hashable, Any]()
+    results: dict[Hashable, Any] = {}
 
     def cache[T](key: Hashable, make: Callable[[], T]) -> T:
-        if key not in made:
+        if key not in results:
             with retracing.anew():
-                made[key] = cached((key, scope), make) if for_process else make()
-        return made[key]
+                results[key] = cached((key, scope), make) if for_process else make()
+        return results[key]
 
     return cache
 
@@ -241,13 +253,13 @@ def compiled_once(
 ) -> jax.stages.Compiled:
     """Compiles a function for these arguments, or returns the program that is cached for its `code`."""
     shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments))
-    return cache(
-        (code, signature(arguments), *shardings), lambda: mapped.lower(*arguments).compile(options)
-    )
+    key = code, signature(arguments), *shardings
+    return cache(key, lambda: mapped.lower(*arguments).compile(options))
 
 
 @functools.lru_cache(CACHE_SIZE)
 def _results(key: Hashable) -> list[Any]:
+    """Returns the slot of a key: a list that is empty, or holds the result of `cached`."""
     return []
 
 
@@ -267,29 +279,34 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
     `known` holds the jaxprs that have been converted, by ID.
     """
     if isinstance(value, tuple):
-        return tuple(_described(one, known, constants) for one in value)
+        return tuple(_described(entry, known, constants) for entry in value)
     if not isinstance(value, Jaxpr):
         return value
-    if id(value) not in known:
-        jaxpr = value
-        numbers = dict[Any, int]()
+    if id(value) in known:
+        return known[id(value)]
+    jaxpr = value
+    numbers: dict[Any, int] = {}  # Variables are numbered in the order in which they appear.
 
-        def of_variables(variables: list[Any]) -> Hashable:
-            return tuple(
-                (one.aval, np.asarray(one.val).tobytes())
-                if isinstance(one, Literal)
-                else (one.aval, numbers.setdefault(one, len(numbers)))
-                for one in variables
-            )
+    def of_variables(variables: list[Any]) -> Hashable:
+        described: list[Hashable] = []
+        for variable in variables:
+            if isinstance(variable, Literal):
+                described.append((variable.aval, np.asarray(variable.val).tobytes()))
+            else:
+                described.append((variable.aval, numbers.setdefault(variable, len(numbers))))
+        return tuple(described)
 
-        first = len(constants) if jaxpr.constvars else None
-        found = [first, of_variables([*jaxpr.constvars, *jaxpr.invars])]
-        constants += value.consts
-        for one in jaxpr.eqns:
-            # The rules of a custom derivative are new in each trace, and have been applied by now.
-            has_rules = one.primitive.name in ("custom_jvp_call", "custom_vjp_call")
-            params = one.params["call_jaxpr"] if has_rules else tuple(one.params.items())
-            variables = of_variables([*one.invars, *one.outvars])
-            found.append((one.primitive, one.ctx, variables, _described(params, known, constants)))
-        known[id(value)] = *found, of_variables(jaxpr.outvars)
-    return known[id(value)]
+    first_constant = len(constants) if jaxpr.constvars else None
+    parts: list[Hashable] = [first_constant, of_variables([*jaxpr.constvars, *jaxpr.invars])]
+    constants.extend(jaxpr.consts)
+    for equation in jaxpr.eqns:
+        # The rules of a custom derivative are new in each trace, and have been applied by now.
+        has_rules = equation.primitive.name in ("custom_jvp_call", "custom_vjp_call")
+        params = equation.params["call_jaxpr"] if has_rules else tuple(equation.params.items())
+        variables = of_variables([*equation.invars, *equation.outvars])
+        parts.append(
+            (equation.primitive, equation.ctx, variables, _described(params, known, constants))
+        )
+    parts.append(of_variables(jaxpr.outvars))
+    known[id(jaxpr)] = tuple(parts)
+    return known[id(jaxpr)]

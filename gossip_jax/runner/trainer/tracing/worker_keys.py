@@ -1,4 +1,4 @@
-"""Gives each worker its own random streams, where the model's or the optimizer's state holds keys."""
+"""Gives each worker separate random streams, where the model's or the optimizer's state holds keys."""
 
 from collections.abc import Set
 
@@ -42,17 +42,17 @@ def replaced(tree: PyTree, by_path: dict[str, Array]) -> PyTree:
 
 
 def derived(tree: PyTree, worker: ArrayLike) -> PyTree:
-    """Returns a worker's own keys in place of another's."""
+    """Derives a worker's key from each key in a tree. The keys keep their shapes and formats."""
 
-    def own(leaf: Array) -> Array:
+    def of_worker(leaf: Array) -> Array:
         typed = leaf if is_typed_key(leaf) else jax.random.wrap_key_data(leaf)
-        each = jax.vmap(lambda key: keys.derive(key, Purpose.MODEL, worker))(typed.reshape(-1))
-        each = each.reshape(typed.shape)
-        return each if is_typed_key(leaf) else jax.random.key_data(each)
+        new_keys = jax.vmap(lambda key: keys.derive(key, Purpose.MODEL, worker))(typed.reshape(-1))
+        new_keys = new_keys.reshape(typed.shape)
+        return new_keys if is_typed_key(leaf) else jax.random.key_data(new_keys)
 
-    return jax.tree.map(own, tree)
+    return jax.tree.map(of_worker, tree)
 
 
 def initial(tree: PyTree, worker: Array) -> PyTree:
-    """Returns a worker's first keys. Worker 0 gets the user's, and draws what their own loop draws."""
+    """Returns a worker's first keys. Worker 0 gets the user's, and so draws as the user's loop does."""
     return jax.tree.map(lambda old, new: jnp.where(worker == 0, old, new), tree, derived(tree, worker))
