@@ -21,9 +21,9 @@ from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.scoring import Model
 
 _SAMPLED_BATCHES = 8  # spread over the set, which may be ordered by class
-_COPIED = range(4)  # the rows of the sample
+_COPIED = range(4)  # the rows of the sample of which batches of copies are made
 _NEGLIGIBLE = 1e-4  # relative; a smaller difference needs no estimate of the rounding
-_MARGIN = 2  # on that estimate
+_MARGIN = 2  # the factor by which a difference must exceed that estimate
 
 
 def share_of(rank: int, num_processes: int) -> range:
@@ -37,46 +37,59 @@ def dependent_scores(
     """Returns the names of the scores that depend on the grouping of several batches of examples."""
     sample, smaller = _sample(program, examples, seed)
     rows = np.arange(data.number_of(sample))
+
+    # Each batch is a selection of the sample's rows. The sample itself comes first, and each further
+    # kind of batch exists once for each copied row.
     copies = [np.full_like(rows, row) for row in _within(copied, len(rows))]
     is_first_half = rows < len(rows) // 2
-    mixed = [np.where(side, rows, one) for side in (is_first_half, ~is_first_half) for one in copies]
-    fewer = [one[:smaller] for one in copies if smaller]
-    batches = [data.take(sample, one) for one in (rows, *copies, *mixed, *fewer)]
-    sums = program.scorer.of_each(model, batches)
+    first_halves = [np.where(is_first_half, rows, copy) for copy in copies]
+    second_halves = [np.where(is_first_half, copy, rows) for copy in copies]
+    fewer_copies = [copy[:smaller] for copy in copies] if smaller else []
+    selections = [rows, *copies, *first_halves, *second_halves, *fewer_copies]
+    batches = [data.take(sample, selection) for selection in selections]
+    sums = program.scorer.of_each(model, batches)  # The last column holds the number of units.
+
     count = len(copies)
     is_dependent = np.zeros(sums.shape[1] - 1, bool)
-    for row in range(count):
-        four = [0, *range(1 + row, 1 + 3 * count, count)]
-        roundings = (program.scorer.rounding(model, batches[index])[:-1] for index in four)
-        is_dependent |= _changes_by_exchange(sums[four, :-1], roundings)
-    if fewer:
-        means = sums[:, :-1] / np.where(sums[:, -1:], sums[:, -1:], 1)
+    for of_copies in range(1, 1 + count):
+        compared = [0, of_copies, of_copies + count, of_copies + 2 * count]
+        roundings = (program.scorer.rounding(model, batches[index])[:-1] for index in compared)
+        is_dependent |= _changes_by_exchange(sums[compared, :-1], roundings)
+    if fewer_copies:
+        units = sums[:, -1:]
+        means = sums[:, :-1] / np.where(units, units, 1)
         is_dependent |= _is_sum(means[1 : 1 + count], means[-count:], smaller / len(rows))
+
     metrics = scoring.recorded(program.scorer.metrics, _shapes_of_score(program, sample))
-    names = (one.name for one, found in zip(metrics, is_dependent, strict=True) if found)
-    return [name for name in names if name not in _in_batch(program)]
+    return [
+        metric.name
+        for metric, depends in zip(metrics, is_dependent, strict=True)
+        if depends and metric.name not in _in_batch(program)
+    ]
 
 
 def means_among_sums(
     program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
 ) -> list[str]:
     """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
-    if _in_batch(program):  # it is unknown from which of the sums `finish` computes those
+    if _in_batch(program):  # It is unknown from which of the sums `finish` computes those metrics.
         return []
     sample, smaller = _sample(program, examples, seed)
     if not smaller:
         return []
     size = data.number_of(sample)
-    copies = (np.full(count, row) for count in (size, smaller) for row in _within(copied, size))
-    full, part = np.split(program.scorer.of_each(model, [data.take(sample, one) for one in copies]), 2)
+    rows = _within(copied, size)
+    full_batches = [data.take(sample, np.full(size, row)) for row in rows]
+    smaller_batches = [data.take(sample, np.full(smaller, row)) for row in rows]
+    full, part = np.split(program.scorer.of_each(model, full_batches + smaller_batches), 2)
     is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
     is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
     by_path = jax.tree.leaves_with_path(scoring.totals_of(is_mean, _shapes_of_score(program, sample)))
-    return [f"score{jax.tree_util.keystr(path)}" for path, found in by_path if found.any()]
+    return [f"score{jax.tree_util.keystr(path)}" for path, flags in by_path if flags.any()]
 
 
 def _in_batch(program: Program) -> set[str]:
-    return {one.name for one in program.step.config.task.own().metrics if one.is_in_batch}
+    return {metric.name for metric in program.step.config.task.own().metrics if metric.is_in_batch}
 
 
 def _within(rows: range, size: int) -> set[int]:
@@ -86,7 +99,7 @@ def _within(rows: range, size: int) -> set[int]:
 def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]:
     """Returns a full batch of random examples, and a clearly smaller size that can be scored.
 
-    That size is 0 if the score takes only the set's own sizes, as one that reshapes its batch may.
+    That size is 0 if the score takes only the set's batch sizes, as one that reshapes its batch may.
     """
     batches = scoring.batches_of(program.learner(program.frozen), examples)
     spread = np.unique(np.linspace(0, len(batches) - 1, _SAMPLED_BATCHES).astype(int))
@@ -95,8 +108,9 @@ def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]
     chosen = np.random.default_rng(seed).permutation(data.number_of(pool))[: data.number_of(batches[0])]
     sample = data.take(pool, chosen)
     last_size = data.number_of(batches[-1])
+    # The size of the last batch is preferred, since it needs no further program.
     smaller = last_size if last_size <= 0.9 * len(chosen) else len(chosen) // 2
-    try:  # the last batch's size needs no further program
+    try:
         _shapes_of_score(program, data.batch_shapes(sample, smaller))
     except UserCodeError:
         return sample, 0
@@ -111,7 +125,7 @@ def _changes_by_exchange(totals: np.ndarray, roundings: Iterable[np.ndarray]) ->
     """Returns whether each score's total changes if two batches exchange halves.
 
     Args:
-      totals: [4, scores], of the sample, the copies, and the two batches after the exchange.
+      totals: [4, scores], for the sample, the copies, and the two batches after the exchange.
       roundings: a bound on the error of each of those rows. It is read only if a total has changed.
     """
     with np.errstate(invalid="ignore"):

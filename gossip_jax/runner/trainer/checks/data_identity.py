@@ -30,15 +30,19 @@ IN_MEMORY = {f"{name} in memory": name for name in ("training data", "validation
 """The parts for the columns that lie in memory beside a memory map, each with the part of its split."""
 
 OF_THE_ORDER = (
-    *("seed", "workers", "batch_size", "steps", "eval_every", "shuffle_intervals", "asynchronous"),
-    *(
-        "shards",
-        "dirichlet_alpha",
-        "train_examples",
-        "validation_examples",
-        "holds_out_tenth",
-        "origin",
-    ),
+    "seed",
+    "workers",
+    "batch_size",
+    "steps",
+    "eval_every",
+    "shuffle_intervals",
+    "asynchronous",
+    "shards",
+    "dirichlet_alpha",
+    "train_examples",
+    "validation_examples",
+    "holds_out_tenth",
+    "origin",
 )
 """The settings that decide what each worker reads, and which examples are held out."""
 
@@ -65,22 +69,25 @@ class DataIdentity:
         self._known = known
         self._batches = batches
         self._order = tuple(config.select(OF_THE_ORDER).values())
-        # A built-in task has its own checksum, and so may a user.
+        # A built-in task comes with a checksum of its data, and a user may give one too.
         self._has_checksum = not isinstance(dataset.about.get("sha256"), adapter.Checksum)
         self.has_version = self._has_checksum or "version" in dataset.about
         self.needs_readings = isinstance(dataset.train, Stream | LazyExamples) and not self.has_version
 
     @property
     def batches(self) -> Batches:
-        """The run's batches. To compare arrays, they are not needed."""
-        self._batches = self._batches or Batches(self._config, self._dataset)
+        """The run's batches. They are made only when asked for, since comparing arrays needs none."""
+        if self._batches is None:
+            self._batches = Batches(self._config, self._dataset)
         return self._batches
 
     @property
     def description(self) -> str | None:
-        """The digest of `Dataset.about`, or None if that has a checksum of its own."""
-        described = {name: one for name, one in self._dataset.about.items() if name != "sha256"}
-        return None if self._has_checksum else hashing.of_text(json.dumps(described, sort_keys=True))
+        """The digest of `Dataset.about`, or None if that holds a checksum of the data."""
+        if self._has_checksum:
+            return None
+        described = {name: value for name, value in self._dataset.about.items() if name != "sha256"}
+        return hashing.of_text(json.dumps(described, sort_keys=True))
 
     def batch(self, size: int) -> PyTree:
         """Returns the shapes of a training batch."""
@@ -90,18 +97,18 @@ class DataIdentity:
 
     def parts(self) -> dict[str, str]:
         """Returns the exact digest of each part."""
-        found = {name: self._part(name) for name in self._sets} | self._of_reading()
+        parts = {name: self._part(name) for name in self._sets} | self._of_reading()
         if self._config.data.shards != "iid":
-            found |= self._of_shards()
-        return found
+            parts |= self._of_shards()
+        return parts
 
     def of_split(self) -> dict[str, str]:
         """Returns the parts that decide which examples are held out of the training set."""
         names = (name for name in self._sets if name.startswith(("training", "validation")))
-        found = {name: self._part(name) for name in names} | self._of_reading()
+        parts = {name: self._part(name) for name in names} | self._of_reading()
         if self._config.data.shards == "by_group":  # the split leaves each group an example
-            found |= self._of_shards()
-        return found
+            parts |= self._of_shards()
+        return parts
 
     def _of_shards(self) -> dict[str, str]:
         if isinstance(self._dataset.train, Stream | LazyExamples):
@@ -110,15 +117,17 @@ class DataIdentity:
 
     def _of_reading(self) -> dict[str, str]:
         """Returns the part of a stream or a source that is trained on."""
+        if self._has_checksum:
+            return {}
         train = self._dataset.train
-        found = dict[str, str]()
-        if isinstance(train, Stream) and not self._has_checksum:
-            found["stream"] = "described" if self.has_version else self._as_read("read")
-        elif isinstance(train, LazyExamples) and not self._has_checksum:
-            found["training data"] = self._as_read(_shapes_of(train))
-            if train.redraws and self.has_version:  # no reading would show that
-                found["training data"] += " in passes"
-        return found
+        if isinstance(train, Stream):
+            return {"stream": "described" if self.has_version else self._as_read("read")}
+        if not isinstance(train, LazyExamples):
+            return {}
+        digest = self._as_read(_shapes_of(train))
+        if train.redraws and self.has_version:  # With a version, no reading would show the redrawing.
+            digest += " in passes"
+        return {"training data": digest}
 
     def varies(self, name: str) -> bool:
         """Returns whether a part is a source that differs between two readings."""
@@ -134,11 +143,13 @@ class DataIdentity:
         """
 
         def compare() -> bool | None:
-            now = self.read_again(worker, reading)
-            if sketches.are_close(now, reading.sketch):
+            first = self.read_again(worker, reading)
+            if sketches.are_close(first, reading.sketch):
                 return True
-            again = read_digests.read_again(self.batches, worker, reading.sample())
-            return False if sketches.are_close(now, again) else None
+            second = read_digests.read_again(self.batches, worker, reading.sample())
+            if sketches.are_close(first, second):
+                return False
+            return None
 
         return self._once("reading", compare, self._order, worker, reading)
 
@@ -163,29 +174,33 @@ class DataIdentity:
     def _sets(self) -> dict[str, PyTree]:
         """The parts that are digested before the run. The validation data may be None."""
         dataset = self._dataset
-        found = dict[str, PyTree]({"validation data": None})
+        sets: dict[str, PyTree] = {"validation data": None}
         if not self._has_checksum:
-            found = {"validation data": dataset.validation, "test data": dataset.test}
+            sets = {"validation data": dataset.validation, "test data": dataset.test}
             is_source = isinstance(dataset.train, LazyExamples)
             if not isinstance(dataset.train, Stream | LazyExamples):
-                found["training data"] = data.without_strings(dataset.train)
+                sets["training data"] = data.without_strings(dataset.train)
             elif dataset.validation is None and is_source and not self.has_version:
-                found["validation data"] = self._once(
+                sets["validation data"] = self._once(
                     "held out", lambda: validation_set(self._config, dataset), self._order
                 )
             splits = dataset.train, dataset.validation, dataset.test
             for name, split in zip(IN_MEMORY, splits, strict=True):
                 if isinstance(split, LazyExamples) and split.in_memory:
-                    found[name] = split.in_memory
-        return found | ({} if self._config.task.own().frozen is None else {FROZEN: self._frozen()})
+                    sets[name] = split.in_memory
+        if self._config.task.own().frozen is not None:
+            sets[FROZEN] = self._frozen()
+        return sets
 
     def _part(self, name: str) -> str:
+        """Returns the exact digest of a part. If the part holds floats, it is a `Digest`."""
         digest = self._digest(name)
         if not self._has_floats(self._sets[name]):
             return digest
         return Digest(digest, functools.partial(self._floats, name))
 
     def _floats(self, name: str) -> Floats:
+        """Describes a part's floats, so that they can be compared up to rounding."""
         examples = self._sets[name]
         sketch = sketches.to_text(self._sketch(name))
         if isinstance(examples, LazyExamples):
@@ -210,6 +225,7 @@ class DataIdentity:
 
     @property
     def _held_out(self) -> list[object]:
+        """The dataset's settings for validation, which count as a part of the validation data."""
         return [self._dataset.num_validation, self._dataset.scores_initial]
 
     def _has_floats(self, examples: PyTree) -> bool:
@@ -228,12 +244,16 @@ class DataIdentity:
 
     def _sketch_anew(self, name: str) -> Sketch:
         examples = self._sets[name]
-        is_source = isinstance(examples, LazyExamples)
-        found = read_digests.of_held_out(examples) if is_source else sketches.of(examples)
-        return found + sketches.of(None, self._held_out) if name == "validation data" else found
+        if isinstance(examples, LazyExamples):
+            sketch = read_digests.of_held_out(examples)
+        else:
+            sketch = sketches.of(examples)
+        if name == "validation data":
+            return sketch + sketches.of(None, self._held_out)
+        return sketch
 
     def _as_read(self, digest: str) -> str:
-        """Returns the digest of the training data, apart from what the steps read."""
+        """Returns the digest, or `INCOMPLETE` if the run needs readings and two of them differ."""
         is_random = self.needs_readings and not self._once("is repeatable", self._is_repeatable)
         return INCOMPLETE if is_random else digest
 
@@ -242,20 +262,22 @@ class DataIdentity:
         return self.batches.is_repeatable if isinstance(train, Stream) else data.is_repeatable(train)
 
     def _classes(self) -> str:
+        """Digests the labels or groups that decide the shards, whatever their names."""
         task = self._config.task
         classify = task.groups if self._config.data.shards == "by_group" else task.labels
-        found = classify and classify(self._dataset.train)
-        if found is None:
+        ids = None if classify is None else classify(self._dataset.train)
+        if ids is None:
             return INCOMPLETE
-        return hashing.of_arrays(np.unique(found, return_inverse=True)[1])
+        _, ranks = np.unique(ids, return_inverse=True)
+        return hashing.of_arrays(ranks)
 
     def _once[T](self, name: str, make: Callable[[], T], *key: Hashable) -> T:
-        known = (name, self._config.source, *key)
-        if known not in self._known:
-            self._known[known] = make()
-        return self._known[known]
+        full_key = (name, self._config.source, *key)
+        if full_key not in self._known:
+            self._known[full_key] = make()
+        return self._known[full_key]
 
 
 def _shapes_of(examples: LazyExamples) -> str:
     shapes = jax.tree.leaves(data.batch_shapes(examples, len(examples)))
-    return hashing.of_text([(one.dtype.name, one.shape) for one in shapes])
+    return hashing.of_text([(shape.dtype.name, shape.shape) for shape in shapes])

@@ -8,11 +8,13 @@ from typing import Any
 import numpy as np
 
 Finish = Callable[[np.ndarray], dict[str, float]]
-"""Maps totals, laid end to end, to the scores."""
+"""Maps the concatenated totals to the scores."""
 
 Recorded = Sequence[Mapping[str, Any]]
 
-_MOST_KEPT, _MOST_NUMBERS = 4, 2**16  # of totals; but the latest are kept, whatever their size
+# These limit what is recorded, but the latest call is recorded whatever its size.
+_MOST_CALLS = 4
+_MOST_NUMBERS = 2**16
 _ROUNDING = 1e-6  # relative
 
 
@@ -20,35 +22,44 @@ class Totals:
     """The first totals of a run, whose model is still poor, and the latest few."""
 
     def __init__(self) -> None:
-        self._kept = list[tuple[np.ndarray, dict[str, float]]]()
+        self._calls: list[tuple[np.ndarray, dict[str, float]]] = []
 
     def add(self, totals: np.ndarray, scores: dict[str, float]) -> None:
         """Notes a call of `finish`."""
-        self._kept.append((totals, scores))
-        if len(self._kept) > min(_MOST_KEPT, max(_MOST_NUMBERS // totals.size, 1)):
-            del self._kept[int(len(self._kept) > 2)]
+        self._calls.append((totals, scores))
+        limit = min(_MOST_CALLS, max(_MOST_NUMBERS // totals.size, 1))
+        if len(self._calls) > limit:
+            # The first call stays, unless there is room for only one.
+            dropped = 1 if len(self._calls) > 2 else 0
+            del self._calls[dropped]
 
     @property
     def recorded(self) -> Recorded:
         """The calls, as JSON values."""
-        return [_entry(*one) for one in self._kept]
+        return [_entry(totals, scores) for totals, scores in self._calls]
 
 
 def asked_again(recorded: Recorded, finish: Finish) -> Recorded:
     """Returns the recorded calls with the answers that `finish` gives now. Raises what that raises."""
-    packed = (zlib.decompress(base64.b64decode(one["totals"])) for one in recorded)
-    every = (np.frombuffer(one, "<f8") for one in packed)
-    return [_entry(totals, finish(totals)) for totals in every]
+    calls = []
+    for call in recorded:
+        totals = np.frombuffer(zlib.decompress(base64.b64decode(call["totals"])), "<f8")
+        calls.append(_entry(totals, finish(totals)))
+    return calls
 
 
 def are_close(before: Recorded, now: Recorded) -> bool:
     """Returns whether the answers to the same totals are equal, up to rounding."""
-    pairs = [(one["scores"], other["scores"]) for one, other in zip(before, now, strict=True)]
-    return all(
-        one.keys() == other.keys()
-        and all(np.isclose(float(one[x]), float(other[x]), _ROUNDING, 0, equal_nan=True) for x in one)
-        for one, other in pairs
-    )
+    pairs = [(old["scores"], new["scores"]) for old, new in zip(before, now, strict=True)]
+    for old_scores, new_scores in pairs:
+        if old_scores.keys() != new_scores.keys():
+            return False
+        for name in old_scores:
+            old_score = float(old_scores[name])
+            new_score = float(new_scores[name])
+            if not np.isclose(old_score, new_score, rtol=_ROUNDING, atol=0, equal_nan=True):
+                return False
+    return True
 
 
 def _entry(totals: np.ndarray, scores: Mapping[str, float]) -> dict[str, Any]:

@@ -1,8 +1,8 @@
-"""What a run depends on beside its settings, as a digest of each part.
+"""Digests each part that a run depends on beside its settings, so that a change can be detected.
 
-A built-in task or protocol is its revision, and a user's JAX code is its lowered program. Code that
-runs on the host is compared by its answers to recorded inputs. `data_identity` digests the data.
-docs/changes.md is the user's view of this.
+A built-in task or protocol is identified by its revision, and a user's JAX code by its lowered program.
+Code that runs on the host is compared by its answers to recorded inputs. `data_identity` digests the
+data. docs/changes.md describes this for users.
 """
 
 import dataclasses
@@ -67,7 +67,7 @@ class Identity:
       dataset: the data that they name.
       frozen: returns the task's frozen parameters.
       known: the digests that were made for other runs on this dataset. New ones are added.
-      batches: those of the run, if they have been made.
+      batches: the run's batches, if they have been made.
 
     Attributes:
       data: the identity of the data and the frozen parameters.
@@ -90,11 +90,8 @@ class Identity:
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
         self.totals = Totals()
-        if (
-            self.is_own
-            or user_objects.is_own(config.communication.protocol)
-            or config.has_own_compressor
-        ):
+        has_own_protocol = user_objects.is_own(config.communication.protocol)
+        if self.is_own or has_own_protocol or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)
 
     def parts(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
@@ -102,40 +99,48 @@ class Identity:
         revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}
         if not self.is_own:
             return revision | self.of_communication()
-        found = revision | self.data.parts()
-        found |= self.of_model(batch_size, stored)
-        return found | self.of_optimizer() | self.of_communication()
+        return (
+            revision
+            | self.data.parts()
+            | self.of_model(batch_size, stored)
+            | self.of_optimizer()
+            | self.of_communication()
+        )
 
     def of_model(self, batch_size: int, stored: Mapping[str, str] | None = None) -> Parts:
-        """Returns the parts of a user's model, without what cannot change a result.
+        """Returns the parts of a user's model, without the details that cannot change a result.
 
-        A part among the `stored` ones is also accepted if it is that of the task as it is written, as
-        before release 0.11.0.
+        Before release 0.11.0, the task was digested as it is written, with those details. If such a
+        digest equals the `stored` one, it is returned instead.
         """
         key = batch_size, self.config.training.workers, self.config.data.strict_task
-        found = self._once(self._plain_model, batch_size, key=key)
-        if stored is None or found.items() <= stored.items():
-            return found
-        return found | dict(self._once(self._model, batch_size, key=key).items() & stored.items())
+        parts = self._once(self._plain_model, batch_size, key=key)
+        if stored is None or parts.items() <= stored.items():
+            return parts
+        as_written = self._once(self._model, batch_size, key=key)
+        return parts | dict(as_written.items() & stored.items())
 
     def of_communication(self) -> Parts:
         """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
         config = self.config
-        found = Parts()
-        names = ["protocol"] if user_objects.is_own(config.communication.protocol) else []
-        names += ["compressor"] if config.has_own_compressor else []
+        parts: Parts = {}
+        names: list[str] = []
+        if user_objects.is_own(config.communication.protocol):
+            names.append("protocol")
+        if config.has_own_compressor:
+            names.append("compressor")
         if names:
             key = config.compiled(), *config.select(config.spec.traced).values()
-            found[" or ".join(names)] = self._once(self._protocol, names, key=key)
+            parts[" or ".join(names)] = self._once(self._protocol, names, key=key)
         if config.has_own_graph:
             graph = user_objects.graph(
                 config.communication.graph, config.data.task_dir, config.training.workers
             )
-            found["graph"] = f"{hash(graph):08x}"
+            parts["graph"] = f"{hash(graph):08x}"
         for name in ("peers", "controller", *user_objects.RATES):
             if user_objects.is_own(config[name]) and name not in config.unused:
-                found[_NAMES.get(name, name)] = self._function(name)
-        return found
+                parts[_NAMES.get(name, name)] = self._function(name)
+        return parts
 
     def finish(self, totals: np.ndarray) -> dict[str, float]:
         """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails."""
@@ -144,12 +149,13 @@ class Identity:
         finish = self._traces.learner(self.frozen()).finish
         if finish is None:
             raise ValueError("the task no longer has a finish function")
-        return {name: float(one) for name, one in finish(scoring.totals_of(totals, like)).items()}
+        scores = finish(scoring.totals_of(totals, like))
+        return {name: float(score) for name, score in scores.items()}
 
     @property
     def scored_within(self) -> int | None:
         """The size of the batches within which a score of a user's task is defined, if one is."""
-        is_in_batch = self.is_own and any(one.is_in_batch for one in self._task.metrics)
+        is_in_batch = self.is_own and any(metric.is_in_batch for metric in self._task.metrics)
         return int(self._task.eval_batch_size) if is_in_batch else None
 
     @property
@@ -157,6 +163,7 @@ class Identity:
         return self.config.task.own()
 
     def _function(self, name: str) -> str:
+        """Digests the user's function that the setting `name` refers to."""
         if name == "controller":
             return "replayed"
         if name != "peers":
@@ -167,6 +174,7 @@ class Identity:
         return _joined(drawn, hash(draw.graph))
 
     def _once[T](self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
+        """Calls a method once for all runs with the same dataset and `key`."""
         key = (function.__name__, self.config.source, key)
         if key not in self._known:
             self._known[key] = function(*arguments)
@@ -190,6 +198,7 @@ class Identity:
         return digest_program(trace)
 
     def _of_task(self, name: str, *arguments: PyTree) -> str:
+        """Digests one of the functions of the task's `Learner`, for these shapes."""
         return digest_program(lambda: self._traces(name, self.frozen(), *arguments))
 
     @property
@@ -199,34 +208,38 @@ class Identity:
     def _plain_model(self, batch_size: int) -> Parts:
         """Digests the model without `jax.jit` around loss and score, and with the default batches."""
         task = self._task
+        unwrapped: dict[str, Any] = {}
+        for name in ("loss", "score"):
+            function = getattr(task, name)
+            if isinstance(function, jax.stages.Wrapped):
+                unwrapped[name] = getattr(function, "__wrapped__", function)
         plain = self
-        unwrapped: dict[str, Any] = {
-            name: getattr(function, "__wrapped__", function)
-            for name in ("loss", "score")
-            if isinstance(function := getattr(task, name), jax.stages.Wrapped)
-        }
         if unwrapped:
             config = Resolved.unchecked(self.config, task_object=dataclasses.replace(task, **unwrapped))
             plain = Identity(config, self._dataset, self.frozen, batches=self.data.batches)
-        found = plain._model(batch_size, Task.eval_batch_size if self.config.data.strict_task else None)
-        return self._model(batch_size) if INCOMPLETE in found.values() else found
+        eval_batch_size = Task.eval_batch_size if self.config.data.strict_task else None
+        parts = plain._model(batch_size, eval_batch_size)
+        if INCOMPLETE in parts.values():
+            return self._model(batch_size)
+        return parts
 
     def _scored(self, size: int) -> PyTree:
         """Returns the shapes of a batch to score, of at most so many examples."""
         return data.batch_shapes(self._dataset.test, min(size, data.number_of(self._dataset.test)))
 
     def _model(self, batch_size: int, eval_batch_size: int | None = None) -> Parts:
+        """Digests the task's `init`, loss and score as they are written."""
         task = self._task
         model = self._initial_model
         key = keys.run_key(0)
         batch = self.data.batch(batch_size)
-        is_loss = task.score in (None, task.loss)
-        names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
+        is_loss_scored = task.score in (None, task.loss)
+        paths = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
         loss = self._of_task("gradient", *model, batch, key)
         size = eval_batch_size or task.eval_batch_size
-        score = "" if is_loss else self._of_task("score", *model, self._scored(size))
+        score = "" if is_loss_scored else self._of_task("score", *model, self._scored(size))
         return {
-            "initial model": _joined(self._of_task("init", key), names),
+            "initial model": _joined(self._of_task("init", key), paths),
             "loss": _joined(loss, self._of_task("count", batch) if task.count else ""),
             "score": _joined(score, "replayed" if task.finish else "", size),
         }
@@ -238,8 +251,10 @@ class Identity:
         settings = self.config.optimization
         rate = settings.learning_rate if callable(task.optimizer) else None
         key = rate, settings.optimizer, settings.schedule, config.own_optimizer_args
-        is_plain = task.wrapper is None and task.eval_params is None
-        if not is_plain or (digest := self._once(self._optimizer, key=key)) == INCOMPLETE:
+        digest = INCOMPLETE
+        if task.wrapper is None and task.eval_params is None:
+            digest = self._once(self._optimizer, key=key)
+        if digest == INCOMPLETE:
             digest = self._once(self._whole_step, key=(config.compiled(), *config.traced.values()))
         return {"optimizer": digest}
 
@@ -247,65 +262,73 @@ class Identity:
         """Digests the task's optimizer and schedule alone, which fails if they need the loss."""
         config = self.config
         task = self._task
-        (params, _) = self._initial_model
-        found: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
+        params, _ = self._initial_model
+        values: list[object] = [self._marks(), ""]  # stored runs hold digests of this form
         if task.schedule is not None and config.optimization.schedule == adapter.OWN:
-            found.append(self._digest(task.schedule, _COUNT))
+            values.append(self._digest(task.schedule, _COUNT))
         if config.optimization.optimizer == adapter.OWN:
-            found.append(self._digest(self._update, params, params, _VALUE))
-        return _joined(*found)
+            values.append(self._digest(self._update, params, params, _VALUE))
+        return _joined(*values)
 
     def _whole_step(self) -> str:
         """Digests the optimizer as a step calls it: in its wrapper, and followed by `eval_params`."""
         config = self.config
-        (params, _) = self._initial_model
+        params, _ = self._initial_model
+        usage = optimizer_needs.find(config, 1, params, _VALUE)._replace(is_around=False)
 
         def step(params: PyTree, grads: PyTree, value: Array, count: Array) -> PyTree:
             rate = optimizer.learning_rate(config, config.optimization.learning_rate, 1)
-            local = functools.partial(optimizer.local_optimizer, config, rate, used)
-            made = optimizer.wrapped(config, rate, used, local, optimizer_needs.stand_ins(value))
-            first = made.init(params)
-            updates, state = made.update(grads, as_unknown(first), params, round=silent_round(1, count))
-            is_evaluated = used.evaluated is not None
-            model = optimizer.eval_params(config, used, params, state) if is_evaluated else None
-            return first, updates, state, model
+            local = functools.partial(optimizer.local_optimizer, config, rate, usage)
+            wrapped = optimizer.wrapped(config, rate, usage, local, optimizer_needs.stand_ins(value))
+            initial = wrapped.init(params)
+            updates, state = wrapped.update(
+                grads, as_unknown(initial), params, round=silent_round(1, count)
+            )
+            is_evaluated = usage.evaluated is not None
+            model = optimizer.eval_params(config, usage, params, state) if is_evaluated else None
+            return initial, updates, state, model
 
-        used = optimizer_needs.find(config, 1, params, _VALUE)._replace(is_around=False)
         return _joined(self._marks(), self._digest(step, params, params, _VALUE, _COUNT))
 
     def _marks(self) -> list[bool]:
+        """Returns which parameters the task marks as `stacked`, and then which as `outputs_first`."""
         task = self.config.task
-        (params, _) = self._initial_model
+        params, _ = self._initial_model
         return jax.tree.leaves([task.stacked(params), task.outputs_first(params)])
 
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
+        """Initialises the task's optimizer and takes a step. Returns the results of both."""
         rate = cast(float, self.config.optimization.learning_rate)
-        made = adapter.optimizer(self._task, rate, self.config.own_optimizer_args)
-        extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
-        return (state := made.init(params)), made.update(grads, as_unknown(state), params, **extra)
+        of_task = adapter.optimizer(self._task, rate, self.config.own_optimizer_args)
+        extra = {"value": value} if isinstance(of_task, optax.GradientTransformationExtraArgs) else {}
+        state = of_task.init(params)
+        return state, of_task.update(grads, as_unknown(state), params, **extra)
 
     def _protocol(self, names: list[str]) -> str:
+        """Digests a step of SGD with the protocol. `names` are the settings that hold a user's code."""
         config = self.config
         is_constant = not callable(optimizer.learning_rate(config, 1.0, 1))
         options = optimizer.offered(config, 0.5 if is_constant else lambda step: 1 / (1 + step), None)
-        protocol = config.spec.build(**options | ({"key": keys.run_key(0)} if "key" in options else {}))
+        if "key" in options:
+            options["key"] = keys.run_key(0)
+        protocol = config.spec.build(**options)
 
         def step(params: PyTree, grads: PyTree, round: PyTree) -> PyTree:
             joined = protocol.join(optax.sgd(0.5))
             worker = jax.lax.axis_index("workers")
-            params, grads = jax.tree.map(lambda one: one[worker], (params, grads))
+            params, grads = jax.tree.map(lambda leaf: leaf[worker], (params, grads))
             state = joined.init(params)
             return state, joined.update(grads, as_unknown(state), params, round=round)
 
-        count = config.training.workers
+        num_workers = config.training.workers
         round = jax.eval_shape(config.draw, keys.run_key(0), 1)
         params = jax.tree.map(
-            lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._initial_model[0]
+            lambda leaf: jax.ShapeDtypeStruct((num_workers, *leaf.shape), leaf.dtype),
+            self._initial_model[0],
         )
-        is_spec = isinstance(
-            user_objects.find(names[0], config[names[0]], config.data.task_dir, object), Spec
-        )
-        return _joined(self._digest(step, params, params, round), self._traffic() if is_spec else "")
+        user_object = user_objects.find(names[0], config[names[0]], config.data.task_dir, object)
+        program = self._digest(step, params, params, round)
+        return _joined(program, self._traffic() if isinstance(user_object, Spec) else "")
 
     def _traffic(self) -> str:
         """Digests what a user's `Spec` counts for the first steps."""
@@ -318,10 +341,10 @@ class Identity:
 
 def _joined(*values: object) -> str:
     """Digests several values. The result is incomplete if a digest among them is."""
-    digests = [one for one in values if isinstance(one, str)]
+    digests = [value for value in values if isinstance(value, str)]
     if INCOMPLETE in digests:
         return INCOMPLETE
-    prefix = INCOMPLETE if any(one.startswith(INCOMPLETE) for one in digests) else ""
+    prefix = INCOMPLETE if any(digest.startswith(INCOMPLETE) for digest in digests) else ""
     exact = prefix + hashing.of_text(values)
     described = [digest.floats() for digest in digests if isinstance(digest, Digest)]
     if not described:
