@@ -1,1 +1,1 @@
-"""What all of the library uses: checks, limits, keys, the worker axis and groups of arrays."""
+"""The foundation of the library: checks, limits, keys, the worker axis and buckets of arrays."""

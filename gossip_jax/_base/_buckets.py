@@ -1,8 +1,9 @@
-"""Groups of a replica's arrays: code is generated for a group, and a group travels as one message.
+"""Joins a replica's arrays into buckets. Code is generated once for a bucket, which is one message.
 
 A replica is cut into about eight *parts*, which are exchanged one after the other to bound temporary
-memory. The arrays of one kind in a part form a *group*. It is joined into a vector for work on single
-entries or blocks, and stacked for work on whole arrays, such as a compressor's.
+memory. Within a part, the arrays of one *kind* (see `kind_of`) form a *bucket*. A bucket is joined into
+a vector for work on single entries or blocks, and stacked for work on whole arrays, such as a
+compressor's.
 """
 
 import dataclasses
@@ -23,12 +24,12 @@ from gossip_jax._base.axis import varying_over
 MIN_BYTES = 2**17
 """Up to this size, copying an array into a shared message is cheaper than sending it separately."""
 MAX_BYTES = 2**25
-"""A larger array stays alone. Over gloo, where each message costs round trips, the size of a part."""
-_GROUP_BYTES = 2 * MAX_BYTES  # a part can exceed its size by as much again
+"""A larger array joins no bucket. This is also a part's size over gloo, where messages are costly."""
+_BUCKET_BYTES = 2 * MAX_BYTES  # a part can exceed its size by as much again
 _PARTS = 8
 
 Indices = tuple[tuple[int, ...], ...]
-"""The indices of the leaves in each group."""
+"""The indices of the leaves in each bucket."""
 
 
 def _bytes(leaf: Array) -> int:
@@ -36,57 +37,68 @@ def _bytes(leaf: Array) -> int:
 
 
 def part_bytes(leaves: Sequence[Array], at_least: int = 0) -> float:
-    """The size of a part of a replica: an eighth, but at least `at_least`, or else `MIN_BYTES`."""
-    return max(sum(map(_bytes, leaves)) / _PARTS, at_least or MIN_BYTES)
+    """Returns the size of a part: an eighth of the replica, but no less than `at_least`.
+
+    If `at_least` is 0, the lower bound is `MIN_BYTES`.
+    """
+    total = sum(_bytes(leaf) for leaf in leaves)
+    return max(total / _PARTS, at_least or MIN_BYTES)
 
 
 def parts(leaves: Sequence[Array], size: float) -> list[list[int]]:
     """Cuts the indices of leaves into parts of about `size` bytes, or of one larger leaf.
 
-    A shape whose leaves fill a part gets equal parts of its own, for which XLA compiles kernels once.
+    If the leaves of one shape fill a part, they get equal parts without any other shape, so that XLA
+    compiles the kernels of those parts only once.
     """
     by_shape: dict[tuple[int, ...], list[int]] = {}
     for index in sorted(range(len(leaves)), key=lambda index: _bytes(leaves[index])):
         by_shape.setdefault(leaves[index].shape, []).append(index)
-    mixed: list[list[int]] = []
-    uniform: list[list[int]] = []
-    filled = size
-    for alike in by_shape.values():
-        total = sum(_bytes(leaves[index]) for index in alike)
-        if len(alike) > 1 and total >= size:
-            length = math.ceil(len(alike) / int(total / size + 0.25))
-            uniform += [alike[start : start + length] for start in range(0, len(alike), length)]
+    mixed_parts: list[list[int]] = []
+    uniform_parts: list[list[int]] = []
+    filled = size  # the bytes in the last mixed part; the first leaf must start a new one
+    for indices in by_shape.values():
+        total = sum(_bytes(leaves[index]) for index in indices)
+        if len(indices) > 1 and total >= size:
+            num_parts = int(total / size + 0.25)
+            length = math.ceil(len(indices) / num_parts)
+            for start in range(0, len(indices), length):
+                uniform_parts.append(indices[start : start + length])
             continue
         if filled >= size:
-            mixed.append([])
+            mixed_parts.append([])
             filled = 0
-        mixed[-1] += alike
+        mixed_parts[-1].extend(indices)
         filled += total
-    return mixed + uniform
+    return mixed_parts + uniform_parts
 
 
 def assign(
     leaves: Sequence[Array], kinds: Sequence[Hashable | None], limit: int = MAX_BYTES
 ) -> Indices:
-    """Fills groups of up to `limit` bytes with leaves of equal kind. Kind None stays alone."""
-    groups: list[list[int]] = []
-    unfilled: dict[Hashable, tuple[list[int], int]] = {}
+    """Fills buckets of up to `limit` bytes with leaves of equal kind.
+
+    A leaf whose kind is None, or that is larger than `MAX_BYTES`, is alone in its bucket.
+    """
+    buckets: list[list[int]] = []
+    unfilled: dict[Hashable, tuple[list[int], int]] = {}  # each kind's last bucket, and its bytes
     for index, (leaf, kind) in enumerate(zip(leaves, kinds, strict=True)):
-        if kind is None or (size := _bytes(leaf)) > MAX_BYTES:
-            groups.append([index])
+        if kind is None or _bytes(leaf) > MAX_BYTES:
+            buckets.append([index])
             continue
-        group, filled = unfilled.get(kind, (None, 0))
-        if group is None or filled + size > limit:
-            group = []
+        size = _bytes(leaf)
+        bucket, filled = unfilled.get(kind, (None, 0))
+        if bucket is None or filled + size > limit:
+            bucket = []
             filled = 0
-            groups.append(group)
-        group.append(index)
-        unfilled[kind] = group, filled + size
-    return tuple(map(tuple, groups))
+            buckets.append(bucket)
+        bucket.append(index)
+        unfilled[kind] = bucket, filled + size
+    return tuple(tuple(bucket) for bucket in buckets)
 
 
 def kind_of(leaf: Array, largest: float = MAX_BYTES) -> Hashable | None:
-    """What one worker's arrays must share to be joined. None if this one is to stay alone."""
+    """Returns what one worker's arrays must share to be joined, or None if this leaf is not joined."""
     # Joining an array that is sharded within a worker would gather it first.
     if _bytes(leaf) > largest or inner_axes() or any(spec_of(leaf)):
         return None
@@ -95,11 +107,17 @@ def kind_of(leaf: Array, largest: float = MAX_BYTES) -> Hashable | None:
 
 @dataclasses.dataclass(frozen=True)
 class Groups:
-    """Converts between leaves and one array for each group. A leaf that is alone stays as it is."""
+    """Converts between leaves and one array for each bucket. A leaf that is alone stays as it is.
+
+    Attributes:
+      indices: the leaves in each bucket.
+      shapes: the shape of each leaf.
+      lengths: the length that each leaf takes in its vector, with padding. None if buckets are stacks.
+    """
 
     indices: Indices
-    shapes: tuple[tuple[int, ...], ...]  # of the leaves
-    lengths: tuple[int, ...] | None  # that the leaves take in their vectors; None for stacks
+    shapes: tuple[tuple[int, ...], ...]
+    lengths: tuple[int, ...] | None
 
     @classmethod
     def vectors(
@@ -108,75 +126,93 @@ class Groups:
         kinds: Sequence[Hashable | None],
         lengths: Sequence[int] | None = None,
     ) -> Groups:
-        """Leaves of one kind are flattened, padded with zeros to their `lengths`, and concatenated."""
-        lengths = [leaf.size for leaf in leaves] if lengths is None else lengths
-        return cls(
-            assign(leaves, kinds, _GROUP_BYTES), tuple(leaf.shape for leaf in leaves), tuple(lengths)
-        )
+        """Returns buckets whose leaves are flattened, padded with zeros to `lengths`, and joined."""
+        if lengths is None:
+            lengths = [leaf.size for leaf in leaves]
+        shapes = tuple(leaf.shape for leaf in leaves)
+        return cls(assign(leaves, kinds, _BUCKET_BYTES), shapes, tuple(lengths))
 
     @classmethod
     def stacks(cls, leaves: Sequence[Array], largest: float = MAX_BYTES) -> Groups:
-        """Leaves of one kind and shape, of up to `largest` bytes, are stacked on a new first axis."""
-        kinds = [(kind := kind_of(leaf, largest)) and (kind, leaf.shape) for leaf in leaves]
-        return cls(assign(leaves, kinds, _GROUP_BYTES), tuple(leaf.shape for leaf in leaves), None)
+        """Returns buckets that stack the leaves of one kind and shape, of up to `largest` bytes."""
+        kinds: list[Hashable | None] = []
+        for leaf in leaves:
+            kind = kind_of(leaf, largest)
+            kinds.append(None if kind is None else (kind, leaf.shape))
+        shapes = tuple(leaf.shape for leaf in leaves)
+        return cls(assign(leaves, kinds, _BUCKET_BYTES), shapes, None)
 
     def of_one_kind(self, kinds: Sequence[Hashable | None]) -> Groups:
-        """Keeps the groups whose leaves share one of these kinds. All other leaves stay alone."""
+        """Dissolves each bucket into single leaves, unless they all share one of the given kinds."""
         indices: list[tuple[int, ...]] = []
-        for group in self.indices:
-            found = {kinds[index] for index in group}
-            indices += [group] if len(found) == 1 and None not in found else zip(group)
+        for bucket in self.indices:
+            bucket_kinds = {kinds[index] for index in bucket}
+            if len(bucket_kinds) == 1 and None not in bucket_kinds:
+                indices.append(bucket)
+            else:
+                indices.extend((index,) for index in bucket)
         return dataclasses.replace(self, indices=tuple(sorted(indices)))
 
-    def regroup(self, arrays: Sequence[Array], kept: Groups) -> list[Array]:
-        """Converts the arrays of these groups to those of a result of `of_one_kind`."""
-        found = dict(zip(self.indices, arrays, strict=True))
-        if len(kept.indices) > len(found):
-            found |= {(index,): leaf for index, leaf in enumerate(self.split(arrays))}
-        return [found[group] for group in kept.indices]
+    def regroup(self, arrays: Sequence[Array], target: Groups) -> list[Array]:
+        """Converts the arrays of these buckets to those of `target`, a result of `of_one_kind`."""
+        array_of = dict(zip(self.indices, arrays, strict=True))
+        if len(target.indices) > len(array_of):  # some buckets were dissolved
+            for index, leaf in enumerate(self.split(arrays)):
+                array_of[(index,)] = leaf
+        return [array_of[bucket] for bucket in target.indices]
 
     def join(self, leaves: Sequence[Array]) -> list[Array]:
-        """Returns the array of each group."""
+        """Returns the array of each bucket."""
 
         def padded(index: int) -> Array:
-            padding = self.lengths[index] - leaves[index].size if self.lengths else 0
-            return jnp.pad(leaves[index].ravel(), (0, padding)) if padding else leaves[index]
+            leaf = leaves[index]
+            padding = self.lengths[index] - leaf.size if self.lengths else 0
+            return jnp.pad(leaf.ravel(), (0, padding)) if padding else leaf
 
-        def joined(group: tuple[int, ...]) -> Array:
-            whole = concatenated(list(map(padded, group)))
-            return whole if self.lengths else whole.reshape(len(group), *self.shapes[group[0]])
+        def joined(bucket: tuple[int, ...]) -> Array:
+            if len(bucket) == 1:
+                return leaves[bucket[0]]
+            vector = concatenated([padded(index) for index in bucket])
+            if self.lengths:
+                return vector
+            return vector.reshape(len(bucket), *self.shapes[bucket[0]])
 
-        return [leaves[group[0]] if len(group) == 1 else joined(group) for group in self.indices]
+        return [joined(bucket) for bucket in self.indices]
 
     def split(self, arrays: Sequence[Array]) -> list[Array]:
         """Inverts `join`."""
 
         @functools.cache
-        def hidden(offset: int) -> Array:
+        def opaque(offset: int) -> Array:
             # XLA compiles equal kernels once. The offset is hidden in an irregular vector: a scalar, a
             # range or a repeated number would be fused, and give the leaf a kernel of its own.
             vector = lax.optimization_barrier(np.array([offset, 1, 0], np.uint32))
             return lax.index_in_dim(vector, 0, keepdims=False)
 
         leaves: dict[int, Array] = {}
-        for group, array in zip(self.indices, arrays, strict=True):
-            if len(group) == 1:
-                leaves[group[0]] = array
+        for bucket, array in zip(self.indices, arrays, strict=True):
+            if len(bucket) == 1:
+                leaves[bucket[0]] = array
                 continue
             start = 0
-            for index in group:
-                size = math.prod(self.shapes[index]) if self.lengths else 1
-                piece = lax.dynamic_slice_in_dim(array, hidden(start), size)
+            for index in bucket:
+                if self.lengths:
+                    size = math.prod(self.shapes[index])
+                    padded_size = self.lengths[index]
+                else:  # a leaf is one row of the stack
+                    size = padded_size = 1
+                piece = lax.dynamic_slice_in_dim(array, opaque(start), size)
                 leaves[index] = piece.reshape(self.shapes[index])
-                start += self.lengths[index] if self.lengths else 1
+                start += padded_size
         return [leaves[index] for index in range(len(leaves))]
 
 
 def concatenated(arrays: Sequence[Array]) -> Array:
-    """The entries of all arrays, as a vector."""
-    # Joined as rows. On CPU, XLA fuses a concatenation along the first axis with the operations that
-    # made its operands, and then runs all of those for every entry.
-    return lax.concatenate([lax.reshape(one, (1, one.size)) for one in arrays], 1).ravel()
+    """Returns the entries of all arrays as one vector."""
+    # The arrays are joined as rows. On CPU, XLA fuses a concatenation along the first axis with the
+    # operations that made its operands, and then runs all of those operations for every entry.
+    rows = [lax.reshape(array, (1, array.size)) for array in arrays]
+    return lax.concatenate(rows, 1).ravel()
 
 
 def for_each_row(function: Callable[..., PyTree], *stacks: Array) -> PyTree:
@@ -193,32 +229,40 @@ def spans_processes(leaf: object) -> bool:
 
 
 def of_stacked(leaves: Sequence[Array]) -> Indices:
-    """Assigns stacked leaves [W, ...] to groups. Only rows that cross processes are packed."""
+    """Assigns stacked leaves [W, ...] to buckets. Only rows that cross processes are packed."""
 
     def kind(leaf: Array) -> Hashable | None:
-        if not spans_processes(leaf) or not isinstance(sharding := leaf.sharding, jax.NamedSharding):
+        if not spans_processes(leaf):
+            return None
+        sharding = leaf.sharding
+        if not isinstance(sharding, jax.NamedSharding):
             return None
         if leaf.is_fully_replicated or not leaf.size or jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
             return None
-        return (
-            (leaf.dtype, len(leaf), sharding.mesh, sharding.spec[0]) if _has_whole_rows(leaf) else None
-        )
+        if not _has_whole_rows(leaf):
+            return None
+        return leaf.dtype, len(leaf), sharding.mesh, sharding.spec[0]
 
     return assign(leaves, [kind(leaf) for leaf in leaves])
 
 
 def of_small_rows(leaves: Sequence[Array]) -> Indices:
-    """Groups small stacked leaves: NumPy arrays, JAX arrays and tracers alike, so that sums agree."""
+    """Assigns stacked leaves [W, ...] to buckets. Only small rows are packed.
+
+    NumPy arrays, JAX arrays and tracers get the same buckets, so that sums over them agree.
+    """
 
     def kind(leaf: Array) -> Hashable | None:
         is_small = 0 < _bytes(leaf) <= MIN_BYTES * len(leaf)
-        return (leaf.dtype, spec_of(leaf)[:1]) if is_small and _has_whole_rows(leaf) else None
+        if not is_small or not _has_whole_rows(leaf):
+            return None
+        return leaf.dtype, spec_of(leaf)[:1]
 
     return assign(leaves, [kind(leaf) for leaf in leaves])
 
 
 def _has_whole_rows(leaf: Array) -> bool:
-    """False if a stacked leaf is sharded within a worker, so that flattening would gather it first."""
+    """Whether no row of a stacked leaf is sharded. Flattening a sharded row would gather it first."""
     if isinstance(leaf, Tracer | np.ndarray):
         return not any(spec_of(leaf)[1:])
     return leaf.sharding.shard_shape(leaf.shape)[1:] == leaf.shape[1:]
@@ -231,21 +275,22 @@ def join_rows(leaves: Sequence[Array]) -> Array:
     return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1)
 
 
-def by_group[Result: (Array, np.ndarray)](
-    function: Callable[[list[Array]], Result], leaves: Sequence[Array], groups: Indices
+def by_bucket[Result: (Array, np.ndarray)](
+    function: Callable[[list[Array]], Result], leaves: Sequence[Array], buckets: Indices
 ) -> list[Result]:
-    """Returns a result for each stacked leaf, from one call of `function` for each group of leaves.
+    """Returns a result for each stacked leaf, from one call of `function` for each bucket.
 
-    It returns what `join_rows` would make of the results: all rows [W, n], or one row [n].
+    `function` takes a bucket's leaves, and returns their results as `join_rows` would join them: all
+    rows [W, n], or one row [n].
     """
     results: dict[int, Result] = {}
-    for group in groups:
-        joined = function([leaves[index] for index in group])
-        start = 0
-        if len(group) == 1:
-            results[group[0]] = joined
+    for bucket in buckets:
+        joined = function([leaves[index] for index in bucket])
+        if len(bucket) == 1:
+            results[bucket[0]] = joined
             continue
-        for index in group:
+        start = 0
+        for index in bucket:
             shape = leaves[index].shape[1:]
             end = start + math.prod(shape)
             results[index] = joined[..., start:end].reshape(*joined.shape[:-1], *shape)

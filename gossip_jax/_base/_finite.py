@@ -8,14 +8,14 @@ They run for every leaf, so they avoid `jnp.where`, `jnp.clip` and `jnp.isinf`: 
 the lowered program, and XLA is slow to propagate shardings through many calls.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from jax.typing import DTypeLike
 from jaxtyping import Bool
 
+from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import per_leaf
 
 _MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
@@ -33,13 +33,13 @@ def difference(a: Array, b: Array) -> Array:
 @per_leaf
 def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
     """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
-    # Not for all equal values: the derivative of their difference is not zero.
-    return (2 * weight.astype(a.dtype)) * _zero_if(
-        (jnp.abs(a) == jnp.inf) & (a == b), 0.5 * a - 0.5 * b
-    )
+    doubled_weight = 2 * weight.astype(a.dtype)
+    # Equal finite values are not replaced by 0, because the derivative of their difference is not 0.
+    are_equal_infinities = (jnp.abs(a) == jnp.inf) & (a == b)
+    return doubled_weight * _zero_if(are_equal_infinities, 0.5 * a - 0.5 * b)
 
 
-def cast(array: Array, dtype: Any) -> Array:
+def cast(array: Array, dtype: DTypeLike) -> Array:
     """Converts to a floating-point dtype; finite values beyond its range become its largest value."""
     largest = float(jnp.finfo(dtype).max)
     if largest < float(jnp.finfo(array.dtype).max):
@@ -53,7 +53,7 @@ def without_masks(array: Array) -> Array:
 
 
 def weighted(array: Array, weights: Array) -> Array:
-    """Multiplies an array by a weight, or each row by its own. Masks stay as they are."""
+    """Multiplies an array by a weight, or each row by that row's weight. Masks stay as they are."""
     excess = jnp.expand_dims(weights - 1, range(weights.ndim, array.ndim))
     return array + excess.astype(array.dtype) * without_masks(array)
 
@@ -71,7 +71,8 @@ def mean_from_scaled_sum(total: Array, count: int) -> Array:
     # Rounding can take the mean of several `finfo.min` just past that value, or just short of it.
     info = jnp.finfo(total.dtype)
     mean = total / divisor
-    error = float(info.eps) * (min(count, 16) if info.bits >= 32 else 1)
+    num_roundings = min(count, 16) if info.bits >= 32 else 1
+    error = float(info.eps) * num_roundings
     is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - error))
     return lax.select(is_extreme, jnp.sign(total) * float(info.max), mean)
 
@@ -85,7 +86,7 @@ def _zero_if(condition: Array, array: Array) -> Array:
     return lax.select(condition, lax.full_like(array, 0), array)
 
 
-def is_finite(state: Any) -> Bool[Array, ""]:
+def is_finite(state: PyTree) -> Bool[Array, ""]:
     """Whether one worker's state has no NaN or infinite value."""
     finite = [
         jnp.isfinite(leaf).all()

@@ -10,12 +10,17 @@ import jax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
+from gossip_jax._base._typing import PyTree
 
-def mesh_of(tree: Any) -> AbstractMesh:
-    """The mesh in the types of a tree's arrays, else that of `jax.set_mesh`, else an empty one."""
-    leaves = (leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, jax.Array))
-    meshes = (jax.typeof(leaf).sharding.mesh for leaf in leaves)
-    return next((mesh for mesh in meshes if not mesh.empty), jax.sharding.get_abstract_mesh())
+
+def mesh_of(tree: PyTree) -> AbstractMesh:
+    """Returns the mesh in the types of a tree's arrays, else the set mesh, which may be empty."""
+    for leaf in jax.tree.leaves(tree):
+        if isinstance(leaf, jax.Array):
+            mesh = jax.typeof(leaf).sharding.mesh
+            if not mesh.empty:
+                return mesh
+    return jax.sharding.get_abstract_mesh()
 
 
 def on_own_mesh[**P, R](function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
@@ -36,13 +41,15 @@ def as_constant(value: Any) -> Any:
     it if the mesh has Explicit axes. A copy through the host has no mesh.
     """
     is_concrete = isinstance(value, jax.Array) and not isinstance(value, Tracer)
-    if is_concrete and jax.sharding.get_abstract_mesh().manual_axes:
-        return jax.device_get(value) if jax.typeof(value).sharding.mesh.explicit_axes else value
+    if not is_concrete or not jax.sharding.get_abstract_mesh().manual_axes:
+        return value
+    if jax.typeof(value).sharding.mesh.explicit_axes:
+        return jax.device_get(value)
     return value
 
 
 def setting(mesh: Mesh | None) -> contextlib.AbstractContextManager[Any]:
-    """`with jax.set_mesh(mesh)`, or nothing while JAX is tracing, which forbids that."""
+    """Returns `jax.set_mesh(mesh)`, or an empty context during tracing, when JAX forbids that call."""
     try:
         return jax.set_mesh(mesh)
     except ValueError:
@@ -58,22 +65,25 @@ def inner_axes() -> tuple[str, ...]:
 
 
 def spec_of(array: Any) -> PartitionSpec:
-    """An array's sharding over Explicit axes, as its type gives it."""
+    """Returns an array's sharding over Explicit axes, as its type gives it."""
     return jax.typeof(array).sharding.spec
 
 
 def on_shards(function: Callable[..., jax.Array], leaf: jax.Array, *others: Any) -> jax.Array:
     """Calls `function(shard, *others)` on each device's shard of a leaf; the result has its shape.
 
-    Beside inner axes, XLA gathers an array before an all-to-all or an all-gather between workers, and
-    then every device sends all of it. Here each sends only its shard. Without inner axes this is a
-    plain call.
+    On a mesh with inner axes, XLA gathers an array before an all-to-all or an all-gather between
+    workers, and then every device sends the whole array. Here each device sends only its shard. Without
+    inner axes this is a plain call.
     """
     axes = inner_axes()
     if not axes:
         return function(leaf, *others)
-    spec = spec_of(leaf) if any(spec_of(leaf)) else _spec_over(axes, leaf.shape)
-    in_specs = spec, *[PartitionSpec()] * len(others)
+    spec = spec_of(leaf)
+    if not any(spec):
+        spec = _spec_over(axes, leaf.shape)
+    unsharded = [PartitionSpec() for _ in others]
+    in_specs = (spec, *unsharded)
 
     def mapped(*arguments: Any) -> jax.Array:
         return jax.shard_map(
@@ -86,16 +96,17 @@ def on_shards(function: Callable[..., jax.Array], leaf: jax.Array, *others: Any)
 def _spec_over(axes: tuple[str, ...], shape: tuple[int, ...]) -> PartitionSpec:
     """Shards the longest dimension that the axes divide, if there is one.
 
-    Over Auto axes an array's sharding is not known. If it is another, XLA reshards within the worker.
+    An array's actual sharding over Auto axes is unknown. If it differs, XLA reshards within the worker.
     """
     size = math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes)
     divisible = [length for length in shape if length % size == 0]
     if not divisible:
         return PartitionSpec()
-    return PartitionSpec(*[None] * shape.index(max(divisible)), axes)
+    earlier_dimensions = [None] * shape.index(max(divisible))
+    return PartitionSpec(*earlier_dimensions, axes)
 
 
-def with_auto_axes[R](function: Callable[..., R], arguments: tuple[Any, ...], like: Any) -> R:
+def with_auto_axes[R](function: Callable[..., R], arguments: tuple[Any, ...], like: PyTree) -> R:
     """Calls `function(*arguments)` with the mesh's Explicit axes turned into Auto ones.
 
     XLA then chooses the shardings of intermediate values, so the function may reshape, sort and scatter

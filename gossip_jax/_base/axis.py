@@ -36,12 +36,19 @@ def replica_axis_name(axis_name: str) -> str:
 
 
 class Axis(NamedTuple):
-    """A bound worker axis."""
+    """A bound worker axis.
 
-    devices: Any  # name or names of the axis across devices; None if all workers are on one device
-    replicas: str | None  # name of the axis within a device; None if each device has one worker
-    num_devices: int  # D
-    num_replicas: int  # R
+    Attributes:
+      devices: the name or names of the axis across devices. None if all workers are on one device.
+      replicas: the name of the axis within a device. None if each device has one worker.
+      num_devices: D, the number of devices.
+      num_replicas: R, the number of workers on each device.
+    """
+
+    devices: AxisName
+    replicas: str | None
+    num_devices: int
+    num_replicas: int
 
     @property
     def size(self) -> int:
@@ -62,29 +69,38 @@ class Axis(NamedTuple):
         return lax.axis_index(self.devices) * self.num_replicas + replica
 
     def ppermute(self, array: Array, permutation: Sequence[tuple[int, int]]) -> Array:
-        """`lax.ppermute` between devices, which unlike it numbers them as `device` does."""
+        """Calls `lax.ppermute` between devices, which `permutation` numbers as `Axis.device` does."""
         if not isinstance(self.devices, tuple):
             return lax.ppermute(array, self.devices, permutation)
-        # JAX numbers them in the order of the mesh's axes, whatever the order of the tuple is.
+        # JAX numbers the devices in the order of the mesh's axes, whatever the order of the tuple is.
         names = tuple(name for name in _device_axes() if name in self.devices)
-        numbers = np.arange(self.num_devices).reshape(list(map(lax.axis_size, names)))
-        number = numbers.transpose(list(map(names.index, self.devices))).ravel().tolist()
-        return lax.ppermute(array, names, [(number[a], number[b]) for a, b in permutation])
+        grid = np.arange(self.num_devices).reshape([lax.axis_size(name) for name in names])
+        axis_order = [names.index(name) for name in self.devices]
+        jax_number = grid.transpose(axis_order).ravel().tolist()
+        pairs = [(jax_number[sender], jax_number[receiver]) for sender, receiver in permutation]
+        return lax.ppermute(array, names, pairs)
 
 
 def bound(axis_name: AxisName) -> Axis:
-    """Looks up the worker axis of this name; ValueError if it is not bound."""
-    across = _device_axes()
+    """Looks up the worker axis of this name. Raises ValueError if it is not bound."""
+    device_axes = _device_axes()
     if isinstance(axis_name, tuple):
-        if not set(axis_name) <= set(across):
+        if not set(axis_name) <= set(device_axes):
             raise ValueError(
                 f"axis_name={axis_name}: several axes work only if all are of jax.pmap or "
                 f"jax.shard_map. Under jax.vmap, map all workers at once, under one name"
             )
         return Axis(axis_name, None, _size(axis_name) or 1, 1)
-    devices = next((name for name in (axis_name, device_axis_name(axis_name)) if name in across), None)
-    names = replica_axis_name(axis_name), axis_name
-    replicas = next((name for name in names if name not in across and _size(name) is not None), None)
+    devices = None
+    for name in (axis_name, device_axis_name(axis_name)):
+        if name in device_axes:
+            devices = name
+            break
+    replicas = None
+    for name in (replica_axis_name(axis_name), axis_name):
+        if name not in device_axes and _size(name) is not None:
+            replicas = name
+            break
     if devices is None and replicas is None:
         raise ValueError(
             f"no worker axis named {axis_name!r} here: a protocol's update runs under jax.vmap, "
@@ -124,7 +140,7 @@ def stack_replicas(array: Array, workers: Axis) -> Array:
 
 
 def replica_rows(array: Array, workers: Axis) -> Array:
-    """`stack_replicas` for reading single rows; ValueError if an Explicit mesh axis shards them."""
+    """Like `stack_replicas`, for reading single rows. Raises ValueError if the rows are sharded."""
     stack = stack_replicas(array, workers)
     sharded_over = _mesh.spec_of(stack)[0]
     if sharded_over:
@@ -147,7 +163,9 @@ def _own_row(stack: Array, replica: Array) -> Array:
 
 @_own_row.defjvp
 def _(primals: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Array, Array]:
-    return _own_row(*primals), tangents[0][primals[1]]
+    stack, replica = primals
+    stack_tangent, _ = tangents
+    return _own_row(stack, replica), stack_tangent[replica]
 
 
 @custom_vmap
@@ -157,14 +175,17 @@ def _unstacked(stack: Array, replica: Array) -> Array:
 
 @_unstacked.def_vmap
 def _(size: int, is_batched: list[bool], stack: Array, replica: Array) -> tuple[Array, bool]:
-    if not is_batched[1]:  # another axis than the workers', such as one of runs
+    stack_is_batched, replica_is_batched = is_batched
+    if not replica_is_batched:  # this vmap is not over the workers, but over runs, for example
         return _unstacked(stack.swapaxes(0, 1), replica), True
+    if stack_is_batched:
+        return stack[jnp.arange(size), replica], True
     # Row i goes to worker i. XLA would copy the rows if they were gathered by their indices.
-    return (stack[jnp.arange(size), replica] if is_batched[0] else stack), True
+    return stack, True
 
 
 def of_workers(value: ArrayLike, workers: ArrayLike, axis_name: AxisName) -> Array:
-    """Returns a value as each of the given workers holds it. Only those of this device are valid."""
+    """Returns a value as each given worker holds it. The result is valid only for local workers."""
     if not isinstance(value, Tracer):
         return jnp.broadcast_to(value, np.shape(workers) + np.shape(value))
     axis = bound(axis_name)
@@ -172,7 +193,7 @@ def of_workers(value: ArrayLike, workers: ArrayLike, axis_name: AxisName) -> Arr
 
 
 def of_first_replica(tree: PyTree, workers: Axis) -> PyTree:
-    """Gives all workers of a device the values of its first. Nothing is sent between devices."""
+    """Gives all workers of a device the values of its first worker, without communication."""
 
     def first(leaf: Array) -> Array:
         return replica_rows(leaf, workers)[0] if isinstance(leaf, Tracer) else leaf
@@ -182,11 +203,13 @@ def of_first_replica(tree: PyTree, workers: Axis) -> PyTree:
 
 def further_axes(tree: PyTree, axis_name: AxisName) -> tuple[str, ...]:
     """The axes across devices, other than the workers', along which a value may differ."""
-    own = bound(axis_name).devices
-    if own is None or not any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree)):
+    worker_axes = bound(axis_name).devices
+    if worker_axes is None or not any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree)):
         return ()
-    names = set(_device_axes()).difference(own if isinstance(own, tuple) else [own])
-    if names and varying_over(lax.axis_index(own)):  # with check_vma=True, the types tell
+    worker_names = worker_axes if isinstance(worker_axes, tuple) else (worker_axes,)
+    names = set(_device_axes()).difference(worker_names)
+    # With check_vma=True, a value's type says along which axes it varies.
+    if names and varying_over(lax.axis_index(worker_axes)):
         names &= varying_over(tree)
     return tuple(name for name in _device_axes() if name in names and lax.axis_size(name) > 1)
 
@@ -206,12 +229,16 @@ def shared(value: Any, axis_name: AxisName) -> Array:
 def per_leaf(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
     """Decorates a function that runs for every leaf, so that it is traced once for each shape.
 
-    It stays a call, which `jax.vmap` also batches only once. Across devices it is inlined, since XLA is
-    slow to propagate shardings through many calls.
+    The function stays a call in the program, which `jax.vmap` also batches only once. Across devices it
+    is inlined, since XLA is slow to propagate shardings through many calls.
     """
     called = jax.jit(function)
     inlined = jax.jit(function, inline=True)
-    return lambda *arguments: (inlined if _device_axes() else called)(*arguments)
+
+    def dispatch(*arguments: Any) -> PyTree:
+        return inlined(*arguments) if _device_axes() else called(*arguments)
+
+    return dispatch
 
 
 def is_on_cpu() -> bool:
@@ -230,25 +257,27 @@ def _platform() -> str:
 
 
 def compiled_for() -> str:
-    """The platform whose compiler gets the program. Ask it only to avoid a fault of that compiler."""
+    """Returns the platform that really compiles the program. Use it only to avoid a compiler bug."""
     device = jax.sharding.get_abstract_mesh().abstract_device
     return jax.default_backend() if device is None else device.platform
 
 
-def varying_over(tree: Any) -> frozenset[str]:
+def varying_over(tree: PyTree) -> frozenset[str]:
     """The axes over which shard_map considers a value to vary. Empty without `check_vma`."""
-    types = map(jax.typeof, jax.tree.leaves(tree))
-    return frozenset(name for one in types for name in one.manual_axis_type.varying)
+    names: set[str] = set()
+    for leaf in jax.tree.leaves(tree):
+        names.update(jax.typeof(leaf).manual_axis_type.varying)
+    return frozenset(names)
 
 
 def would_vary_over(make: Callable[[], Array]) -> frozenset[str]:
-    """`varying_over(make())`, without adding that value to the program.
+    """Returns `varying_over(make())`, without adding that value to the program.
 
     jax 0.10.1 cannot lower an outer `axis_index` inside a nested shard_map, even an unused one.
     """
-    found = set[str]()
-    jax.eval_shape(lambda: found.update(varying_over(make())))
-    return frozenset(found)
+    names: set[str] = set()
+    jax.eval_shape(lambda: names.update(varying_over(make())))
+    return frozenset(names)
 
 
 def on_all_shards(flag: Array, axis_name: AxisName) -> Array:
@@ -257,7 +286,8 @@ def on_all_shards(flag: Array, axis_name: AxisName) -> Array:
     return lax.pmin(flag.astype(jnp.int32), tuple(further)) > 0 if further else flag
 
 
-def _size(name: Any) -> int | None:
+def _size(name: AxisName) -> int | None:
+    """Returns the size of an axis, or None if no axis of this name is bound."""
     try:
         return None if name is None else lax.axis_size(name)
     except NameError:

@@ -12,7 +12,7 @@ from jax.core import Tracer
 
 
 def at_least_one(owner: str, name: str, value: Any) -> int:
-    """Returns `value` as an int; ValueError unless it is a whole number from 1 to 2^31 - 1."""
+    """Returns `value` as an int. Raises ValueError unless it is a whole number from 1 to 2^31 - 1."""
     if isinstance(value, Tracer):
         raise ValueError(
             f"{owner}: {name} must be known when the program is compiled, as a Python number; got "
@@ -30,7 +30,7 @@ def at_least_one(owner: str, name: str, value: Any) -> int:
 
 
 def is_set(number: Any) -> bool:
-    """Returns whether a setting is not 0. A traced one never is 0."""
+    """Returns whether a setting is not 0. A traced setting counts as not 0."""
     return isinstance(number, Tracer) or bool(number)
 
 
@@ -45,7 +45,7 @@ _WIRE_TYPES = ("bfloat16", "float16", "float32")
 
 
 def wire_dtype(owner: str, value: Any) -> np.dtype | None:
-    """Returns `value` as a dtype that replicas can be sent in, or None; ValueError otherwise.
+    """Returns `value` as a dtype for sending replicas, or None. Raises ValueError for any other.
 
     Dtypes of 8 bits or fewer are refused, because they would need a scale factor.
     """
@@ -63,7 +63,7 @@ def wire_dtype(owner: str, value: Any) -> np.dtype | None:
 
 
 def wire_bits(owner: str, value: Any, wire_dtype: Any = None) -> int | None:
-    """Returns `value` as the bits an entry of a coded exchange, or None; ValueError otherwise."""
+    """Returns `value` as a code's bits per entry, or None. Raises ValueError if it is invalid."""
     if value is None:
         return None
     if not isinstance(value, int | np.integer) or not 3 <= value <= 8:
@@ -74,7 +74,7 @@ def wire_bits(owner: str, value: Any, wire_dtype: Any = None) -> int | None:
 
 
 def in_range(owner: str, name: str, value: Any, allowed: str) -> Any:
-    """Returns `value` as a float; ValueError unless it is in an interval such as "[0, 1)".
+    """Returns `value` as a float. Raises ValueError unless it is in an interval such as "[0, 1)".
 
     A traced value, as `optax.inject_hyperparams` and jitted sweeps pass, is returned unchecked.
     """
@@ -82,9 +82,10 @@ def in_range(owner: str, name: str, value: Any, allowed: str) -> Any:
         return value
     is_number = isinstance(value, numbers.Real) or getattr(value, "shape", None) == ()
     number = float(value) if is_number else math.nan
-    low, high = map(float, allowed[1:-1].split(","))
-    is_allowed_end = (number == low and allowed[0] == "[") or (number == high and allowed[-1] == "]")
-    if not (low < number < high or is_allowed_end):
+    low, high = (float(end) for end in allowed[1:-1].split(","))
+    is_closed_low_end = number == low and allowed.startswith("[")
+    is_closed_high_end = number == high and allowed.endswith("]")
+    if not (low < number < high or is_closed_low_end or is_closed_high_end):
         raise ValueError(f"{owner}: {name} must be a number in {allowed}; got {value!r}")
     return number
 

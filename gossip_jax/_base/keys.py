@@ -12,7 +12,8 @@ from jaxtyping import Integer, Key
 
 from gossip_jax._base._mesh import as_constant
 
-_SCHEDULES = 0x676F7373  # the upper half of their keys; that of `jax.random.key(seed)` is 0
+# The upper 32 bits of every `schedule_key`. Those of `jax.random.key(seed)` are 0.
+_SCHEDULES = 0x676F7373
 
 
 class Purpose(enum.IntEnum):
@@ -37,15 +38,15 @@ def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
     It equals `jax.random.key(seed)` under JAX's default settings, but no setting changes it. The seed
     may be traced, as under a `jax.vmap` over seeds.
     """
-    is_traced = isinstance(seed, Tracer)
-    data = jnp.array([0, seed if is_traced else operator.index(seed) & 0xFFFF_FFFF], jnp.uint32)
+    low_bits = seed if isinstance(seed, Tracer) else operator.index(seed) & 0xFFFF_FFFF
+    data = jnp.array([0, low_bits], jnp.uint32)
     return jax.random.wrap_key_data(data, impl="threefry2x32")
 
 
 def schedule_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
     """A key for the rounds of your own loop, which is unrelated to `jax.random.key` of any seed.
 
-    Your loop may split that key, or fold steps and workers into it, without meeting the numbers that
+    Your loop may split that key, or fold steps and workers into it, without reusing the numbers that
     decide who communicates. The seed may be traced.
     """
     data = jax.random.key_data(run_key(seed)).at[0].set(_SCHEDULES)
@@ -54,7 +55,8 @@ def schedule_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
 
 def pinned(key: Key[Array, ""]) -> Key[Array, ""]:
     """Converts any key to a threefry key. Other generators give different values under `jax.vmap`."""
-    return jax.random.wrap_key_data(jax.random.key_data(as_constant(key))[..., :2], impl="threefry2x32")
+    data = jax.random.key_data(as_constant(key))
+    return jax.random.wrap_key_data(data[..., :2], impl="threefry2x32")
 
 
 def derive(key: Key[Array, ""], purpose: Purpose, *indices: ArrayLike) -> Key[Array, ""]:

@@ -33,7 +33,7 @@ def check(owner: str, quantity: str, value: int, limit: int) -> None:
 
 
 def checked_workers(owner: str, value: Any, name: str = "num_workers") -> int:
-    """Returns a number of workers as an int; ValueError unless it is from 1 to `MAX_WORKERS`."""
+    """Returns a number of workers as an int. Raises ValueError unless it is 1 to `MAX_WORKERS`."""
     number = checks.at_least_one(owner, name, value)
     check(owner, name, number, MAX_WORKERS)
     return number

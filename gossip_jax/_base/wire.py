@@ -1,7 +1,5 @@
 """The wire format of a replica: the dtype in which it is sent."""
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,13 +10,14 @@ from gossip_jax._base import _finite
 
 def at_least_float32(array: Array) -> Array:
     """Converts a narrow floating-point array to float32; wider ones are returned unchanged."""
-    array = array if hasattr(array, "dtype") else jnp.asarray(array)  # a Python number
+    if not hasattr(array, "dtype"):  # a Python number
+        array = jnp.asarray(array)
     # jnp.promote_types would refuse bfloat16 if jax_numpy_dtype_promotion is strict.
     return array if array.dtype.itemsize >= 4 else array.astype(jnp.float32)
 
 
 def round_to(array: Array, dtype: np.dtype | None) -> Array:
-    """Rounds an array to the precision of `dtype`, but keeps its own dtype. None means no rounding.
+    """Rounds an array to the precision of `dtype`, without converting it. None means no rounding.
 
     Finite values beyond the range of `dtype` become its largest value. The derivative is that of the
     identity (straight-through).
@@ -27,12 +26,14 @@ def round_to(array: Array, dtype: np.dtype | None) -> Array:
         return array
     # A cast there and back would not do: XLA may remove it (xla_allow_excess_precision).
     wire = jnp.finfo(dtype)
-    own = jnp.finfo(array.dtype)
-    # The largest value that both dtypes hold: one's maximum may round to infinity in the other.
-    largest = (2 - 2.0 ** -min(wire.nmant, own.nmant)) * 2.0 ** (min(wire.maxexp, own.maxexp) - 1)
+    original = jnp.finfo(array.dtype)
+    # The largest value that both dtypes hold. The maximum of one may round to infinity in the other.
+    mantissa_bits = min(wire.nmant, original.nmant)
+    exponent = min(wire.maxexp, original.maxexp) - 1
+    largest = (2 - 2.0**-mantissa_bits) * 2.0**exponent
     clipped = lax.stop_gradient(_finite.clip_if(jnp.isfinite(array), array, largest))
     rounded = lax.reduce_precision(clipped, wire.nexp, wire.nmant)
-    if wire.nexp < own.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
+    if wire.nexp < original.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
         unit = float(wire.tiny) * 2.0**-wire.nmant
         is_subnormal = jnp.abs(clipped) < float(wire.tiny)
         rounded = jnp.where(is_subnormal, jnp.round(clipped / unit) * unit, rounded)
@@ -62,7 +63,7 @@ def _straight_through(array: Array, rounded: Array) -> Array:
 
 
 @_straight_through.defjvp
-def _(primals: Any, tangents: Any) -> Any:
+def _(primals: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Array, Array]:
     return _straight_through(*primals), tangents[0]
 
 
@@ -72,8 +73,8 @@ def encode(array: Array, dtype: np.dtype | None, as_integers: bool) -> Array:
     Args:
       array: the values to send.
       dtype: the wire dtype, or None for the array's own.
-      as_integers: whether to send raw bits in any case. Narrow floats always are, because XLA would
-        send them as float32 on CPU. Others are not by default, because there a bitcast is a copy.
+      as_integers: whether to send the raw bits of every dtype. Narrow floats are always sent as bits,
+        because XLA would widen them to float32 on CPU. For wider ones a bitcast costs a copy there.
     """
     array = array.astype(dtype or array.dtype)
     if array.dtype.itemsize >= 4 and not as_integers:
@@ -81,8 +82,9 @@ def encode(array: Array, dtype: np.dtype | None, as_integers: bool) -> Array:
     return lax.bitcast_convert_type(array, f"uint{8 * array.dtype.itemsize}")
 
 
-def decode(message: Array, dtype: np.dtype | None, own: np.dtype) -> Array:
-    """Inverts `encode`: converts a message in the wire `dtype` to an array of dtype `own`."""
-    dtype = np.dtype(dtype or own)
-    is_bits = message.dtype != dtype
-    return (lax.bitcast_convert_type(message, dtype) if is_bits else message).astype(own)
+def decode(message: Array, dtype: np.dtype | None, original: np.dtype) -> Array:
+    """Inverts `encode`: converts a message in the wire `dtype` to an array of the `original` dtype."""
+    dtype = np.dtype(dtype or original)
+    if message.dtype != dtype:  # it was sent as raw bits
+        message = lax.bitcast_convert_type(message, dtype)
+    return message.astype(original)

@@ -81,7 +81,8 @@ def mask_workers(rounds: Round, absent: Values) -> Round:
         )
     absent = jnp.broadcast_to(absent, (*rounds.step.shape, rounds.num_workers))
     if rounds.peer is None:
-        return rounds.replace(inactive=absent if rounds.inactive is None else rounds.inactive | absent)
+        inactive = absent if rounds.inactive is None else rounds.inactive | absent
+        return rounds.replace(inactive=inactive)
     peer_is_absent = jnp.take_along_axis(absent, jnp.maximum(rounds.peer, 0), axis=-1)
     return rounds.replace(peer=jnp.where(absent | peer_is_absent, -1, rounds.peer))
 
@@ -136,12 +137,11 @@ def skip_inactive(
             _, loss = jax.eval_shape(update, state, batch, round, key)
             zero = exchange.varying(jnp.zeros(loss.shape, loss.dtype), axis_name)
             return lax.cond(is_absent, lambda: (state, zero), lambda: update(state, batch, round, key))
-        new, loss = update(state, batch, round, key)
+        new_state, loss = update(state, batch, round, key)
         # A select, not a conditional: every worker must reach the collectives of an exchange.
+        unchanged = state, jnp.zeros_like(loss)
         return jax.tree.map(
-            lambda before, after: jnp.where(is_absent, before, after),
-            (state, jnp.zeros_like(loss)),
-            (new, loss),
+            lambda before, after: jnp.where(is_absent, before, after), unchanged, (new_state, loss)
         )
 
     return update_if_active

@@ -128,12 +128,12 @@ def decentralise(
       Array([1, 1, 1, 1], dtype=int32)
     """
     if isinstance(optimizer, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
-        steps: Any = optimizer
-        optimizer = optax.GradientTransformationExtraArgs(steps.init, steps.update)
+        multi_steps: Any = optimizer
+        optimizer = optax.GradientTransformationExtraArgs(multi_steps.init, multi_steps.update)
     is_wrapped = not isinstance(protocol, Protocol)
     protocol = _checked_protocol(optimizer, protocol)
     local = _checked_local(optimizer, protocol, is_wrapped)
-    whole = protocol.join(local)
+    combined = protocol.join(local)
     if explicit_rounds and draw is not None:
         raise ValueError("decentralise: draw has no effect with explicit_rounds=True; pass only one")
     if draw is None:
@@ -142,7 +142,7 @@ def decentralise(
                 "decentralise: key has no effect without a draw; give a draw too, or leave out key"
             )
         if explicit_rounds or not protocol.goes_by_step:
-            return whole
+            return combined
     elif not callable(draw) or any(draw is getattr(schedules, name) for name in schedules.__all__):
         raise TypeError(
             f"decentralise: draw must be a communication schedule, such as "
@@ -152,10 +152,10 @@ def decentralise(
         raise TypeError(
             f"decentralise: key must be a key, as gj.keys.schedule_key(seed) makes it; got {key!r}"
         )
-    name = protocol.axis_name if axis_name is None else axis_name
+    worker_axis = protocol.axis_name if axis_name is None else axis_name
 
     def init(params: Any) -> DecentralisedState:
-        return DecentralisedState(jnp.zeros((), jnp.int32), whole.init(params))
+        return DecentralisedState(jnp.zeros((), jnp.int32), combined.init(params))
 
     def counted(
         step: Callable[..., Any], updates: Any, state: Any, params: Any = None, **extra_args: Any
@@ -170,21 +170,21 @@ def decentralise(
         count = optax.safe_increment(state.count)
         depth = extra_args.get("outer_rounds", 0)  # the number of enclosing calls of decentralise
         if extra_args.get("round") is None or depth:
-            extra_args["round"] = _draw_round(draw, key, count, depth, name)
+            extra_args["round"] = _draw_round(draw, key, count, depth, worker_axis)
         result, inner = step(updates, state.inner, params, **extra_args)
         return result, DecentralisedState(count, inner)
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
-        return counted(whole.update, updates, state, params, round=round, **extra_args)
+        return counted(combined.update, updates, state, params, round=round, **extra_args)
 
-    return Optimizer(
-        init, update, functools.partial(counted, functools.partial(apply_gradients, whole))
-    )
+    apply_combined = functools.partial(apply_gradients, combined)
+    return Optimizer(init, update, functools.partial(counted, apply_combined))
 
 
 def _draw_round(
     draw: Draw | None, key: Array | None, count: Array, depth: int, axis_name: Any
 ) -> Round:
+    """Returns the round of step `count`, inside `depth` enclosing calls of `decentralise`."""
     step = axis.shared(count, axis_name)
     num_workers = axis.bound(axis_name).size
     if draw is None:
@@ -192,13 +192,14 @@ def _draw_round(
 
     def of_step(step: Array) -> Round:
         # The default key is made only here: a program may create its optimizer before setting up JAX.
-        own = keys.schedule_key(0) if key is None else key
-        # With the same key, nested protocols would all communicate at the same steps.
-        own = keys.derive(own, keys.Purpose.ROUNDS, depth) if depth else own
-        return drawn_by("decentralise", draw, own, step, num_workers)
+        schedule_key = keys.schedule_key(0) if key is None else key
+        if depth:  # with the same key, nested protocols would all communicate at the same steps
+            schedule_key = keys.derive(schedule_key, keys.Purpose.ROUNDS, depth)
+        return drawn_by("decentralise", draw, schedule_key, step, num_workers)
 
     # All workers count the same steps, so only a traced key or p can give them different rounds.
-    is_traced = any(isinstance(value, Tracer) for value in jax.make_jaxpr(of_step)(step).consts)
+    constants = jax.make_jaxpr(of_step)(step).consts
+    is_traced = any(isinstance(value, Tracer) for value in constants)
     return of_step(step).replace(is_common=not is_traced)
 
 
@@ -211,28 +212,29 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
         )
     if not isinstance(optimizer, optax.GradientTransformation):
         raise TypeError(f"decentralise: optimizer must be an optax transformation; got {optimizer!r}")
-    name = next((name for name, spec in SPECS.items() if protocol is spec.factory), None)
-    if name:
-        raise TypeError(f"decentralise: call {name} to make the protocol: {name}(...), not {name}")
+    for name, spec in SPECS.items():
+        if protocol is spec.factory:
+            raise TypeError(f"decentralise: call {name} to make the protocol: {name}(...), not {name}")
     if isinstance(protocol, Protocol):
         return protocol
     if callable(protocol) and not isinstance(protocol, type):
-        wrapped: Any = protocol
+        combine: Any = protocol
 
-        def both(local: Any) -> Any:
-            whole = wrapped(local)
-            if isinstance(whole, Protocol):
+        def join(local: Any) -> Any:
+            combined = combine(local)
+            if isinstance(combined, Protocol):
                 raise TypeError(
                     "decentralise: the function of the local optimizer must return both together, as "
                     "optax.chain(local, protocol) is; it returned the protocol alone"
                 )
-            whole = optax.with_extra_args_support(whole)
-            return optax.GradientTransformationExtraArgs(whole.init, _order.watched(whole.update))
+            combined = optax.with_extra_args_support(combined)
+            return optax.GradientTransformationExtraArgs(combined.init, _order.watched(combined.update))
 
-        return Protocol(*optax.identity(), place=both)
+        return Protocol(*optax.identity(), place=join)
+    description = "an optax transformation" if isinstance(protocol, tuple) else repr(protocol)
     raise TypeError(
         f"decentralise: protocol must be what a factory such as elastic_gossip(alpha=0.5) returns; got "
-        f"{'an optax transformation' if isinstance(protocol, tuple) else repr(protocol)}. One that is "
+        f"{description}. One that is "
         f"wrapped is given as a function of the local optimizer: "
         f"lambda local: optax.chain(local, optax.masked(elastic_gossip(alpha=0.5), mask))"
     )
@@ -245,7 +247,7 @@ def _checked_local(
 
     def init(params: Any) -> Any:
         state = optimizer.init(params)
-        _check_state(state, is_before=protocol.place == "before")
+        _check_local_state(state, averages_gradients=protocol.place == "before")
         accumulates = protocol.place == "after" and _accumulation.accumulates(state)
         if accumulates and isinstance(jax.eval_shape(protocol.init, params), _ADDS_TO_UPDATES):
             raise ValueError(
@@ -257,16 +259,16 @@ def _checked_local(
             _check_master_weights(optimizer, params)
         return state
 
-    steps = _accumulation.as_multi_steps(optimizer)
-    if steps is None:
+    multi_steps = _accumulation.as_multi_steps(optimizer)
+    if multi_steps is None:
         return optax.GradientTransformationExtraArgs(init, _nested(optimizer))
     # It stays recognisable as a MultiSteps, so that all_reduce can communicate once per update.
-    update: Any = _accumulation.with_inner_update(steps, _nested(steps.inner_opt)).update
+    update: Any = _accumulation.with_inner_update(multi_steps, _nested(multi_steps.inner_opt)).update
     return optax.GradientTransformationExtraArgs(init, update)
 
 
 def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
-    """Returns an `update` that tells any `decentralise` inside it that the round is not its own."""
+    """Returns an `update` that tells any `decentralise` inside it to draw a round for itself."""
     inner = optax.with_extra_args_support(optimizer)
 
     def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
@@ -286,12 +288,14 @@ def _classes_in(state: Any, names: Set[str]) -> list[str]:
         return type(node).__name__ in names
 
     nodes = jax.tree.leaves(state, is_leaf=is_wanted)
-    return [type(node).__name__ for node in filter(is_wanted, nodes)]
+    return [type(node).__name__ for node in nodes if is_wanted(node)]
 
 
-def _check_state(state: Any, is_before: bool) -> None:
-    # A protocol that averages gradients does not exchange parameters.
-    refused = _LINE_SEARCH if is_before else _LINE_SEARCH | _KEEPS_COPY.keys() | _UNDOES_EXCHANGE.keys()
+def _check_local_state(state: Any, averages_gradients: bool) -> None:
+    """Raises ValueError if a state belongs to a local optimizer that cannot work with the protocol."""
+    refused = set(_LINE_SEARCH)
+    if not averages_gradients:  # the protocol exchanges parameters
+        refused.update(_KEEPS_COPY, _UNDOES_EXCHANGE)
     for name in _classes_in(state, refused):
         if name in _LINE_SEARCH:
             raise ValueError(
@@ -314,20 +318,29 @@ def _check_state(state: Any, is_before: bool) -> None:
 def _check_master_weights(optimizer: optax.GradientTransformation, params: optax.Params) -> None:
     """Refuses an optimizer that moves 16-bit parameters back to where they were in `init`.
 
-    It is tried on one number. One that cannot run so, as with a mask for a certain model, passes.
+    The optimizer is tried on a single number. If that fails, as with a mask that is made for a certain
+    model, the optimizer is accepted.
     """
 
     def first_update(initial: float) -> float:
-        start, moved, grads = (jnp.full(1, value, jnp.bfloat16) for value in (initial, 2, 0))
+        """Returns the update for a zero gradient, after an exchange has moved `initial` to 2."""
+        start = jnp.full(1, initial, jnp.bfloat16)
+        moved = jnp.full(1, 2, jnp.bfloat16)
+        grads = jnp.full(1, 0, jnp.bfloat16)
         with jax.numpy_dtype_promotion("standard"):
-            return jnp.asarray(optimizer.update(grads, optimizer.init(start), moved)[0]).item()
+            updates, _ = optimizer.update(grads, optimizer.init(start), moved)
+            return jnp.asarray(updates).item()
+
+    def undoes_move() -> bool:
+        """Whether a parameter that was moved by 1 gets an update that is lower by 1."""
+        return abs(first_update(2) - first_update(1) - 1) < 0.05
 
     dtypes = [getattr(leaf, "dtype", None) for leaf in jax.tree.leaves(params)]
     if jnp.bfloat16 not in dtypes and jnp.float16 not in dtypes:
         return
     with ThreadPoolExecutor(1) as pool:  # another thread is outside the caller's trace and mesh
-        moves_back = pool.submit(lambda: abs(first_update(2) - first_update(1) - 1) < 0.05)
-    if moves_back.exception() is None and moves_back.result():
+        trial = pool.submit(undoes_move)
+    if trial.exception() is None and trial.result():
         raise ValueError(
             "decentralise: the local optimizer keeps master weights, which would undo each exchange. "
             "Put it around decentralise, or keep float32 parameters and cast them in the loss"

@@ -29,12 +29,12 @@ def finite_workers(states: Any) -> Bool[Array, " W"]:
 
 
 def track_nonfinite(update: Update) -> Update:
-    """Wraps a training step so that it works on a `Tracked` state. It reads the state once more."""
+    """Wraps a training step to work on a `Tracked` state, at the cost of one more read of the state."""
 
     def tracking(tracked: Tracked, batch: Any, round: Round, key: Array) -> tuple[Tracked, Array]:
-        state, first = tracked
+        state, first_step = tracked
         state, loss = update(state, batch, round, key)
-        is_first = (first == 0) & ~is_finite(state)
-        return type(tracked)(state, jnp.where(is_first, round.step, first)), loss
+        is_first = (first_step == 0) & ~is_finite(state)
+        return type(tracked)(state, jnp.where(is_first, round.step, first_step)), loss
 
     return tracking

@@ -1,5 +1,6 @@
 """Metrics of a run: accuracy, the mean replica, and the consensus distance."""
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +14,7 @@ from jaxtyping import Float, Int, Int32, Shaped
 from gossip_jax import exchange
 from gossip_jax._base import _buckets, _finite, axis
 from gossip_jax._base._mesh import on_own_mesh
-from gossip_jax._base._typing import Values, jitted
+from gossip_jax._base._typing import PyTree, Values, jitted
 from gossip_jax._base.wire import at_least_float32
 
 _LOWEST = float(jnp.finfo(jnp.bfloat16).min)  # masks of -inf or finfo.min are at or below this
@@ -41,27 +42,30 @@ def num_correct(
     Raises:
       ValueError: there is not one label for each input.
     """
-    x, classes = jnp.asarray(inputs), jnp.asarray(labels)  # a scan cannot index NumPy arrays
-    if classes.shape != x.shape[:1]:
+    # A scan cannot index NumPy arrays.
+    examples = jnp.asarray(inputs)
+    classes = jnp.asarray(labels)
+    if classes.shape != examples.shape[:1]:
         raise ValueError(
-            f"num_correct: labels must be integers {list(x.shape[:1])}, one for each input; got "
+            f"num_correct: labels must be integers {list(examples.shape[:1])}, one for each input; got "
             f"{list(classes.shape)}"
         )
     num_examples = len(classes)
     batch_size = min(batch_size, num_examples)
-    num_batches = -(-num_examples // batch_size)
+    num_batches = math.ceil(num_examples / batch_size)
     batches = jnp.arange(num_batches * batch_size).reshape(num_batches, batch_size)
 
     def score(correct: Array, indices: Array) -> tuple[Array, None]:
-        scores = logits(x[indices])
-        found = jnp.where(jnp.isnan(scores).any(axis=-1), -1, scores.argmax(axis=-1))
-        right = found.astype(jnp.int32) == classes[indices].astype(jnp.int32)
-        return correct + jnp.sum(right & (indices < num_examples), dtype=jnp.int32), None
+        scores = logits(examples[indices])
+        predicted = jnp.where(jnp.isnan(scores).any(axis=-1), -1, scores.argmax(axis=-1))
+        is_right = predicted.astype(jnp.int32) == classes[indices].astype(jnp.int32)
+        return correct + jnp.sum(is_right & (indices < num_examples), dtype=jnp.int32), None
 
-    return lax.scan(score, jnp.int32(0), batches)[0]
+    total, _ = lax.scan(score, jnp.int32(0), batches)
+    return total
 
 
-def mean_replica(params: Any, weights: Values | None = None) -> Any:
+def mean_replica(params: PyTree, weights: Values | None = None) -> PyTree:
     """Averages stacked parameters over workers: leaves [W, ...] become [...].
 
     The mean is computed in float32 or wider, and returned in the leaf's dtype. Leaves that are not
@@ -70,14 +74,14 @@ def mean_replica(params: Any, weights: Values | None = None) -> Any:
 
     Args:
       params: stacked parameters.
-      weights: positive numbers [W], what each replica counts. Default: all count equally.
+      weights: positive numbers [W], the weight of each replica. Default: all count equally.
 
     Raises:
       ValueError: the arrays' leading axes differ, as they do in a single replica; or `weights` has
         another shape.
     """
     leaves, structure = jax.tree.flatten(params)
-    arrays = _stacked("mean_replica", leaves)
+    arrays = _stacked_arrays("mean_replica", leaves)
     if weights is not None and arrays and np.shape(weights) != arrays[0].shape[:1]:
         raise ValueError(
             f"mean_replica: weights must have shape {arrays[0].shape[:1]}; got {np.shape(weights)}"
@@ -93,13 +97,15 @@ def _means(
 ) -> list[Array]:
     def mean(bucket: list[Array]) -> Array:
         rows = _buckets.join_rows(bucket)
-        return _mean(rows, weights).astype(rows.dtype) if _is_floating(rows) else _first(rows)
+        if not _is_floating(rows):
+            return _first_row(rows)
+        return _mean(rows, weights).astype(rows.dtype)
 
-    return _buckets.by_group(mean, leaves, buckets)
+    return _buckets.by_bucket(mean, leaves, buckets)
 
 
 def consensus_distance(
-    params: Any, mean: Any = None, *, axis_name: axis.AxisName | None = None
+    params: PyTree, mean: PyTree = None, *, axis_name: axis.AxisName | None = None
 ) -> Float[Array, ""]:
     """The root mean square distance of the replicas from their mean θ̄: `sqrt(mean_i ‖θ_i - θ̄‖²)`.
 
@@ -123,13 +129,13 @@ def consensus_distance(
     """
     if axis_name is not None or _is_in_step(params):
         return _distance_in_step(params, mean, axis_name or "workers")
-    leaves = list(filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params))))
-    spans_processes = any(map(_buckets.spans_processes, leaves))
+    arrays = _stacked_arrays("consensus_distance", jax.tree.leaves(params))
+    leaves = [array for array in arrays if _is_floating(array)]
+    spans_processes = any(_buckets.spans_processes(leaf) for leaf in leaves)
     if mean is None:
-        return _distance(
-            leaves, (_buckets.of_stacked if spans_processes else _buckets.of_small_rows)(leaves)
-        )
-    means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
+        buckets = _buckets.of_stacked(leaves) if spans_processes else _buckets.of_small_rows(leaves)
+        return _distance(leaves, buckets)
+    means = _floating_arrays(mean)
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
         raise ValueError(
             "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
@@ -139,7 +145,8 @@ def consensus_distance(
     return _distance_from(leaves, means)
 
 
-def _is_in_step(params: Any) -> bool:
+def _is_in_step(params: PyTree) -> bool:
+    """Whether the parameters are one worker's, traced under the axis "workers"."""
     try:
         axis.bound("workers")
     except ValueError:
@@ -147,49 +154,57 @@ def _is_in_step(params: Any) -> bool:
     return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(params))
 
 
-def _distance_in_step(params: Any, mean: Any, axis_name: axis.AxisName) -> Array:
-    def floats(tree: Any) -> list[Array]:
-        found = (leaf for leaf in jax.tree.leaves(tree) if _is_array(leaf) and _is_floating(leaf))
-        return [_real(at_least_float32(leaf)[None]) for leaf in found]
+def _distance_in_step(params: PyTree, mean: PyTree, axis_name: axis.AxisName) -> Array:
+    """Returns the consensus distance under the worker axis, from each worker's parameters."""
 
-    own = exchange.varying(floats(params), axis_name)
-    means = exchange.mean(own, axis_name) if mean is None else floats(mean)
-    deviations = (jnp.where(x <= _LOWEST, 0, x - m) for x, m in zip(own, means, strict=True))
-    total = exchange.varying(_total([jnp.square(one).sum() for one in deviations]), axis_name)
+    def real_rows(tree: PyTree) -> list[Array]:
+        return [_as_real(at_least_float32(leaf)[None]) for leaf in _floating_arrays(tree)]
+
+    leaves = exchange.varying(real_rows(params), axis_name)
+    means = exchange.mean(leaves, axis_name) if mean is None else real_rows(mean)
+    squares = []
+    for leaf, leaf_mean in zip(leaves, means, strict=True):
+        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - leaf_mean)
+        squares.append(jnp.square(deviation).sum())
+    total = exchange.varying(_sum_in_common_dtype(squares), axis_name)
     return jnp.sqrt(exchange.mean(total, axis_name))
 
 
 @on_own_mesh
 @jitted()
 def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
-    """Sums each worker's squares over all leaves first, so that the workers add up one scalar."""
+    """Returns the consensus distance of stacked leaves, given their means.
+
+    Each worker's squares are first summed over all leaves, so that the workers add up only a scalar.
+    """
 
     def squares(leaf: Array, mean: Array) -> Array:
-        leaf = _real(at_least_float32(leaf))
-        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - _real(mean[None]).astype(leaf.dtype))
+        leaf = _as_real(at_least_float32(leaf))
+        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - _as_real(mean[None]).astype(leaf.dtype))
         return jnp.square(deviation).sum(axis=range(1, leaf.ndim))
 
-    return jnp.sqrt(_total([squares(*pair) for pair in zip(leaves, means, strict=True)]).mean())
+    by_leaf = [squares(leaf, mean) for leaf, mean in zip(leaves, means, strict=True)]
+    return jnp.sqrt(_sum_in_common_dtype(by_leaf).mean())
 
 
 @on_own_mesh
 @jitted("buckets")
 def _distance(leaves: list[Array], buckets: _buckets.Indices) -> Array:
     joined = [_buckets.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
-    return _distance_from(joined, list(map(_mean, joined)))
+    return _distance_from(joined, [_mean(rows) for rows in joined])
 
 
-def _total(squares: list[Array]) -> Array:
+def _sum_in_common_dtype(squares: list[Array]) -> Array:
     is_wide = any(square.dtype == jnp.float64 for square in squares)
-    total = jnp.float64 if is_wide else jnp.float32
-    return sum((square.astype(total) for square in squares), start=jnp.zeros((), total))
+    dtype = jnp.float64 if is_wide else jnp.float32
+    return sum((square.astype(dtype) for square in squares), start=jnp.zeros((), dtype))
 
 
-def _stacked(owner: str, leaves: list[Any]) -> list[Any]:
-    """The arrays among the leaves; ValueError unless all have the same leading axis."""
+def _stacked_arrays(owner: str, leaves: list[Any]) -> list[Any]:
+    """Returns the arrays among the leaves. Raises ValueError unless all have the same leading axis."""
     arrays = [leaf for leaf in leaves if _is_array(leaf)]
-    num_rows = {leaf.shape[:1] for leaf in arrays}
-    if len(num_rows) > 1 or () in num_rows:
+    leading_shapes = {leaf.shape[:1] for leaf in arrays}
+    if len(leading_shapes) > 1 or () in leading_shapes:
         raise ValueError(
             f"{owner}: params must be those of all workers, with the same leading axis W in every "
             f"array. In a mapped function there is only one worker: call {owner} outside"
@@ -205,17 +220,21 @@ def _is_floating(leaf: Array) -> bool:
     return jnp.issubdtype(leaf.dtype, jnp.inexact)
 
 
-def _real(leaf: Array) -> Array:
+def _floating_arrays(tree: PyTree) -> list[Any]:
+    return [leaf for leaf in jax.tree.leaves(tree) if _is_array(leaf) and _is_floating(leaf)]
+
+
+def _as_real(leaf: Array) -> Array:
     """Splits complex numbers into their real and imaginary parts."""
     return jnp.stack([leaf.real, leaf.imag], axis=1) if jnp.iscomplexobj(leaf) else leaf
 
 
-def _first(leaf: Array) -> Array:
-    """Worker 0's row. On Explicit mesh axes, JAX cannot index an axis that is sharded."""
+def _first_row(leaf: Array) -> Array:
+    """Returns worker 0's row. On Explicit mesh axes, JAX cannot index an axis that is sharded."""
     sharding = jax.typeof(leaf).sharding
     if not sharding.mesh.empty:
-        whole = jax.P(None, *sharding.spec[1:])
-        leaf = jax.sharding.reshard(leaf, jax.NamedSharding(sharding.mesh, whole))
+        unsharded_rows = jax.P(None, *sharding.spec[1:])
+        leaf = jax.sharding.reshard(leaf, jax.NamedSharding(sharding.mesh, unsharded_rows))
     return leaf[0]
 
 

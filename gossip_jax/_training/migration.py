@@ -64,25 +64,27 @@ class Unpickler(pickle.Unpickler):
         """Returns the class that a pickle names, from the place that it has now."""
         if module not in _MOVED:
             return super().find_class(module, name)
-        found = super().find_class(_MOVED[module], _RENAMED.get(name, name))
-        return _upgrading(found) if found in (Round, _UniformPeers, _UniformPairing) else found
+        current = super().find_class(_MOVED[module], _RENAMED.get(name, name))
+        if current in (Round, _UniformPeers, _UniformPairing):  # their fields have changed
+            return _upgrading(current)
+        return current
 
 
 @functools.cache
-def _upgrading(kind: type) -> type:
-    """Returns a subclass whose instances become a `kind`, with today's fields, as they are loaded."""
+def _upgrading(target: type) -> type:
+    """Returns a subclass whose instances become a `target` with the current fields when loaded."""
 
     def set_state(self: object, fields: dict[str, Any]) -> None:
-        if "graph" not in fields and kind is Round:  # version 0.1.0 had no graphs
+        if "graph" not in fields and target is Round:  # version 0.1.0 had no graphs
             fields = vars(Round(fields["peer"], fields["step"]))
         elif "graph" not in fields:
             fields["graph"] = uniform_peers(fields["num_workers"], 1.0).graph
         if "away" in fields:  # version 0.2.0
             fields["inactive"] = fields.pop("away")
-        object.__setattr__(self, "__class__", kind)
+        object.__setattr__(self, "__class__", target)
         vars(self).update(fields)
 
-    return type(kind.__name__, (kind,), {"__setstate__": set_state})
+    return type(target.__name__, (target,), {"__setstate__": set_state})
 
 
 def upgrade_state(stored: Any, like: Any) -> Any:
@@ -116,40 +118,48 @@ def upgrade_state(stored: Any, like: Any) -> Any:
       >>> state.optimizers[0].trace["kernel"].tolist()
       [2.0]
     """
-    found = dict(_by_path(stored))
+    stored_leaves = dict(_by_path(stored))
     expected = _by_path(like)
-    leading = {np.shape(leaf)[:1] for _, leaf in expected}
-    is_stacked = len(leading) == 1 and () not in leading
-    for path, node in jax.tree.leaves_with_path(
-        like, is_leaf=lambda one: isinstance(one, StreamingState | CorrectionState)
-    ):
-        # An unpickled state has the field's default, which is not stacked.
-        if isinstance(node, CorrectionState) and not np.any(found.get(gain := (*_path(path), "gain"))):
-            found[gain] = np.zeros(np.shape(node.gain), np.float32)
+    leading_shapes = {np.shape(leaf)[:1] for _, leaf in expected}
+    is_stacked = len(leading_shapes) == 1 and () not in leading_shapes
+    protocol_states = jax.tree.leaves_with_path(
+        like, is_leaf=lambda node: isinstance(node, StreamingState | CorrectionState)
+    )
+    for keys, node in protocol_states:
+        if isinstance(node, CorrectionState):
+            gain_path = (*_path(keys), "gain")
+            # The gain is missing or, in an unpickled state, the field's default, which is not stacked.
+            if not np.any(stored_leaves.get(gain_path)):
+                stored_leaves[gain_path] = np.zeros(np.shape(node.gain), np.float32)
         if isinstance(node, StreamingState):
-            prefix = (*_path(path), "optimizers")
+            prefix = (*_path(keys), "optimizers")
             _check_fragments(stored, prefix, node, is_stacked)
-            found = _merge_fragments(found, prefix, node)
+            stored_leaves = _merge_fragments(stored_leaves, prefix, node)
     for path, leaf in expected:
-        if path not in found:
+        if path not in stored_leaves:
             raise ValueError(f"upgrade_state: the stored state has no leaf {'/'.join(path)}")
-        if np.shape(found[path]) != np.shape(leaf):
+        if np.shape(stored_leaves[path]) != np.shape(leaf):
             raise ValueError(
-                f"upgrade_state: {'/'.join(path)} is stored with shape {np.shape(found[path])}, but "
-                f"must have shape {np.shape(leaf)}"
+                f"upgrade_state: {'/'.join(path)} is stored with shape "
+                f"{np.shape(stored_leaves[path])}, but must have shape {np.shape(leaf)}"
             )
-    extra = found.keys() - dict(expected).keys()
+    extra = stored_leaves.keys() - dict(expected).keys()
     if extra:
         raise ValueError(f"upgrade_state: the stored leaf {'/'.join(min(extra))} is not expected")
-    return jax.tree.unflatten(jax.tree.structure(like), [found[path] for path, _ in expected])
+    return jax.tree.unflatten(jax.tree.structure(like), [stored_leaves[path] for path, _ in expected])
 
 
 def _path(keys: Any) -> Path:
+    """Converts a JAX key path to its names and indices. A key that is itself a `keystr` is split."""
     return tuple(re.findall(r"""[^\[\].'"\\]+""", jax.tree_util.keystr(keys)))
 
 
 def _by_path(tree: Any) -> list[tuple[Path, Any]]:
     return [(_path(keys), leaf) for keys, leaf in jax.tree.leaves_with_path(tree)]
+
+
+def _is_below(path: Path, prefix: Path) -> bool:
+    return path[: len(prefix)] == prefix
 
 
 def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked: bool) -> None:
@@ -162,16 +172,19 @@ def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked
         )
         return {_path(keys) for keys, _ in nodes}
 
-    below = {path[len(prefix) :] for path in ends(stored) if path[: len(prefix)] == prefix}
-    numbers = [int(path[0]) for path in below - ends(like.optimizers) if path and path[0].isdigit()]
-    if not numbers or isinstance(like, ChosenState):
+    stored_paths = {path[len(prefix) :] for path in ends(stored) if _is_below(path, prefix)}
+    old_paths = stored_paths - ends(like.optimizers)
+    fragments = [int(path[0]) for path in old_paths if path and path[0].isdigit()]
+    if not fragments or isinstance(like, ChosenState):
         return
-    shapes = (np.shape(leaf)[is_stacked:] for leaf in jax.tree.leaves(like.params))
+    worker_axes = 1 if is_stacked else 0
+    shapes = (np.shape(leaf)[worker_axes:] for leaf in jax.tree.leaves(like.params))
     params = [jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes]
     # A flat dictionary lacks the empty fragments at the end, which are at most half of all.
-    counts = range(max(numbers) + 1, 2 * max(numbers) + 3)
+    least_count = max(fragments) + 1
+    possible_counts = range(least_count, 2 * least_count + 1)
     if isinstance(like, InterleavedState) or any(
-        differs_from_contiguous(params, one, None) for one in counts
+        differs_from_contiguous(params, count, None) for count in possible_counts
     ):
         raise ValueError(
             "upgrade_state: version 0.2.0 stored this state of streaming_diloco, with whole leaves as "
@@ -180,38 +193,51 @@ def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked
         )
 
 
-def _merge_fragments(found: dict[Path, Any], prefix: Path, like: Any) -> dict[Path, Any]:
-    """Replaces the per-fragment outer states under `prefix` by the leaves of `like.optimizers`."""
-    below = {path[len(prefix) :]: leaf for path, leaf in found.items() if path[: len(prefix)] == prefix}
+def _merge_fragments(stored: dict[Path, Any], prefix: Path, like: StreamingState) -> dict[Path, Any]:
+    """Replaces the per-fragment outer states under `prefix` by the leaves of `like.optimizers`.
+
+    An old path is (fragment, *field, position in the fragment), and a new one is (*field, *parameter).
+    """
+    old = {path[len(prefix) :]: leaf for path, leaf in stored.items() if _is_below(path, prefix)}
     expected = dict(_by_path(like.optimizers))
-    if below.keys() == expected.keys() or not all(path and path[0].isdigit() for path in below):
-        return found
-    params = [path for path, _ in _by_path(like.params)]
-    fragments = sorted({path[0] for path in below}, key=int)
+    is_by_fragment = all(path and path[0].isdigit() for path in old)
+    if old.keys() == expected.keys() or not is_by_fragment:
+        return stored
 
-    # An old path is (fragment, *field, position in the fragment), a new one (*field, *parameter).
-    def stored_field(field: Path) -> list[Any]:
-        paths = [path for path in below if path[1:-1] == field and len(path) > 1 and path[-1].isdigit()]
-        return [below[path] for path in sorted(paths, key=lambda path: (int(path[0]), int(path[-1])))]
-
+    # A field with a leaf for each parameter, such as a momentum, lists them fragment by fragment.
+    old_paths_by_field: dict[Path, list[Path]] = {}
+    for path in old:
+        if len(path) > 1 and path[-1].isdigit():
+            old_paths_by_field.setdefault(path[1:-1], []).append(path)
+    param_paths = [path for path, _ in _by_path(like.params)]
     merged: dict[Path, Any] = {}
-    fields = {path[1:-1] for path in below if len(path) > 1 and path[-1].isdigit()}
-    for field in fields:
-        leaves = stored_field(field)
-        paths = [field + param for param in params]
-        if len(leaves) != len(paths):  # a masked optimizer has state for only some parameters
-            paths = [path for path in paths if path in expected]
-        if len(leaves) == len(paths):
-            merged |= {path: leaf for path, leaf in zip(paths, leaves, strict=True) if path in expected}
+    for field, old_paths in old_paths_by_field.items():
+        old_paths.sort(key=lambda path: (int(path[0]), int(path[-1])))
+        new_paths = [field + param_path for param_path in param_paths]
+        if len(old_paths) != len(new_paths):  # a masked optimizer has state for only some parameters
+            new_paths = [path for path in new_paths if path in expected]
+        if len(old_paths) != len(new_paths):
+            continue
+        for old_path, new_path in zip(old_paths, new_paths, strict=True):
+            if new_path in expected:
+                merged[new_path] = old[old_path]
+
+    # Any other leaf, such as a counter, now has a last axis with an entry for each fragment.
+    fragments = sorted({path[0] for path in old}, key=int)
     for path, target in expected.items():
-        copies = [below[fragment, *path] for fragment in fragments if (fragment, *path) in below]
-        if path in merged and np.shape(merged[path]) == np.shape(target)[:-1] != np.shape(target):
-            merged[path] = _stack([merged[path]] * np.shape(target)[-1])  # such as Adafactor's factors
-        elif path not in merged and copies:
-            merged[path] = _stack(copies)
-    others = {path: leaf for path, leaf in found.items() if path[: len(prefix)] != prefix}
+        shape = np.shape(target)
+        if path not in merged:
+            copies = [old[fragment, *path] for fragment in fragments if (fragment, *path) in old]
+            if copies:
+                merged[path] = _stack(copies)
+        elif shape and np.shape(merged[path]) == shape[:-1]:  # such as Adafactor's factors
+            merged[path] = _stack([merged[path]] * shape[-1])
+    others = {path: leaf for path, leaf in stored.items() if not _is_below(path, prefix)}
     return others | {prefix + path: leaf for path, leaf in merged.items()}
 
 
 def _stack(copies: list[Any]) -> Any:
-    return (jnp if isinstance(copies[0], jax.Array) else np).stack(copies, axis=-1)
+    """Stacks arrays on a new last axis. NumPy arrays stay NumPy arrays."""
+    if isinstance(copies[0], jax.Array):
+        return jnp.stack(copies, axis=-1)
+    return np.stack(copies, axis=-1)

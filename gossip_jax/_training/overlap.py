@@ -47,7 +47,7 @@ def exchange(
       protocol: the protocol alone, without an optimizer.
       snapshot: this worker's parameters s. Copy them if the training step donates its own.
       state: the protocol's state, at first `protocol.init(params)`.
-      round: that of the step after which the snapshot was taken.
+      round: the round of the step after which the snapshot was taken.
       weights: positive numbers [W], equal on all workers: how much each replica counts in a mean or a
         pair, such as its number of local steps. Only for the four protocols above. Default: equally.
 
@@ -79,10 +79,10 @@ def exchange(
                 f"overlap.exchange: weights must have shape ({round.num_workers},); got {weights.shape}"
             )
         extra_args["worker_weights"] = weights / weights.mean()
-    alone = protocol.join(optax.identity())
+    without_optimizer = protocol.join(optax.identity())
     zeros = optax.tree.zeros_like(snapshot)
     exchanged, (_, state) = apply_gradients(
-        alone, zeros, (optax.EmptyState(), state), snapshot, round=round, **extra_args
+        without_optimizer, zeros, (optax.EmptyState(), state), snapshot, round=round, **extra_args
     )
     return exchanged, state
 
@@ -93,6 +93,7 @@ def correction(snapshot: optax.Params, exchanged: optax.Params) -> optax.Params:
 
 
 def _check_positive(weights: ArrayLike) -> None:
+    """Raises ValueError unless all weights are positive and finite. Traced ones are not checked."""
     try:
         values = np.asarray(weights, np.float32)
     except jax.errors.TracerArrayConversionError, jax.errors.ConcretizationTypeError:

@@ -62,40 +62,43 @@ def stacked(
         return transformation.update(updates, state, params, **shared)
 
     def update_all(mesh: Mesh | AbstractMesh, *arguments: Any) -> Any:
-        num_replicas = len(jax.tree.leaves(arguments[0])[0]) // mesh.shape[axis_name]
-        axes = (0, 0, 0, None)
-        return shard_map_workers(update_one, axes, mesh, axis_name, axis_name, num_replicas)(*arguments)
+        first_update = jax.tree.leaves(arguments[0])[0]
+        num_replicas = len(first_update) // mesh.shape[axis_name]
+        in_axes = (0, 0, 0, None)
+        mapped = shard_map_workers(update_one, in_axes, mesh, axis_name, axis_name, num_replicas)
+        return mapped(*arguments)
 
     # Outside jit, shard_map cannot leave axes to XLA, and would compile each operation by itself.
     jitted = jax.jit(update_all, static_argnums=0)
 
     def update(updates: Any, state: Any, params: Any = None, **shared: Any):
         leaves = jax.tree.leaves(updates)
-        found = mesh_of(leaves) if mesh is None else mesh
-        if mesh is None and found.empty:
+        worker_mesh = mesh_of(leaves) if mesh is None else mesh
+        if mesh is None and worker_mesh.empty:
             raise ValueError(
                 f"stacked: there is no mesh with an axis {axis_name!r} here; pass mesh=, or call "
                 f"jax.set_mesh"
             )
-        if axis_name not in found.shape:
+        if axis_name not in worker_mesh.shape:
             raise ValueError(
                 f"stacked: the mesh must have an axis {axis_name!r} for the workers; its axes are "
-                f"{found.axis_names}"
+                f"{worker_mesh.axis_names}"
             )
         num_workers = leaves[0].shape[0]
-        num_devices = found.shape[axis_name]
+        num_devices = worker_mesh.shape[axis_name]
         if num_workers % num_devices:
             raise ValueError(
                 f"stacked: {num_workers} workers cannot be shared equally by the {num_devices} devices "
                 f"of the axis {axis_name!r}"
             )
         is_traced = any(isinstance(leaf, Tracer) for leaf in leaves)
-        return (update_all if is_traced else jitted)(found, updates, state, params, shared)
+        run = update_all if is_traced else jitted
+        return run(worker_mesh, updates, state, params, shared)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _mesh_context(tree: Any) -> Any:
+def _mesh_context(tree: Any) -> contextlib.AbstractContextManager[Any]:
     """Sets the Explicit mesh of concrete arrays if none is set, so that zeros like them can be made."""
     if jax.sharding.get_abstract_mesh().empty:
         for leaf in jax.tree.leaves(tree):

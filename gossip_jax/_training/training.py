@@ -18,6 +18,7 @@ from gossip_jax import exchange
 from gossip_jax._base import axis, keys
 from gossip_jax._base._typing import jitted
 from gossip_jax._base.keys import Purpose
+from gossip_jax.graphs._graph import Graph
 from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.schedules.rounds import Round, all_routes, for_all_workers, routes_in_use, silent_round
 from gossip_jax.spec._optimizer import apply_gradients
@@ -123,8 +124,8 @@ def train_epoch(
     Steps are compiled separately for silent rounds, for rounds with one route and for rounds with more,
     as far as `Round.num_routes` allows these. A silent step thus costs as much as without a protocol,
     plus a look at the next round on GPUs. If a worker's state is at most 4 MiB, all steps share one
-    program, which halves the compile time; except with one device per worker and a `wrap`, which may
-    skip silent steps. An epoch has no reverse-mode derivative.
+    program, which halves the compile time. That is not done with one device per worker and a `wrap`,
+    which may skip silent steps. An epoch has no reverse-mode derivative.
 
     On CPU, do not use it for a model with convolutions. Inside a loop, XLA computes their gradients
     with naive code that is over ten times slower. Call a mapped `train_update` for each step instead.
@@ -161,7 +162,8 @@ def train_epoch(
       [0.999, 0.999]
     """
     update = train_update(loss, optimizer)
-    update = update if wrap is None else wrap(update)
+    if wrap is not None:
+        update = wrap(update)
 
     def epoch(
         state: WorkerState, shard: Any, rounds: Round, key: Array, worker: ArrayLike | None = None
@@ -195,60 +197,68 @@ def train_epoch(
         batches = order[: num_updates * batch_size].reshape(num_updates, batch_size)
         is_small = sum(leaf.nbytes for leaf in jax.tree.leaves(state)) <= _SMALL
         may_skip_steps = crosses_devices and wrap is not None
-        kinds, kind_of = _kinds(rounds, lockstep, is_small and not may_skip_steps)
+        variants, variant_of = _step_variants(rounds, lockstep, is_small and not may_skip_steps)
 
-        def step(carry: Any, counts: range) -> Any:
-            t, state, total = carry
-            round = jax.tree.map(lambda leaf: leaf[t], rounds).replace(num_routes=counts)
-            if counts == range(1):  # a silent round is a constant
+        # The carry of the loops below is (index of the step, state, sum of the losses).
+        def step(carry: Any, num_routes: range) -> Any:
+            index, state, total_loss = carry
+            round = jax.tree.map(lambda leaf: leaf[index], rounds).replace(num_routes=num_routes)
+            if round.is_silent:  # a silent round is a constant
                 round = silent_round(rounds.num_workers, round.step)
             step_key = keys.derive(key, Purpose.MODEL, round.step, worker)
-            batch = jax.tree.map(lambda leaf: leaf[batches[t]], shard)
-            state, value = routed_update(state, batch, round, step_key)
-            return t + 1, state, total + value.astype(jnp.float32)
+            batch = jax.tree.map(lambda leaf: leaf[batches[index]], shard)
+            state, step_loss = routed_update(state, batch, round, step_key)
+            return index + 1, state, total_loss + step_loss.astype(jnp.float32)
 
-        def advance(carry: Any, kind: int, counts: range) -> Any:
-            """Runs consecutive steps for as long as their rounds are of this kind."""
+        def advance(carry: Any, variant: int, num_routes: range) -> Any:
+            """Runs consecutive steps for as long as their rounds need this variant of the step."""
 
             def is_next(carry: Any) -> Array:
-                t, *_ = carry
-                return (t < num_updates) & (kind_of[t] == kind)
+                index, _, _ = carry
+                return (index < num_updates) & (variant_of[index] == variant)
 
-            return lax.while_loop(is_next, functools.partial(step, counts=counts), carry)
+            return lax.while_loop(is_next, functools.partial(step, num_routes=num_routes), carry)
 
         def advance_all(carry: Any) -> Any:
-            if len(kinds) == 1:
-                return step(carry, kinds[0])
-            for kind, counts in enumerate(kinds):
-                carry = advance(carry, kind, counts)
+            if len(variants) == 1:
+                return step(carry, variants[0])
+            for variant, num_routes in enumerate(variants):
+                carry = advance(carry, variant, num_routes)
             return carry
 
-        _, state, total = lax.while_loop(
-            lambda carry: carry[0] < num_updates,
-            advance_all,
-            (jnp.int32(0), state, exchange.varying(jnp.float32(0), axis_name)),
-        )
-        return state, total / num_updates
+        start = (jnp.int32(0), state, exchange.varying(jnp.float32(0), axis_name))
+        _, state, total_loss = lax.while_loop(lambda carry: carry[0] < num_updates, advance_all, start)
+        return state, total_loss / num_updates
 
     return epoch
 
 
-def _kinds(rounds: Round, lockstep: str | None, is_small: bool) -> tuple[list[range], Array]:
-    """Returns the separately compiled kinds of step, as route counts, and each round's kind, int32 [T].
+def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple[list[range], Array]:
+    """Chooses the variants of the step that are compiled separately.
 
-    This makes silent steps free, and fuses an exchange over a single route with the update.
+    Separate variants make silent steps free, and fuse an exchange over a single route with the update.
+
+    Returns:
+      The `Round.num_routes` of each variant, and the index of each round's variant, int32 [T].
     """
-    counts = rounds.num_routes
-    count = routes_in_use(rounds).sum(axis=1)
-    is_one_kind = 0 not in counts or not max(counts)
-    if lockstep is not None and not is_one_kind:  # one run may communicate while others are silent
-        return [range(1), counts], lax.pmax((count > 0).astype(jnp.int32), lockstep)
+    possible_counts = rounds.num_routes
+    route_counts = routes_in_use(rounds).sum(axis=1)
+    may_be_silent = 0 in possible_counts
+    # In lockstep, one run may communicate while others are silent.
+    if lockstep is not None and may_be_silent and max(possible_counts) > 0:
+        any_run_communicates = lax.pmax((route_counts > 0).astype(jnp.int32), lockstep)
+        return [range(1), possible_counts], any_run_communicates
     if is_small or lockstep is not None:
-        return [counts], jnp.zeros_like(count)
-    few = [range(number, number + 1) for number in (0, 1) if number in counts]
-    more = counts[len(few) :]
-    kind_of = jnp.where(count > 1, len(few), count if 0 in counts else 0)
-    return [*few, more] if more else few, kind_of.astype(jnp.int32)
+        return [possible_counts], jnp.zeros_like(route_counts)
+
+    # The variants are for no route, for one route and for more, as far as those can occur.
+    variants = [range(count, count + 1) for count in (0, 1) if count in possible_counts]
+    larger_counts = possible_counts[len(variants) :]
+    variant_up_to_one = route_counts if may_be_silent else 0
+    variant_of = jnp.where(route_counts > 1, len(variants), variant_up_to_one)
+    if larger_counts:
+        variants.append(larger_counts)
+    return variants, variant_of.astype(jnp.int32)
 
 
 def by_route(update: Update) -> Update:
@@ -282,20 +292,24 @@ def by_route(update: Update) -> Update:
     def routed(state: Any, batch: Any, round: Round, key: Array) -> tuple[Any, Array]:
         round = for_all_workers(round, "workers")
         graph = round.graph
-        if not (
-            round.peer is None
-            and round.num_routes == range(1, 2)
-            and 1 < graph.num_routes == graph.num_turns <= _MAX_BRANCHES
-            and (graph.inverse is None or graph.has_only_matchings)
-        ):
+        uses_one_route = round.peer is None and round.num_routes == range(1, 2)
+        if not uses_one_route or not _has_few_independent_routes(graph):
             return update(state, batch, round, key)
 
         def on_turn(turn: int, state: Any, batch: Any, key: Array) -> tuple[Any, Array]:
-            known = all_routes(graph.turn(turn), round.step).replace(inactive=round.inactive)
-            return update(state, batch, known, key)
+            known_round = all_routes(graph.turn(turn), round.step).replace(inactive=round.inactive)
+            return update(state, batch, known_round, key)
 
         jax.eval_shape(update, state, batch, round, key)  # a protocol may refuse a graph that changes
         turns = [functools.partial(on_turn, turn) for turn in range(graph.num_turns)]
         return lax.switch(round.routes.argmax(), turns, state, batch, key)
 
     return routed
+
+
+def _has_few_independent_routes(graph: Graph) -> bool:
+    """Whether a graph has a few routes, each of which is a turn and a whole exchange by itself."""
+    if graph.num_routes != graph.num_turns or not 1 < graph.num_routes <= _MAX_BRANCHES:
+        return False
+    # In any other undirected graph, an exchange also takes the route back.
+    return graph.inverse is None or graph.has_only_matchings

@@ -87,9 +87,14 @@ def place(
     devices = tuple(_default_devices(num_workers) if devices is None else devices)
     if not devices:
         raise ValueError("place: devices must name one device or more; got none")
-    used = max(d for d in range(1, min(num_workers, len(devices)) + 1) if num_workers % d == 0)
+    num_used = _largest_divisor(num_workers, at_most=len(devices))
     if backend == "auto":
-        backend = "pmap" if used == num_workers else "shard_map" if used > 1 else "vmap"
+        if num_used == num_workers:
+            backend = "pmap"
+        elif num_used > 1:
+            backend = "shard_map"
+        else:
+            backend = "vmap"
     if backend == "vmap" and _has_several_processes(devices):
         raise ValueError(
             f"place: vmap runs all workers on one device, but there are {jax.process_count()} "
@@ -105,27 +110,29 @@ def place(
             f"{num_workers} in the environment"
         )
     available = len(jax.devices())
-    if used < available and not may_be_idle:
+    if num_used < available and not may_be_idle:
         warnings.warn(
-            f"place: {num_workers} workers can be divided among {used} of {available} devices, so "
-            f"{available - used} stay idle; use a multiple of {available} workers, or pass devices=",
+            f"place: {num_workers} workers can be divided among {num_used} of {available} devices, so "
+            f"{available - num_used} stay idle; use a multiple of {available} workers, or pass "
+            f"devices=",
             IdleDevicesWarning,
             stacklevel=2,
         )
     if backend == "vmap":
         return Placement(num_workers, backend, axis_name, devices[:1])
-    mesh_axis = axis_name if used == num_workers else axis.device_axis_name(axis_name)
-    mesh = Mesh(np.array(devices[:used]), (mesh_axis,), axis_types=(AxisType.Auto,))
-    return Placement(num_workers, backend, axis_name, devices[:used], mesh, mesh_axis)
+    mesh_axis = axis_name if num_used == num_workers else axis.device_axis_name(axis_name)
+    mesh = Mesh(np.array(devices[:num_used]), (mesh_axis,), axis_types=(AxisType.Auto,))
+    return Placement(num_workers, backend, axis_name, devices[:num_used], mesh, mesh_axis)
 
 
 def _place_on_mesh(
     num_workers: int | None, backend: Backend, axis_name: str, devices: Any, mesh: Mesh
 ) -> Placement:
     if devices is not None or backend not in ("auto", "shard_map"):
+        and_devices = "" if devices is None else " and devices"
         raise ValueError(
             f"place: with a mesh, leave out devices, and let the backend be auto or shard_map; got the "
-            f"backend {backend!r}{' and devices' if devices is not None else ''}"
+            f"backend {backend!r}{and_devices}"
         )
     if axis_name not in mesh.shape:
         raise ValueError(
@@ -139,8 +146,9 @@ def _place_on_mesh(
             f"place: the axis {axis_name!r} of the mesh has {size} devices, which share the workers "
             f"equally, so there must be a multiple of {size}; got {num_workers}"
         )
+    # Row i holds the devices at position i of the worker axis.
     rows = np.moveaxis(mesh.devices, mesh.axis_names.index(axis_name), 0).reshape(size, -1)
-    # Renamed if it does not cover all workers, so that a pmean over it cannot miss some by accident.
+    # The axis is renamed if it does not cover all workers, so that a pmean cannot silently miss some.
     mesh_axis = axis_name if size == num_workers else axis.device_axis_name(axis_name)
     names = [mesh_axis if name == axis_name else name for name in mesh.axis_names]
     auto = Mesh(mesh.devices, names, axis_types=(AxisType.Auto,) * len(names))
@@ -148,12 +156,16 @@ def _place_on_mesh(
     return Placement(num_workers, "shard_map", axis_name, tuple(rows[:, 0]), auto, mesh_axis, explicit)
 
 
+def _largest_divisor(number: int, at_most: int) -> int:
+    return max(divisor for divisor in range(1, min(number, at_most) + 1) if number % divisor == 0)
+
+
 def _has_several_processes(devices: Iterable[Any]) -> bool:
     return len({device.process_index for device in devices}) > 1
 
 
 def _default_devices(num_workers: int) -> list[Any]:
-    """All devices or, with several processes, as many of each as divide its share of the workers."""
+    """Returns all devices. Of several processes, each gives as many as divide its workers evenly."""
     devices = jax.devices()
     processes = jax.process_count()
     if processes == 1:
@@ -163,11 +175,12 @@ def _default_devices(num_workers: int) -> list[Any]:
             f"place: {processes} processes share the workers equally, so there must be a multiple of "
             f"{processes} workers; got {num_workers}"
         )
-    by_process = [[d for d in devices if d.process_index == process] for process in range(processes)]
-    share = num_workers // processes
-    fewest = min(map(len, by_process))
-    each = max(number for number in range(1, min(share, fewest) + 1) if share % number == 0)
-    return [device for local in by_process for device in local[:each]]
+    by_process = []
+    for process in range(processes):
+        by_process.append([device for device in devices if device.process_index == process])
+    fewest = min(len(local) for local in by_process)
+    per_process = _largest_divisor(num_workers // processes, at_most=fewest)
+    return [device for local in by_process for device in local[:per_process]]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -182,7 +195,7 @@ class Placement:
     backend: Literal["pmap", "vmap", "shard_map"]
     axis_name: str
     devices: tuple[Any, ...]  # jax.Device
-    """The device of each group of workers; its first device if a group is sharded over several."""
+    """The devices that hold workers. Of several devices that a worker is sharded over, the first."""
     mesh: Mesh | None = None
     """The mesh of all devices in use, with Auto axes. None under vmap."""
     mesh_axis: str = ""
@@ -251,14 +264,13 @@ class Placement:
         if self.mesh is None:
             size = self.num_workers
             return jitted(jax.vmap(function, in_axes, axis_name=self.axis_name, axis_size=size))
-        given = self.explicit_mesh
-        if given is None:
+        user_mesh = self.explicit_mesh
+        if user_mesh is None:
             return jitted(self._sharded(function, in_axes, self.mesh, self.mesh))
-        renamed = Mesh(given.devices, self.mesh.axis_names, axis_types=given.axis_types)
-        auto, explicit = (
-            jitted(self._sharded(function, in_axes, mesh, renamed)) for mesh in (self.mesh, renamed)
-        )
-        return _shard_map.in_either_style(given, self.axis_name, self.mesh, auto, explicit)
+        renamed = Mesh(user_mesh.devices, self.mesh.axis_names, axis_types=user_mesh.axis_types)
+        auto = jitted(self._sharded(function, in_axes, self.mesh, renamed))
+        explicit = jitted(self._sharded(function, in_axes, renamed, renamed))
+        return _shard_map.in_either_style(user_mesh, self.axis_name, self.mesh, auto, explicit)
 
     def pmap(
         self,
@@ -284,11 +296,14 @@ class Placement:
 
         @functools.cache
         def pmapped(structure: Any) -> Any:
-            # An axis for each leaf: jax.pmap (0.10 to 0.12) takes an axis for each argument for just
-            # that if the arguments happen to have as many leaves as there are arguments.
+            # Each leaf is given an axis. With one axis for each argument, jax.pmap (0.10 to 0.12) would
+            # apply them to the leaves whenever there happen to be as many leaves as arguments.
             trees = structure.children()
-            both = zip(trees, _mapping.axes_per_argument(in_axes, len(trees)), strict=True)
-            axes = tuple(tree.unflatten([in_axis] * tree.num_leaves) for tree, in_axis in both)
+            argument_axes = _mapping.axes_per_argument(in_axes, len(trees))
+            axes = tuple(
+                tree.unflatten([in_axis] * tree.num_leaves)
+                for tree, in_axis in zip(trees, argument_axes, strict=True)
+            )
             return jax.pmap(
                 function,
                 self.axis_name,
@@ -299,14 +314,18 @@ class Placement:
 
         def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
             _mapping.check_arguments(arguments, keywords, in_axes, self.num_workers)
-            return getattr(pmapped(jax.tree.structure(arguments)), method)(*arguments)
+            mapped = pmapped(jax.tree.structure(arguments))
+            return getattr(mapped, method)(*arguments)
 
         return _mapping.Wrapped(run)
 
     def _sharded(
         self, function: Callable[..., Any], in_axes: _mapping.Axes, mesh: Mesh, typed_on: Mesh
     ) -> Callable[..., Any]:
-        """Maps over `mesh`. Arguments with Explicit types first move to its twin `typed_on`."""
+        """Maps a function of one worker over `mesh`.
+
+        Arguments with Explicit types first move to `typed_on`, a mesh of the same devices and names.
+        """
 
         def renamed(leaf: Any, in_axis: int | None) -> Any:
             if not typed_on.explicit_axes or not jax.typeof(leaf).sharding.mesh.explicit_axes:
@@ -315,8 +334,10 @@ class Placement:
 
         def sharded(*arguments: Any) -> Any:
             axes = _mapping.axes_per_argument(in_axes, len(arguments))
-            both = zip(arguments, axes, strict=True)
-            arguments = tuple(jax.tree.map(functools.partial(renamed, in_axis=a), x) for x, a in both)
+            arguments = tuple(
+                jax.tree.map(functools.partial(renamed, in_axis=in_axis), argument)
+                for argument, in_axis in zip(arguments, axes, strict=True)
+            )
             mapped = _shard_map.shard_map_workers(
                 function, axes, mesh, self.mesh_axis, self.axis_name, self.workers_per_device
             )
@@ -356,11 +377,14 @@ class Placement:
         if self.mesh is None:
             return structure.unflatten(self._put(_copies(leaves, self.num_workers), PartitionSpec()))
         specs = [self._inner_spec(leaf) for leaf in leaves]
-        one = [self._put(leaf, PartitionSpec(*spec)) for leaf, spec in zip(leaves, specs, strict=True)]
+        originals = [
+            self._put(leaf, PartitionSpec(*spec)) for leaf, spec in zip(leaves, specs, strict=True)
+        ]
         # Each device makes its own workers' copies, because all copies may not fit on one device.
         shardings = [NamedSharding(self.mesh, PartitionSpec(self.mesh_axis, *spec)) for spec in specs]
         with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):  # overrides jax.set_mesh
-            copies = jax.jit(_copies, static_argnums=1, out_shardings=shardings)(one, self.num_workers)
+            make_copies = jax.jit(_copies, static_argnums=1, out_shardings=shardings)
+            copies = make_copies(originals, self.num_workers)
         return self._for_caller(structure.unflatten(copies))
 
     def split(self, batch: Any) -> Any:
@@ -388,11 +412,12 @@ class Placement:
             return jax.device_get(jax.tree.map(_to_fetch, tree))
 
         def rows(bucket: list[jax.Array]) -> np.ndarray:
-            return jax.device_get(self.share(_join_rows(bucket) if len(bucket) > 1 else bucket[0]))
+            joined = _join_rows(bucket) if len(bucket) > 1 else bucket[0]
+            return jax.device_get(self.share(joined))
 
         leaves, structure = jax.tree.flatten(tree)
         # Bucket by bucket, because every device holds all W rows of what is being gathered.
-        return structure.unflatten(_buckets.by_group(rows, leaves, _buckets.of_stacked(leaves)))
+        return structure.unflatten(_buckets.by_bucket(rows, leaves, _buckets.of_stacked(leaves)))
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
         """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
@@ -411,6 +436,7 @@ class Placement:
         return jax.device_put(tree, sharding)
 
     def _for_caller(self, tree: Any, is_stacked: bool = True) -> Any:
+        """Relabels placed arrays for the user's Explicit mesh, if that mesh is set."""
         if self.explicit_mesh is None or not _shard_map.is_set(self.explicit_mesh):
             return tree
         return _shard_map.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
@@ -424,18 +450,21 @@ def _copies(leaves: list[Any], number: int) -> list[Any]:
 
 
 def _to_fetch(leaf: Any) -> Any:
-    """Returns the same values for `jax.device_get`, which keeps its copy as long as an array lives."""
+    """Returns the same values in a new array, for `jax.device_get`.
+
+    That function caches its copy on the host for as long as the array that it was given lives.
+    """
     if not isinstance(leaf, jax.Array):
         return leaf
-    places = leaf.sharding.addressable_devices_indices_map(leaf.shape)
+    index_by_device = leaf.sharding.addressable_devices_indices_map(leaf.shape)
     # `addressable_shards` would put the array into a reference cycle.
-    parts = list(map(leaf.addressable_data, range(len(places))))
+    shards = [leaf.addressable_data(number) for number in range(len(index_by_device))]
     is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-    if is_key or len(parts) == 1 or next(iter(places)).platform != "cpu":
-        return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, parts)
+    if is_key or len(shards) == 1 or next(iter(index_by_device)).platform != "cpu":
+        return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, shards)
     joined = np.empty(leaf.shape, leaf.dtype)  # JAX would pass each shard to a thread, and wait for it
-    for place, part in zip(places.values(), parts, strict=True):
-        joined[place] = part
+    for index, shard in zip(index_by_device.values(), shards, strict=True):
+        joined[index] = shard
     return joined
 
 

@@ -35,17 +35,18 @@ class Wrapped:
         return self._run("__call__", arguments, keywords)
 
     def lower(self, *arguments: Any) -> jax.stages.Lowered:
-        """As the method of a jitted function."""
+        """Lowers the function for these arguments, like the method of a jitted function."""
         return self._run("lower", arguments, {})
 
     def __getattr__(self, name: str) -> Any:
+        # `self._jitted` would recurse for ever on an instance that is not initialised yet.
         return getattr(object.__getattribute__(self, "_jitted"), name)
 
 
 def checked_axes(in_axes: int | Sequence[int | None] | None) -> Axes:
-    """Returns `in_axes` with a sequence as a tuple; ValueError unless it holds only 0 and None."""
+    """Returns `in_axes` with a sequence as a tuple. Raises ValueError unless all are 0 or None."""
     in_axes = tuple(in_axes) if isinstance(in_axes, Sequence) else in_axes
-    if any(one not in (0, None) for one in axes_per_argument(in_axes, 1)):
+    if any(in_axis not in (0, None) for in_axis in axes_per_argument(in_axes, 1)):
         raise ValueError(f"map: in_axes must hold 0 or None for each argument; got {in_axes}")
     return in_axes
 
@@ -115,12 +116,14 @@ def _nnx_objects(arguments: Any) -> list[tuple[Any, list[Any]]]:
     nnx = sys.modules.get("flax.nnx")
     if nnx is None:  # never imported, so there are none
         return []
-    kinds = tuple(getattr(nnx, name) for name in ("Pytree", "Variable") if hasattr(nnx, name))
-    nodes = jax.tree.leaves(arguments, is_leaf=lambda node: isinstance(node, kinds))
+    nnx_types = tuple(getattr(nnx, name) for name in ("Pytree", "Variable") if hasattr(nnx, name))
+    nodes = jax.tree.leaves(arguments, is_leaf=lambda node: isinstance(node, nnx_types))
 
     may_be_lost = nnx.RngState, nnx.Cache  # these also change during evaluation
-    found = [node for node in nodes if isinstance(node, kinds) and not isinstance(node, may_be_lost)]
-    return [(node, jax.tree.leaves(node)) for node in found]
+    objects = [
+        node for node in nodes if isinstance(node, nnx_types) and not isinstance(node, may_be_lost)
+    ]
+    return [(node, jax.tree.leaves(node)) for node in objects]
 
 
 def _check_mutations_returned(objects: list[tuple[Any, list[Any]]], result: list[Any]) -> None:
@@ -128,14 +131,15 @@ def _check_mutations_returned(objects: list[tuple[Any, list[Any]]], result: list
 
     A value derived from the leaf, such as its mean over workers, is recognised by shape and dtype only.
     """
-    new = [_excluding(jax.tree.leaves(node), before) for node, before in objects]
-    known = itertools.chain(*new, *(before for _, before in objects))
-    derived = _signatures(_excluding(result, known))
-    for (node, _), leaves in zip(objects, new, strict=True):
-        missing = _signatures(_excluding(leaves, result))
-        if not missing <= derived:
+    new_leaves = [_excluding(jax.tree.leaves(node), before) for node, before in objects]
+    old_leaves = [before for _, before in objects]
+    object_leaves = itertools.chain(*new_leaves, *old_leaves)
+    derived = _count_by_type(_excluding(result, object_leaves))
+    for (node, _), leaves in zip(objects, new_leaves, strict=True):
+        unreturned = _count_by_type(_excluding(leaves, result))
+        if not unreturned <= derived:
             raise ValueError(_lost_mutation(f"its argument of type {type(node).__name__}"))
-        derived -= missing
+        derived -= unreturned  # a result stands for only one leaf
 
 
 def _excluding(leaves: list[Any], known: Iterable[Any]) -> list[Any]:
@@ -144,7 +148,8 @@ def _excluding(leaves: list[Any], known: Iterable[Any]) -> list[Any]:
     return [leaf for leaf in leaves if id(leaf) not in ids]
 
 
-def _signatures(leaves: list[Any]) -> Counter[Any]:
+def _count_by_type(leaves: list[Any]) -> Counter[Any]:
+    """Counts the leaves of each shape and dtype."""
     return Counter((np.shape(leaf), getattr(leaf, "dtype", None)) for leaf in leaves)
 
 

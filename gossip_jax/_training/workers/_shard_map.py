@@ -47,11 +47,12 @@ def shard_map_workers(
     else:
 
         def per_device(*arguments: Any) -> Any:
-            own = [
-                value if in_axis is None else jax.tree.map(lambda leaf: jnp.squeeze(leaf, 0), value)
-                for value, in_axis in zip(arguments, in_axes, strict=True)
-            ]
-            return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], function(*own))
+            worker_arguments = []
+            for value, in_axis in zip(arguments, in_axes, strict=True):
+                if in_axis is not None:
+                    value = jax.tree.map(lambda leaf: jnp.squeeze(leaf, 0), value)
+                worker_arguments.append(value)
+            return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], function(*worker_arguments))
 
     stacked = PartitionSpec(mesh_axis)
     shared = PartitionSpec()
@@ -68,14 +69,17 @@ def shard_map_workers(
 
     def resharded(*arguments: Any) -> Any:
         # On Explicit axes, shard_map requires its arguments to be sharded as in_specs says.
-        both = zip(arguments, in_axes, strict=True)
-        return mapped(*(reshard(value, mesh, None if a is None else mesh_axis) for value, a in both))
+        values = [
+            reshard(value, mesh, None if in_axis is None else mesh_axis)
+            for value, in_axis in zip(arguments, in_axes, strict=True)
+        ]
+        return mapped(*values)
 
     return resharded
 
 
 def without_set_mesh(jitted: Any) -> Wrapped:
-    """A jitted function that is called and lowered with the mesh of `jax.set_mesh` unset.
+    """Wraps a jitted function so that it is called and lowered with the mesh of `jax.set_mesh` unset.
 
     JAX lowers a nested shard_map, which `axis_index` needs beside Auto axes, on the mesh that is set.
     That fails if the function's own mesh has other axis names.
@@ -110,8 +114,11 @@ def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
 
 def restricted(spec: Any, allowed: set[Any]) -> list[Any]:
     """The entries of a PartitionSpec, with None for those that name any axis outside `allowed`."""
-    names = [{axes} if isinstance(axes, str) else set(axes or ()) for axes in spec]
-    return [axes if used and used <= allowed else None for axes, used in zip(spec, names, strict=True)]
+    entries = []
+    for entry in spec:
+        names = {entry} if isinstance(entry, str) else set(entry or ())
+        entries.append(entry if names and names <= allowed else None)
+    return entries
 
 
 def is_set(mesh: Mesh) -> bool:
@@ -134,19 +141,21 @@ def on_mesh(tree: Any, mesh: Mesh, axis_name: str, is_stacked: bool) -> Any:
 
 
 def _relabelled(leaf: jax.Array, mesh: Mesh, axis_name: str, is_stacked: bool) -> jax.Array:
-    first = [axis_name] if is_stacked else []
     spec = restricted(getattr(leaf.sharding, "spec", ()), set(mesh.axis_names) - {axis_name})
-    return jax.device_put(leaf, NamedSharding(mesh, PartitionSpec(*first, *spec[len(first) :])))
+    if is_stacked:
+        spec = [axis_name, *spec[1:]]
+    return jax.device_put(leaf, NamedSharding(mesh, PartitionSpec(*spec)))
 
 
 def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, explicit: Any) -> Wrapped:
-    """A mapped function that is traced with Explicit or Auto axes, whichever it is written for.
+    """Returns a mapped function that is traced with Explicit or Auto axes, whichever it needs.
 
     `auto` is the jitted function on `auto_mesh`, and `explicit` the one on `mesh`. Explicit axes are
     tried first under `jax.set_mesh(mesh)`, and Auto axes otherwise.
     """
     worker_axis = auto_mesh.axis_names[mesh.axis_names.index(axis_name)]
-    uses_explicit = {True: True, False: False}  # by whether the mesh is set
+    # Whether to try Explicit axes first, by whether the mesh is set. A style that worked is remembered.
+    uses_explicit = {True: True, False: False}
 
     def typed(leaf: Any) -> Any:
         """Moves an array's sharding into its type, so that an FSDP array stays sharded."""
@@ -155,18 +164,21 @@ def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, expl
         sharding = leaf.sharding
         if not isinstance(sharding, NamedSharding) or sharding.mesh != auto_mesh:
             return leaf
-        return _relabelled(leaf, mesh, axis_name, tuple(sharding.spec)[:1] == (worker_axis,))
+        is_stacked = tuple(sharding.spec)[:1] == (worker_axis,)
+        return _relabelled(leaf, mesh, axis_name, is_stacked)
 
     def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        context = is_set(mesh)
+        is_mesh_set = is_set(mesh)
 
         def attempt(is_explicit: bool) -> Any:
             if is_explicit:
                 return getattr(explicit, method)(*jax.tree.map(typed, arguments), **keywords)
             results = getattr(auto, method)(*arguments, **keywords)
-            return on_mesh(results, mesh, axis_name, True) if context and method != "lower" else results
+            if is_mesh_set and method != "lower":
+                return on_mesh(results, mesh, axis_name, is_stacked=True)
+            return results
 
-        preferred = uses_explicit[context]
+        preferred = uses_explicit[is_mesh_set]
         try:
             return attempt(preferred)
         except jax.errors.JaxRuntimeError:
@@ -175,7 +187,7 @@ def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, expl
             if not _ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
                 raise
             results = attempt(not preferred)  # if this fails too, both errors are shown
-        uses_explicit[context] = not preferred
+        uses_explicit[is_mesh_set] = not preferred
         return results
 
     return Wrapped(run, auto)
