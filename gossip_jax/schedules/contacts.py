@@ -29,7 +29,7 @@ class EdgeWeights:
     """The weights that receivers give to their sources, computed only for the edges that are needed.
 
     Attributes:
-      at: returns the weight of each edge. An exchange ignores the weights of edges that are no
+      at: returns the weight of each edge. An exchange ignores the weights of edges that are not
         contacts, and of edges whose receiver is on another device.
     """
 
@@ -69,9 +69,10 @@ def candidates(round: Round) -> Edges:
         source = jnp.concatenate([peers, workers])
         route = look_up(first_routes(graph), receiver, source)
         return Edges(jnp.minimum(route, graph.num_routes - 1), receiver, source)
-    most = max(round.num_routes)
-    if most * graph.num_workers < graph.receives.sum():
-        in_use = jnp.argsort(~round.routes, stable=True)[:most]
+    max_routes = max(round.num_routes)
+    if max_routes * graph.num_workers < graph.receives.sum():
+        # It is shorter to list the edges of the routes in use, which the sort puts first.
+        in_use = jnp.argsort(~round.routes, stable=True)[:max_routes]
         return Edges(*(jnp.ravel(indices) for indices in on_route(graph, in_use)))
     return Edges(*(indices[graph.receives] for indices in on_route(graph)))
 
@@ -92,21 +93,28 @@ def is_pulled(round: Round, edges: Edges) -> Bool[Array, "..."]:
     """Returns whether each receiver initiated the contact. In a route round, all contacts count."""
     if round.peer is None:
         return is_contact(round, edges)
-    return (jnp.asarray(round.peer)[edges.receiver] == edges.source) & _is_first(round.graph, edges)
+    return (jnp.asarray(round.peer)[edges.receiver] == edges.source) & _is_on_first_route(
+        round.graph, edges
+    )
 
 
 def is_pushed(round: Round, edges: Edges) -> Bool[Array, "..."]:
     """Returns whether each source initiated the contact. In a route round, all contacts count."""
     if round.peer is None:
         return is_contact(round, edges)
-    return (jnp.asarray(round.peer)[edges.source] == edges.receiver) & _is_first(round.graph, edges)
+    return (jnp.asarray(round.peer)[edges.source] == edges.receiver) & _is_on_first_route(
+        round.graph, edges
+    )
 
 
-def _is_first(graph: Graph, edges: Edges) -> Bool[Array, "..."]:
-    """If several routes join two workers, a peer round uses the first."""
+def _is_on_first_route(graph: Graph, edges: Edges) -> Bool[Array, "..."]:
+    """Whether each edge is on the first route that joins its workers, which a peer round uses."""
     return look_up(first_routes(graph), edges.receiver, edges.source) == edges.route
 
 
 def degrees(ends: Indices, is_counted: Array | np.ndarray, size: int) -> Int32[Array, " size"]:
-    """Returns how many of the counted edges have each of `size` receivers, sources or routes."""
+    """Returns how many counted edges each of `size` receivers, sources or routes has.
+
+    `ends` holds the receiver, the source or the route of each edge.
+    """
     return jnp.zeros(size, jnp.int32).at[ends].add(is_counted.astype(jnp.int32))

@@ -107,8 +107,10 @@ def pairing(
     is_large = num_workers > _MAX_WORKERS_ALL_MATCHINGS
     is_factorised = among == "compiled" or (among == "auto" and is_large)
     is_whole_matching = is_factorised and isinstance(p, int | float) and p == 1
-    graph = (complete if is_whole_matching else of_peers)(num_workers, routes)
-    return (_FactorisedPairing if is_factorised else _UniformPairing)(num_workers, p, period, graph)
+    graph = complete(num_workers, routes) if is_whole_matching else of_peers(num_workers, routes)
+    if is_factorised:
+        return _FactorisedPairing(num_workers, p, period, graph)
+    return _UniformPairing(num_workers, p, period, graph)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -140,12 +142,17 @@ class _PeerSchedule:
         return self.probability_of_any(self.graph.receives)
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
-        """The probability of a contact on any of these edges of each route. They come in pairs."""
+        """Returns for each route the probability of a contact on any of the selected edges.
+
+        An edge must be selected in both of its directions or in neither.
+        """
         raise NotImplementedError
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _UniformPeers(_PeerSchedule):
+    """The schedule of `uniform_peers`."""
+
     weights: Float64[np.ndarray, "W W"] | None  # rows sum to 1
 
     def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
@@ -154,15 +161,15 @@ class _UniformPeers(_PeerSchedule):
             return workers
         if self.weights is None:
             other = jax.random.randint(key, workers.shape, 0, self.num_workers - 1, jnp.int32)
-            return other + (other >= workers).astype(other.dtype)
+            return other + (other >= workers).astype(other.dtype)  # skips the worker itself
         with np.errstate(divide="ignore"):  # a weight of 0 is a logit of -inf: never drawn
             logits = np.log(self.weights).astype(np.float32)
         return jax.random.categorical(key, jnp.asarray(logits), mode="low")
 
     def _pick_probability(self) -> np.ndarray:
-        return constant_p(self.p) * (
-            _uniform(self.num_workers) if self.weights is None else self.weights
-        )
+        """The probability that worker i initiates contact with worker k: float64 [W, W]."""
+        weights = _uniform(self.num_workers) if self.weights is None else self.weights
+        return constant_p(self.p) * weights
 
     def contact_probability(self) -> Float64[np.ndarray, "W W"]:
         picks = self._pick_probability()
@@ -178,7 +185,8 @@ class _Pairing(_PeerSchedule):
 
     def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
         round = super().__call__(key, step)
-        return round.replace(num_routes=range(min(self._max_routes, self.graph.num_routes) + 1))
+        max_routes = min(self._max_routes, self.graph.num_routes)
+        return round.replace(num_routes=range(max_routes + 1))
 
     @property
     def _max_routes(self) -> int:
@@ -193,6 +201,8 @@ class _Pairing(_PeerSchedule):
 
 
 class _UniformPairing(_Pairing):
+    """Draws from all perfect matchings."""
+
     def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
         order = jax.random.permutation(key, self.num_workers)
         neighbour = np.arange(self.num_workers) ^ 1  # positions 0-1, 2-3, ... are paired
@@ -201,23 +211,26 @@ class _UniformPairing(_Pairing):
         return jnp.zeros_like(order).at[order].set(order[neighbour])
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
-        """By inclusion-exclusion over the events that a pair of the route is drawn and communicates."""
-        active = 1 - (1 - constant_p(self.p)) ** 2
-        most = self.num_workers // 2
+        """Applies inclusion-exclusion to the events that a selected pair is drawn and communicates."""
+        communicates = 1 - (1 - constant_p(self.p)) ** 2
+        max_pairs = self.num_workers // 2
         # The matchings that contain j given pairs are the matchings of the remaining workers.
-        containing = [_num_matchings(self.num_workers - 2 * j) for j in range(most + 1)]
+        containing = [_num_matchings(self.num_workers - 2 * j) for j in range(max_pairs + 1)]
 
         @functools.cache
         def probability(num_pairs: int) -> float:
-            terms = range(1, num_pairs + 1)
             return -sum(
-                math.comb(num_pairs, j) * containing[j] / containing[0] * (-active) ** j for j in terms
+                math.comb(num_pairs, j) * containing[j] / containing[0] * (-communicates) ** j
+                for j in range(1, num_pairs + 1)
             )
 
-        return np.array(list(map(probability, (edges.sum(axis=1) // 2).tolist())), float)
+        pairs_by_route = (edges.sum(axis=1) // 2).tolist()
+        return np.array([probability(num_pairs) for num_pairs in pairs_by_route], float)
 
 
 class _FactorisedPairing(_Pairing):
+    """Draws from the matchings of a 1-factorisation."""
+
     def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
         partners = matchings(self.num_workers)
         if len(partners) == 0:
@@ -228,7 +241,9 @@ class _FactorisedPairing(_Pairing):
     @property
     def _max_routes(self) -> int:
         has_pair_routes = self.graph.num_routes > len(matchings(self.num_workers))
-        return super()._max_routes if has_pair_routes else 1  # all pairs are in one matching
+        if has_pair_routes:
+            return super()._max_routes
+        return 1  # the whole matching is one route
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
         silent = (1 - constant_p(self.p)) ** edges.sum(axis=1)

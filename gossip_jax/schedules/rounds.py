@@ -98,8 +98,9 @@ class Round:
             peer=peer, step=_checked_step("peer", peer, step), graph=graph, routes=None, inactive=None
         )
         # Each worker initiates at most one contact, which takes a route each way unless it is a swap.
-        most = graph.num_workers * (1 if graph.has_only_matchings else 2)
-        self._set(num_routes=range(min(most, graph.num_routes) + 1))
+        routes_per_contact = 1 if graph.has_only_matchings else 2
+        max_routes = min(graph.num_workers * routes_per_contact, graph.num_routes)
+        self._set(num_routes=range(max_routes + 1))
 
     @classmethod
     def of_routes(
@@ -126,12 +127,14 @@ class Round:
                 f"[..., {graph.num_routes}]; got {routes.shape}"
             )
         round = object.__new__(cls)
-        known = range(graph.num_routes + 1) if num_routes is None else num_routes
+        if num_routes is None:
+            num_routes = range(graph.num_routes + 1)
         round._set(peer=None, step=_checked_step("routes", routes, step), graph=graph)
-        round._set(num_routes=known, routes=routes, inactive=None)
+        round._set(num_routes=num_routes, routes=routes, inactive=None)
         return round
 
     def _set(self, **fields: Any) -> None:
+        """Sets fields while a round is being built, which the frozen dataclass would refuse."""
         vars(self).update(fields)
 
     @property
@@ -151,23 +154,27 @@ class Round:
           TypeError: there is no such field.
         """
         round = object.__new__(type(self))
-        own = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        unknown = fields.keys() - own.keys()
+        current = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        unknown = fields.keys() - current.keys()
         if unknown:
-            raise TypeError(f"Round: no field {', '.join(sorted(unknown))}; it has {', '.join(own)}")
-        round._set(**own | fields)
+            raise TypeError(
+                f"Round: no field {', '.join(sorted(unknown))}; it has {', '.join(current)}"
+            )
+        round._set(**(current | fields))
         return round
 
     def tree_flatten_with_keys(self):
-        """For JAX: the named leaves, and the static fields."""
+        """Returns the named leaves and the static fields, for JAX."""
         children = [(jax.tree_util.GetAttrKey(name), getattr(self, name)) for name in _LEAVES]
         return children, (self.graph, self.num_routes)
 
     @classmethod
     def tree_unflatten(cls, static, children):
-        """For JAX. It bypasses `__init__`, because JAX also builds pytrees of non-arrays."""
+        """Rebuilds a round for JAX. It bypasses `__init__`, because the leaves need not be arrays."""
+        graph, num_routes = static
+        leaves = dict(zip(_LEAVES, children, strict=True))
         round = object.__new__(cls)
-        round._set(graph=static[0], num_routes=static[1], **dict(zip(_LEAVES, children, strict=True)))
+        round._set(graph=graph, num_routes=num_routes, **leaves)
         return round
 
 
@@ -193,13 +200,13 @@ def all_routes(graph: Graph, step: Values) -> Round:
       graph: the graph.
       step: the round's step, or [...] for stacked rounds.
     """
-    every = graph.num_routes
-    routes = jnp.ones((*np.shape(step), every), bool)
-    return Round.of_routes(graph, routes, step, range(every, every + 1))
+    num_routes = graph.num_routes
+    routes = jnp.ones((*np.shape(step), num_routes), bool)
+    return Round.of_routes(graph, routes, step, range(num_routes, num_routes + 1))
 
 
 def for_all_workers(round: Round, axis_name: axis.AxisName) -> Round:
-    """Under `jax.vmap`, gives all workers the round of the first, also if each was given its own.
+    """Under `jax.vmap`, gives all workers the first worker's round, even if each was given one.
 
     A round that does not fit the axis is returned as it is, for the protocol to report.
     """
@@ -216,7 +223,9 @@ def for_all_workers(round: Round, axis_name: axis.AxisName) -> Round:
 def axes_of_runs(round: Round, axis_name: axis.AxisName) -> tuple[str, ...]:
     """The mesh axes, such as one of seeds, along which other workers may use other routes."""
     is_fixed = round.is_common or min(round.num_routes) == round.graph.num_routes
-    return () if is_fixed else axis.further_axes((round.peer, round.routes), axis_name)
+    if is_fixed:
+        return ()
+    return axis.further_axes((round.peer, round.routes), axis_name)
 
 
 def over_stacked_rounds(function: Callable[[Round], Array]) -> Callable[[Round], Array]:
@@ -261,7 +270,7 @@ def first_routes(graph: Graph) -> Int32[np.ndarray, "W W"]:
 
 
 def peer_or_self(round: Round) -> Int32[Array, " W"]:
-    """For a peer round, the worker that each one contacts; itself if it contacts none."""
+    """Returns each worker's peer in a peer round, or the worker itself if it contacts none."""
     exists = (round.peer >= 0) & (round.peer < round.num_workers)
     return jnp.where(exists, round.peer, np.arange(round.num_workers, dtype=np.int32))
 
@@ -294,8 +303,8 @@ def initiated(round: Round) -> Bool[Array, "... W W"]:
     if round.peer is not None:
         picked = jnp.broadcast_to(round.peer[:, None], shape) == np.broadcast_to(workers, shape)
         return picked & ~np.eye(round.num_workers, dtype=bool)
-    into = np.broadcast_to(workers, round.graph.sources.shape)
-    return jnp.zeros(shape, bool).at[into, round.graph.sources].max(received(round))
+    receivers = np.broadcast_to(workers, round.graph.sources.shape)
+    return jnp.zeros(shape, bool).at[receivers, round.graph.sources].max(received(round))
 
 
 def received(round: Round) -> Bool[Array, "E W"]:
@@ -304,7 +313,8 @@ def received(round: Round) -> Bool[Array, "E W"]:
     in_use = jnp.broadcast_to(round.routes[:, None], graph.sources.shape) & graph.receives
     if round.inactive is None:
         return in_use
-    return in_use & ~(jnp.broadcast_to(round.inactive, in_use.shape) | round.inactive[graph.sources])
+    has_inactive_end = jnp.broadcast_to(round.inactive, in_use.shape) | round.inactive[graph.sources]
+    return in_use & ~has_inactive_end
 
 
 @jitted()
@@ -328,13 +338,13 @@ def drawn_by(
     """Calls a schedule. Its round gets this step, which a user's function may have left at 1.
 
     Raises:
-      TypeError: it returns no `Round`.
-      ValueError: that is for another number of workers.
+      TypeError: the schedule does not return a single `Round`.
+      ValueError: the round is for another number of workers.
     """
     round = draw(key, step)
     if not isinstance(round, Round) or round.step.ndim:
-        found = "stacked rounds" if isinstance(round, Round) else type(round).__name__
-        raise TypeError(f"{owner}: a schedule must return one gossip_jax.Round; got {found}")
+        description = "stacked rounds" if isinstance(round, Round) else type(round).__name__
+        raise TypeError(f"{owner}: a schedule must return one gossip_jax.Round; got {description}")
     if round.num_workers != num_workers:
         raise ValueError(
             f"{owner}: the draw is for {round.num_workers} workers, and there are {num_workers}"
@@ -343,7 +353,7 @@ def drawn_by(
 
 
 def p_at(p: Any, step: Array) -> Array:
-    """Returns a number, or an optax schedule's value at a step, as float32 like the coins."""
+    """Returns a number, or an optax schedule's value at a step, as float32 like the random draws."""
     return jnp.asarray(checks.at_step(p, step), jnp.float32)
 
 
@@ -382,20 +392,23 @@ def _checked_step(name: str, values: Array, step: Values) -> Array:
 
 
 def _check_peers(peer: np.ndarray, graph: Graph) -> None:
+    """Raises ValueError unless each entry is -1, or another worker that the graph has a route from."""
     num_workers = peer.shape[-1]
     workers = np.arange(num_workers)
     wrong = (peer < -1) | (peer >= num_workers) | (peer == workers)
     if wrong.any():
-        *_, worker = where = tuple(np.argwhere(wrong)[0])
+        index = tuple(np.argwhere(wrong)[0])
+        worker = index[-1]
         raise ValueError(
-            f"Round: peer[{worker}] is {peer[where]}; it must be -1 (nobody) or another worker: 0 to "
+            f"Round: peer[{worker}] is {peer[index]}; it must be -1 (nobody) or another worker: 0 to "
             f"{num_workers - 1}, but not {worker} itself"
         )
     missing = (peer >= 0) & (first_routes(graph)[workers, peer] == graph.num_routes)
     if missing.any():
-        *_, worker = where = tuple(np.argwhere(missing)[0])
+        index = tuple(np.argwhere(missing)[0])
+        worker = index[-1]
         raise ValueError(
-            f"Round: peer[{worker}] is {peer[where]}, but {graph.name} has no route from there"
+            f"Round: peer[{worker}] is {peer[index]}, but {graph.name} has no route from there"
         )
 
 

@@ -38,11 +38,12 @@ class _RouteSchedule:
         raise NotImplementedError
 
     def contact_probability(self) -> Float64[np.ndarray, "W W"]:
-        turns, first = np.unique(self.graph.turns, return_index=True)
-        found = np.zeros((self.num_workers, self.num_workers))
-        for turn, probability in zip(turns, self.route_probability()[first], strict=True):
-            found[self._contacts(self.graph.turns == turn)] += probability
-        return found
+        turns, first_routes = np.unique(self.graph.turns, return_index=True)
+        turn_probabilities = self.route_probability()[first_routes]
+        probabilities = np.zeros((self.num_workers, self.num_workers))
+        for turn, probability in zip(turns, turn_probabilities, strict=True):
+            probabilities[self._contacts(self.graph.turns == turn)] += probability
+        return probabilities
 
     def _contacts(self, routes: Any) -> tuple[np.ndarray, np.ndarray]:
         """The pairs in contact over some routes, in both orders, as an index into [W, W]."""
@@ -55,7 +56,8 @@ class _RouteSchedule:
         least = min(self._route_counts, default=0)
         most = max(self._route_counts, default=0)
         if may_be_silent or self.period > 1:
-            bounds = range(0, most + 1, least if 0 < least == most else 1)
+            stride = least if 0 < least == most else 1  # with equal turns, a round uses one or none
+            bounds = range(0, most + 1, stride)
         else:
             bounds = range(least, most + 1)
         return Round.of_routes(self.graph, routes & (step % self.period == 0), step, bounds)
@@ -99,9 +101,9 @@ class _Static(_RouteSchedule):
         return np.ones(self.graph.num_routes)
 
     def contact_probability(self) -> Float64[np.ndarray, "W W"]:
-        found = np.zeros((self.num_workers, self.num_workers))
-        found[self._contacts(slice(None))] = 1
-        return found
+        probabilities = np.zeros((self.num_workers, self.num_workers))
+        probabilities[self._contacts(slice(None))] = 1
+        return probabilities
 
 
 def round_robin(graph: Graph, period: int = 1) -> CommunicationSchedule:
@@ -202,15 +204,17 @@ def bernoulli(graph: Graph, probabilities: Values, period: int = 1) -> Communica
       >>> schedule(jax.random.key(0), step=1).routes
       Array([ True, False], dtype=bool)
     """
-    given = np.array(probabilities, float)
-    if given.shape != (_checked_graph("bernoulli", graph).num_routes,):
+    values = np.array(probabilities, float)
+    graph = _checked_graph("bernoulli", graph)
+    if values.shape != (graph.num_routes,):
         raise ValueError(
             f"bernoulli: {graph.name} has {graph.num_routes} routes, so probabilities must have "
-            f"shape {(graph.num_routes,)}; got {given.shape}"
+            f"shape {(graph.num_routes,)}; got {values.shape}"
         )
-    for probability in given.tolist():
+    for probability in values.tolist():
         checks.in_range("bernoulli", "each of probabilities", probability, "[0, 1]")
-    return _Bernoulli(graph, checks.at_least_one("bernoulli", "period", period), tuple(given.tolist()))
+    period = checks.at_least_one("bernoulli", "period", period)
+    return _Bernoulli(graph, period, tuple(values.tolist()))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -6,14 +6,15 @@ collectives.
 
 Point-to-point: one replica is sent to each worker that receives on a route in use. In a swap that is
 one in each direction, and if a route is a whole matching, all its pairs count. Two workers on one
-device read each other's replica: that is not counted, and puts no route in use. (It does with
-`wire_bits` and in `exchange.receive`, which take routes within a device too.)
+device read each other's replica: that is not counted, and puts no route in use. (With `wire_bits` and
+in `exchange.receive` it does, because they also take routes within a device.)
 
 All-reduce (All-reduce SGD, EASGD) is counted as a ring all-reduce, in which every worker sends
 `2 (W - 1) / W` times the parameters. No all-reduce sends less.
 
-These are the bytes *sent* by this library's transport. The bytes *needed* leave out what it sends
-between workers that are not in contact, and for inactive ones. They compare protocols, not programs.
+These are the bytes *sent* by this library's transport. The bytes *needed* leave out what is sent
+between workers that are not in contact, and for inactive workers. Needed bytes compare protocols
+independently of their transport.
 """
 
 import collections
@@ -87,13 +88,13 @@ def point_to_point(
       direction: what a contact needs in a peer round.
     """
     device = _devices(rounds.num_workers, num_devices)
-    size = float(num_bytes(params, wire_dtype))
+    replica_bytes = float(num_bytes(params, wire_dtype))
     if rounds.peer is None:
-        times, contacts, needed = _count_routes(rounds, device)
+        route_uses, contacts, needed = _count_routes(rounds, device)
     else:
-        times, contacts, needed = _count_peers(rounds, device, direction)
-    sent = _count_sent(rounds.graph, times, device)
-    return Traffic(float(contacts), sent * size, (sent - needed) * size)
+        route_uses, contacts, needed = _count_peers(rounds, device, direction)
+    sent = _count_sent(rounds.graph, route_uses, device)
+    return Traffic(float(contacts), sent * replica_bytes, (sent - needed) * replica_bytes)
 
 
 def unknown(rounds: Round, params: PyTree) -> Traffic:
@@ -107,43 +108,53 @@ def _count_peers(
     """Returns the uses of each route, the pairs in contact, and each worker's needed messages."""
     graph = rounds.graph
     peers = np.asarray(rounds.peer).reshape(-1, rounds.num_workers)
+    # There is one entry for each contact that a worker initiated.
     step, worker = np.nonzero((peers >= 0) & (peers != np.arange(rounds.num_workers)))
     peer = peers[step, worker]
-    is_first = (peers[step, peer] != worker) | (worker < peer)  # two may have picked each other
-    in_use = np.zeros((len(peers), graph.num_routes + 1), bool)
-    route = first_routes(graph)
+    # Two workers that picked each other are one pair, which is counted at the lower worker.
+    is_counted = (peers[step, peer] != worker) | (worker < peer)
     is_remote = device[worker] != device[peer]  # a contact within a device puts no route in use
+
+    in_use = np.zeros((len(peers), graph.num_routes + 1), bool)  # the last column is for "no route"
+    route = first_routes(graph)
     for receiver, source in ((worker, peer), (peer, worker)):
         in_use[step[is_remote], route[receiver, source][is_remote]] = True
-    is_needed = is_remote & (is_first | (direction != "both"))
+
+    # A pair needs to swap only once, but each of its workers may pull or push.
+    is_needed = (is_remote & is_counted) if direction == "both" else is_remote
     senders = {"both": [worker, peer], "pull": [peer], "push": [worker]}[direction]
     needed = np.bincount(np.stack(senders)[:, is_needed].ravel(), minlength=rounds.num_workers)
-    return in_use[:, :-1].sum(axis=0), int(is_first.sum()), needed
+    return in_use[:, :-1].sum(axis=0), int(is_counted.sum()), needed
 
 
 def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, np.ndarray]:
     """Like `_count_peers`, for route rounds. Equal rounds are counted together."""
     graph = rounds.graph
-    count = rounds.num_workers
+    num_workers = rounds.num_workers
     in_use = np.asarray(rounds.routes).reshape(np.size(rounds.step), graph.num_routes)
-    kinds = collections.Counter(row.tobytes() for row in np.hstack([in_use, _active(rounds)]))
+    rows = np.hstack([in_use, _active(rounds)])  # each round's routes, and then its active workers
+    occurrences = collections.Counter(row.tobytes() for row in rows)
     contacts = 0
-    needed = np.zeros(count)
-    for kind, times in kinds.items():
-        routes, active = np.split(np.frombuffer(kind, bool), [graph.num_routes])
+    needed = np.zeros(num_workers)
+    for row, times in occurrences.items():
+        routes, active = np.split(np.frombuffer(row, bool), [graph.num_routes])
         sources = graph.sources[routes]
         route, receiver = np.nonzero(graph.receives[routes] & active & active[sources])
-        sender, receiver = np.divmod(np.unique(sources[route, receiver] * count + receiver), count)
-        pairs = np.minimum(sender, receiver) * count + np.maximum(sender, receiver)
+        # Two workers are numbered as one integer, so that `np.unique` removes repeated edges and pairs.
+        edges = np.unique(sources[route, receiver] * num_workers + receiver)
+        sender, receiver = np.divmod(edges, num_workers)
+        pairs = np.minimum(sender, receiver) * num_workers + np.maximum(sender, receiver)
         contacts += times * len(np.unique(pairs))
-        needed += times * np.bincount(sender[device[sender] != device[receiver]], minlength=count)
+        is_remote = device[sender] != device[receiver]
+        needed += times * np.bincount(sender[is_remote], minlength=num_workers)
     return in_use.sum(axis=0), contacts, needed
 
 
 def _active(rounds: Round) -> Bool[np.ndarray, "T W"]:
     shape = np.size(rounds.step), rounds.num_workers
-    inactive = rounds.inactive
-    return np.ones(shape, bool) if inactive is None else ~np.asarray(inactive).reshape(shape)
+    if rounds.inactive is None:
+        return np.ones(shape, bool)
+    return ~np.asarray(rounds.inactive).reshape(shape)
 
 
 def _needed_by_active(sent: Traffic, rounds: Round, period: int) -> Traffic:
@@ -167,9 +178,10 @@ def expected_point_to_point(
     The needed bytes are left unknown. A p that changes has no formula: count its rounds instead.
     """
     device = _devices(draw.graph.num_workers, num_devices)
-    times = remote_route_probability(draw, device) * (num_updates // draw.period)
-    exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)
-    sent = _count_sent(draw.graph, times, device)
+    num_periods = num_updates // draw.period
+    route_uses = remote_route_probability(draw, device) * num_periods
+    exchanges = draw.contact_probability().sum().item() / 2 * num_periods
+    sent = _count_sent(draw.graph, route_uses, device)
     return Traffic(exchanges, sent * float(num_bytes(params, wire_dtype)), np.nan)
 
 
@@ -181,15 +193,16 @@ def all_reduce(rounds: Round, params: Any, period: int = 1) -> Traffic:
       params: one worker's parameters, or their shapes and dtypes.
       period: τ.
     """
-    sent = expected_all_reduce(rounds.num_workers, params, is_sync_step(rounds, period).sum().item())
+    num_syncs = is_sync_step(rounds, period).sum().item()
+    sent = expected_all_reduce(rounds.num_workers, params, num_syncs)
     return _needed_by_active(sent, rounds, period)
 
 
 def expected_all_reduce(num_workers: int, params: Any, num_updates: int, period: int = 1) -> Traffic:
     """The traffic of `all_reduce` over steps 1 to `num_updates`. It is deterministic."""
     exchanges = num_updates // period if num_workers > 1 else 0
-    each = exchanges * 2 * (num_workers - 1) / num_workers * num_bytes(params)
-    return Traffic(exchanges, np.full(num_workers, each))
+    bytes_per_worker = exchanges * 2 * (num_workers - 1) / num_workers * num_bytes(params)
+    return Traffic(exchanges, np.full(num_workers, bytes_per_worker))
 
 
 def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
@@ -200,10 +213,11 @@ def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
       message: one worker's message, or its shapes and dtypes.
       period: τ.
     """
-    times = is_sync_step(rounds, period).sum().item()
-    others = rounds.num_workers - 1
-    each = float(times * others * num_bytes(message))
-    sent = Traffic(float(times) if others else 0.0, np.full(rounds.num_workers, each))
+    num_syncs = is_sync_step(rounds, period).sum().item()
+    num_others = rounds.num_workers - 1
+    exchanges = float(num_syncs) if num_others else 0.0
+    bytes_per_worker = float(num_syncs * num_others * num_bytes(message))
+    sent = Traffic(exchanges, np.full(rounds.num_workers, bytes_per_worker))
     return _needed_by_active(sent, rounds, period)
 
 
@@ -236,7 +250,7 @@ def _devices(num_workers: int, num_devices: int | None) -> np.ndarray:
 
 def _count_sent(graph: Graph, times: np.ndarray, device: np.ndarray) -> np.ndarray:
     """The replicas that each worker sends to other devices if route e is used `times[e]` times."""
-    sources = graph.sources[times > 0]
-    times = times[times > 0]
-    messages = times[:, None] * (device[sources] != device)  # by route and receiver
+    is_used = times > 0
+    sources = graph.sources[is_used]
+    messages = times[is_used, None] * (device[sources] != device)  # by route and receiver
     return np.bincount(sources.ravel(), messages.ravel(), graph.num_workers)
