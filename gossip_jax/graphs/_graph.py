@@ -18,7 +18,7 @@ class Graph:
     *source* on that route. A worker that is its own source neither sends nor receives. A compiled
     program has one branch for each route, so compile time grows with E.
 
-    A *turn* is a group of routes that are used together when a schedule cycles through the graph: one
+    A *turn* is a set of routes that are used together when a schedule cycles through the graph: one
     phase of a time-varying topology.
 
     For the usual topologies, use `complete`, `ring`, `chain`, `star`, `torus`, `hypercube`,
@@ -78,21 +78,26 @@ class Graph:
                 f"{wrong} is {self.sources[wrong].tolist()}"
             )
         self.turns = read_only(np.array(range(num_routes) if turns is None else turns, np.int32))
-        steps = np.diff(self.turns.ravel(), prepend=-1)  # the first is from -1 to 0
-        if self.turns.shape != (num_routes,) or not np.isin(steps, (0, 1)).all() or 0 in steps[:1]:
+        increments = np.diff(self.turns.ravel(), prepend=-1)  # the first must be from -1 to 0
+        is_ascending = np.isin(increments, (0, 1)).all() and 0 not in increments[:1]
+        if self.turns.shape != (num_routes,) or not is_ascending:
             raise ValueError(
                 f"Graph: turns must be {num_routes} numbers that go up from 0, one for each route; "
                 f"got {np.array(turns).tolist()}"
             )
-        has_source = self.sources != np.arange(num_workers)
-        taken = has_source if receives is None else has_source & np.array(receives, bool)
-        self.receives = read_only(taken)
+        accepts = self.sources != np.arange(num_workers)
+        if receives is not None:
+            accepts = accepts & np.array(receives, bool)
+        self.receives = read_only(accepts)
         self.weights = self._checked("weights", weights)
         if turn_weights is None:
-            equal = 1 / (1 + np.bincount(self.turns)[self.turns, None])  # by the turn's size
-            turn_weights = weights if self.num_turns == 1 else np.broadcast_to(equal, shape)
+            if self.num_turns == 1:
+                turn_weights = weights
+            else:
+                turn_sizes = np.bincount(self.turns)[self.turns, None]  # of each route's turn
+                turn_weights = np.broadcast_to(1 / (1 + turn_sizes), shape)
         self.turn_weights = self._checked("turn_weights", turn_weights)
-        # Unlike Python's hash, this is equal in all processes. A graph may be pickled by another one.
+        # Unlike Python's hash, this one is equal in all processes, so it stays valid in a pickle.
         self._hash = zlib.crc32(name.encode())
         for array in self._arrays:
             self._hash = zlib.crc32(array.tobytes(), self._hash)
@@ -128,13 +133,13 @@ class Graph:
     @functools.cached_property
     def first_route_mask(self) -> Bool[np.ndarray, "E W"]:
         """Whether route e is the first on which worker i receives from that source: bool [E, W]."""
-        carried = np.zeros((self.num_workers, self.num_workers), bool)
-        found = np.zeros(self.sources.shape, bool)
+        is_carried = np.zeros((self.num_workers, self.num_workers), bool)
+        is_first = np.zeros(self.sources.shape, bool)
         workers = np.arange(self.num_workers)
         for route, sources in enumerate(self.sources):
-            found[route] = self.receives[route] & ~carried[workers, sources]
-            carried[workers, sources] |= self.receives[route]
-        return read_only(found)
+            is_first[route] = self.receives[route] & ~is_carried[workers, sources]
+            is_carried[workers, sources] |= self.receives[route]
+        return read_only(is_first)
 
     @functools.cached_property
     def inverse(self) -> Int[np.ndarray, " E"] | None:
@@ -143,17 +148,19 @@ class Graph:
         A graph with inverses is undirected. A matching is its own inverse. Equal routes get distinct
         inverses.
         """
-        equal: dict[tuple[bytes, bytes], list[int]] = {}
-        for route, pair in enumerate(zip(self.sources, self.receives, strict=True)):
-            equal.setdefault((pair[0].tobytes(), pair[1].tobytes()), []).append(route)
-        found = np.zeros(self.num_routes, np.int64)
-        for (row, taken), routes in equal.items():
-            back = np.argsort(np.frombuffer(row, np.int32)).astype(np.int32)
-            others = equal.get((back.tobytes(), np.frombuffer(taken, bool)[back].tobytes()), [])
-            if len(others) != len(routes):
+        # Routes are compared by the bytes of their rows of `sources` and `receives`.
+        equal_routes: dict[tuple[bytes, bytes], list[int]] = {}
+        for route, (sources, receives) in enumerate(zip(self.sources, self.receives, strict=True)):
+            equal_routes.setdefault((sources.tobytes(), receives.tobytes()), []).append(route)
+        inverse = np.zeros(self.num_routes, np.int64)
+        for routes in equal_routes.values():
+            sources_back = np.argsort(self.sources[routes[0]]).astype(np.int32)
+            receives_back = self.receives[routes[0]][sources_back]
+            routes_back = equal_routes.get((sources_back.tobytes(), receives_back.tobytes()), [])
+            if len(routes_back) != len(routes):
                 return None
-            found[routes] = others
-        return read_only(found)
+            inverse[routes] = routes_back
+        return read_only(inverse)
 
     @property
     def has_only_matchings(self) -> bool:
@@ -181,10 +188,9 @@ class Graph:
             raise ValueError(f"Graph: {self.name} has turns 0 to {self.num_turns - 1}; got {number}")
         of_turn = self.turns == number
         weights = self.turn_weights[of_turn]
-        together = np.zeros(len(weights), int)  # one turn
+        turns = np.zeros(len(weights), int)
         name = f"{self.name}, turn {number}"
-        taken = self.receives[of_turn]
-        return Graph(name, self.sources[of_turn], weights, together, receives=taken)
+        return Graph(name, self.sources[of_turn], weights, turns, receives=self.receives[of_turn])
 
     def subgraph(self, workers: Sequence[int]) -> Graph:
         """The graph restricted to some of its workers, which are renumbered from 0.
@@ -199,7 +205,8 @@ class Graph:
 
     def pairs(self, route: int) -> list[tuple[int, int]]:
         """The (source, receiver) pairs of a route, ordered by receiver."""
-        return [(int(s), i) for i, s in enumerate(self.sources[route]) if s != i]
+        sources = self.sources[route].tolist()
+        return [(source, receiver) for receiver, source in enumerate(sources) if source != receiver]
 
     def __hash__(self) -> int:
         return self._hash
@@ -209,8 +216,8 @@ class Graph:
             return True
         if not isinstance(other, Graph) or self._hash != other._hash:
             return False
-        equal = zip(self._arrays, other._arrays, strict=True)
-        return self.name == other.name and all(np.array_equal(a, b) for a, b in equal)
+        array_pairs = zip(self._arrays, other._arrays, strict=True)
+        return self.name == other.name and all(np.array_equal(a, b) for a, b in array_pairs)
 
     def __repr__(self) -> str:
         return f"Graph({self.name}: {self.num_workers} workers, {self.num_routes} routes)"
@@ -223,21 +230,20 @@ def _subgraph(graph: Graph, workers: tuple[int, ...]) -> Graph:
             f"Graph: subgraph takes some of the workers 0 to {graph.num_workers - 1}, in ascending "
             f"order; got {list(workers)}"
         )
-    is_left = np.isin(np.arange(graph.num_workers), workers)
-    own = graph.sources[:, workers]
-    sources = own
+    remains = np.isin(np.arange(graph.num_workers), workers)
+    direct_sources = graph.sources[:, workers]
+    sources = direct_sources
     # A route must stay a permutation, so it skips removed workers. What arrives that way is ignored.
-    while not is_left[sources].all():
-        sources = np.where(
-            is_left[sources], sources, np.take_along_axis(graph.sources, sources, axis=1)
-        )
+    while not remains[sources].all():
+        sources_of_sources = np.take_along_axis(graph.sources, sources, axis=1)
+        sources = np.where(remains[sources], sources, sources_of_sources)
     return Graph(
         f"{graph.name} among {len(workers)}",
         np.searchsorted(workers, sources),
         graph.weights[:, workers],
         graph.turns,
         graph.turn_weights[:, workers],
-        graph.receives[:, workers] & is_left[own],
+        graph.receives[:, workers] & remains[direct_sources],
     )
 
 

@@ -9,8 +9,8 @@ from gossip_jax._base import checks, limits
 from gossip_jax.graphs._graph import Graph, check_size
 from gossip_jax.graphs.complete import matchings
 
-_Group = list[int]  # worker indices
-_Turn = list[tuple[_Group, float]]  # fully connected groups, each with the weight of its edges
+_Clique = list[int]  # workers that are all connected with each other
+_Turn = list[tuple[_Clique, float]]  # disjoint cliques, each with the weight of its edges
 
 
 @functools.cache
@@ -51,29 +51,36 @@ def base_k(num_workers: int, k: int = 1) -> Graph:
     k = checks.at_least_one("base_k", "k", k)
     name = f"base({num_workers})" if k == 1 else f"base({num_workers}, k={k})"
     turns = _turns(num_workers, k)
-    sizes = [max((len(matchings(len(group))) for group, _ in turn), default=0) for turn in turns]
-    check_size(name, sum(sizes), num_workers)
-    routes = [(i, *route) for i, turn in enumerate(turns) for route in _routes(turn, num_workers)]
-    shape = len(routes), num_workers
-    sources = np.array([sources for _, sources, _ in routes], np.int64).reshape(shape)
-    weights = np.array([weights for _, _, weights in routes]).reshape(shape)
-    return Graph(name, sources, weights, [turn for turn, _, _ in routes], weights)
+    check_size(name, sum(_num_routes(turn) for turn in turns), num_workers)
+    source_rows = []
+    weight_rows = []
+    turn_numbers = []
+    for number, turn in enumerate(turns):
+        for route_sources, route_weights in _routes(turn, num_workers):
+            source_rows.append(route_sources)
+            weight_rows.append(route_weights)
+            turn_numbers.append(number)
+    shape = len(turn_numbers), num_workers
+    sources = np.array(source_rows, np.int64).reshape(shape)
+    weights = np.array(weight_rows).reshape(shape)
+    return Graph(name, sources, weights, turn_numbers, weights)
 
 
 def _turns(num_workers: int, k: int) -> list[_Turn]:
-    """The shorter of the two constructions."""
-    rest = num_workers  # without its factors of at most k + 1
-    while factor := next((f for f in range(2, min(k + 1, rest) + 1) if rest % f == 0), None):
-        rest //= factor
-    simple = _simple(range(num_workers), k)
-    within = [_simple(range(start, start + rest), k) for start in range(0, num_workers, rest)]
+    """Returns the shorter construction: by blocks alone, or by blocks within copies and a hypercube."""
+    rest = num_workers  # what remains after all factors of at most k + 1 are divided out
+    for factor in range(2, min(k + 1, num_workers) + 1):
+        while rest % factor == 0:
+            rest //= factor
+    undivided = _by_blocks(range(num_workers), k)
+    within = [_by_blocks(range(start, start + rest), k) for start in range(0, num_workers, rest)]
     across = [_hypercube(range(start, num_workers, rest), k) for start in range(rest)]
     divided = [*_side_by_side(within), *_side_by_side(across)]
-    return divided if rest < num_workers and len(divided) < len(simple) else simple
+    return divided if rest < num_workers and len(divided) < len(undivided) else undivided
 
 
-def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
-    """The construction by blocks, whose sizes come from the digits of the count in base k + 1."""
+def _by_blocks(workers: Sequence[int], k: int) -> list[_Turn]:
+    """Returns the construction by blocks, whose sizes are the digits of the count in base k + 1."""
     blocks: list[Sequence[int]] = []
     start = 0
     while start < len(workers):
@@ -84,22 +91,26 @@ def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
         blocks.append(workers[start : start + size])
         start += size
     cubes = [_hypercube(block, k) for block in blocks]
-    first = len(cubes[0])
+    first_exchange = len(cubes[0])  # the turn after the largest block has averaged internally
     turns: list[_Turn] = []
 
-    def put(turn: int, groups: _Turn) -> None:
-        turns.extend([] for _ in range(turn + 1 - len(turns)))
-        turns[turn] += groups
+    def add_to_turn(turn: int, cliques: _Turn) -> None:
+        while len(turns) <= turn:
+            turns.append([])
+        turns[turn].extend(cliques)
 
     for number, cube in enumerate(cubes):
-        for turn, groups in enumerate(cube):
-            put(turn, groups)
-            if len(blocks) > 1:  # again, after the block's exchange with the later ones
-                put(first + min(number + 1, len(blocks) - 1) + turn, groups)
+        # A block averages at the start, and again after its last exchange with another block.
+        second_start = first_exchange + min(number + 1, len(blocks) - 1)
+        for turn, cliques in enumerate(cube):
+            add_to_turn(turn, cliques)
+            if len(blocks) > 1:
+                add_to_turn(second_start + turn, cliques)
     for number, block in enumerate(blocks[:-1]):
         later = [worker for other in blocks[number + 1 :] for worker in other]
         weight = len(block) / (len(block) + len(later))
-        put(first + number, [([one, other], weight) for one, other in zip(block, later, strict=False)])
+        pairs = zip(block, later, strict=False)
+        add_to_turn(first_exchange + number, [(list(pair), weight) for pair in pairs])
     return turns
 
 
@@ -107,28 +118,36 @@ def _hypercube(workers: Sequence[int], k: int) -> list[_Turn]:
     """Averages along one side after another. The count must factor into sides of at most k + 1."""
     sides = []
     rest = len(workers)
-    while rest > 1:  # greedily from the largest
-        sides.append(next(side for side in range(min(k + 1, rest), 1, -1) if rest % side == 0))
-        rest //= sides[-1]
+    while rest > 1:
+        side = max(factor for factor in range(2, min(k + 1, rest) + 1) if rest % factor == 0)
+        sides.append(side)
+        rest //= side
     grid = np.array(workers).reshape(sides)
-    lines = (np.moveaxis(grid, axis, -1).reshape(-1, side) for axis, side in enumerate(sides))
-    return [[(line.tolist(), 1 / len(line)) for line in along] for along in lines]
+    turns: list[_Turn] = []
+    for axis, side in enumerate(sides):
+        lines = np.moveaxis(grid, axis, -1).reshape(-1, side)
+        turns.append([(line.tolist(), 1 / side) for line in lines])
+    return turns
 
 
-def _side_by_side(several: Sequence[list[_Turn]]) -> Iterator[_Turn]:
+def _side_by_side(sequences: Sequence[list[_Turn]]) -> Iterator[_Turn]:
     """Merges equally long lists of turns on disjoint workers, turn by turn."""
-    for turns in zip(*several, strict=True):
-        yield [group for turn in turns for group in turn]
+    for turns in zip(*sequences, strict=True):
+        yield [clique for turn in turns for clique in turn]
+
+
+def _num_routes(turn: _Turn) -> int:
+    return max((len(matchings(len(clique))) for clique, _ in turn), default=0)
 
 
 def _routes(turn: _Turn, num_workers: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """The sources and weights of the routes in which all members of each group swap pairwise."""
-    meetings = [(np.array(group), matchings(len(group)), weight) for group, weight in turn]
-    for number in range(max((len(rows) for _, rows, _ in meetings), default=0)):
+    """Yields the sources and weights of the routes on which each clique's members swap in pairs."""
+    cliques = [(np.array(clique), matchings(len(clique)), weight) for clique, weight in turn]
+    for number in range(_num_routes(turn)):
         sources = np.arange(num_workers)
         weights = np.zeros(num_workers)
-        for group, rows, weight in meetings:
-            if number < len(rows):
-                sources[group] = group[rows[number]]
-                weights[group] = weight
+        for clique, partners, weight in cliques:
+            if number < len(partners):
+                sources[clique] = clique[partners[number]]
+                weights[clique] = weight
         yield sources, weights

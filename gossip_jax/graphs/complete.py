@@ -60,12 +60,11 @@ def _complete(num_workers: int, routes: str, default: str) -> Graph:
     if routes == "pairs":
         check_size(f"complete({num_workers}, 'pairs')", math.comb(num_workers, 2), num_workers)
         workers = np.arange(num_workers)
-        pairs = [
-            np.where(np.isin(workers, (one, other)), row, workers)
-            for row in sources
-            for one, other in enumerate(row)
-            if one < other
-        ]
+        pairs = []
+        for matching in sources:
+            for worker, partner in enumerate(matching):
+                if worker < partner:  # on this route, all other workers are their own source
+                    pairs.append(np.where(np.isin(workers, (worker, partner)), matching, workers))
         sources = np.array(pairs, np.int64).reshape(len(pairs), num_workers)
     name = f"complete({num_workers})" if routes == default else f"complete({num_workers}, {routes!r})"
     return Graph(name, sources, np.broadcast_to(1 / num_workers, sources.shape))

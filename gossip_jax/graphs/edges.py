@@ -11,7 +11,7 @@ import numpy as np
 from gossip_jax._base import limits
 from gossip_jax.graphs._graph import Graph
 
-_Arcs = dict[tuple[int, int], object]  # weights, by (source, receiver)
+_Arcs = dict[tuple[int, int], Any]  # unchecked weights, by (source, receiver)
 _ROUNDING = 5e-3  # of a row's sum, if its entries were written with three decimals
 
 
@@ -47,58 +47,77 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
     """
     num_workers = limits.checked_workers("from_edges", num_workers)
     edges, arcs = _edges_and_arcs(num_workers, edges)
-    found = _checked_edges(num_workers, edges)
-    graph = _of_edges(f"from_edges({num_workers}, {len(found)} edges)", num_workers, found)
+    distinct = _checked_edges(num_workers, edges)
+    graph = _of_edges(f"from_edges({num_workers}, {len(distinct)} edges)", num_workers, distinct)
     if arcs is None:
         return graph
-    between = [(int(k), int(i)) for k, i in arcs if k != i]
-    if len(between) < 2 * len(found):
-        graph = _of_arcs(num_workers, between)
-    return graph if all(one in (None, 1) for one in arcs.values()) else _weighted(graph, arcs)
+    without_loops = [(int(source), int(receiver)) for source, receiver in arcs if source != receiver]
+    is_directed = len(without_loops) < 2 * len(distinct)
+    if is_directed:
+        graph = _of_arcs(num_workers, without_loops)
+    if all(weight in (None, 1) for weight in arcs.values()):
+        return graph
+    return _weighted(graph, arcs)
 
 
-def _edges_and_arcs(num_workers: int, given: Any) -> tuple[Iterable[object], _Arcs | None]:
-    """Returns the unchecked edges, and also the arcs if what is given has directions and weights."""
-    if hasattr(given, "is_directed"):
+def _edges_and_arcs(num_workers: int, description: Any) -> tuple[Iterable[object], _Arcs | None]:
+    """Returns the unchecked edges of a graph, and its arcs if it has directions and weights."""
+    if hasattr(description, "is_directed"):  # a networkx graph
         loops = {(worker, worker) for worker in range(num_workers)}
-        return (edge for edge in given.edges() if edge not in loops), _arcs_of_networkx(given)
-    if hasattr(given, "edges"):
-        return given.edges, None
+        return (edge for edge in description.edges() if edge not in loops), _arcs_of_networkx(
+            description
+        )
+    if hasattr(description, "edges"):
+        return description.edges, None
 
     def is_row(value: object) -> bool:
         return isinstance(value, list | tuple) and len(value) == num_workers
 
-    if not (hasattr(given, "ndim") or (is_row(given) and all(map(is_row, given)))):
-        return given, None
-    array = np.asarray(given.toarray() if hasattr(given, "toarray") else given)  # as scipy.sparse has
+    is_nested_square = is_row(description) and all(is_row(row) for row in description)
+    if not hasattr(description, "ndim") and not is_nested_square:
+        return description, None
+    is_sparse = hasattr(description, "toarray")  # as in scipy.sparse
+    array = np.asarray(description.toarray() if is_sparse else description)
     is_whole = array.dtype.kind in "iuf" and bool((np.nan_to_num(array, nan=0.5) % 1 == 0).all())
     has_pairs = is_whole and array.shape[1:] == (2,)
+    is_square = array.shape == (num_workers, num_workers)
     # Of two workers, the rows (0, 1) and (1, 0) are edges, although they form a square.
-    if array.shape != (num_workers, num_workers) or (has_pairs and (array.sum(axis=1) == 1).all()):
-        return (array.astype(int) if has_pairs else array).tolist(), None
-    arcs = {(k, i): array.item(i, k) for k, i in np.argwhere(array.T).tolist()}
-    return (arc for arc in arcs if arc[0] != arc[1]), arcs
+    if not is_square or (has_pairs and (array.sum(axis=1) == 1).all()):
+        rows = array.astype(int) if has_pairs else array
+        return rows.tolist(), None
+    arcs: _Arcs = {}
+    for source, receiver in np.argwhere(array.T).tolist():
+        arcs[source, receiver] = array.item(receiver, source)
+    return ((source, receiver) for source, receiver in arcs if source != receiver), arcs
 
 
 def _arcs_of_networkx(graph: Any) -> _Arcs:
     """Returns the arcs of a networkx graph. The weights of parallel edges are added."""
-    found = list(graph.to_directed().edges(data="weight"))
-    is_weighted = any(weight not in (None, 1) for *_, weight in found)
+    edges = list(graph.to_directed().edges(data="weight"))
+    is_weighted = any(weight not in (None, 1) for _, _, weight in edges)
     arcs: _Arcs = {}
-    for k, i, weight in found:
-        if is_weighted and (k, i) in arcs:
-            both = arcs[k, i], weight
-            wrong = [one for one in both if not (isinstance(one, numbers.Real) and float(one) > 0)]
-            weight = wrong[0] if wrong else arcs[k, i] + weight  # `_weighted` refuses a wrong one
-        arcs[k, i] = weight
+    for source, receiver, weight in edges:
+        arc = source, receiver
+        # An invalid weight takes the place of the sum, so that `_weighted` reports it.
+        if not is_weighted or arc not in arcs:
+            arcs[arc] = weight
+        elif _is_positive(arcs[arc]):
+            arcs[arc] = arcs[arc] + weight if _is_positive(weight) else weight
     return arcs
 
 
+def _is_positive(weight: object) -> bool:
+    return isinstance(weight, numbers.Real) and float(weight) > 0
+
+
 def _of_arcs(num_workers: int, arcs: list[tuple[int, int]]) -> Graph:
-    """The directed graph of distinct (source, receiver) pairs."""
-    colours = _edge_colouring(2 * num_workers, [(k, num_workers + i) for k, i in arcs])
+    """Returns the directed graph of distinct (source, receiver) pairs."""
+    # Each colour of the bipartite graph of sources and receivers becomes a route.
+    bipartite_edges = [(source, num_workers + receiver) for source, receiver in arcs]
+    colours = _edge_colouring(2 * num_workers, bipartite_edges)
     sources = np.full((max(colours) + 1, num_workers), -1)
-    sources[colours, [i for _, i in arcs]] = [k for k, _ in arcs]
+    for (source, receiver), colour in zip(arcs, colours, strict=True):
+        sources[colour, receiver] = source
     receives = sources >= 0
     for row in sources:  # a route is a permutation, so each path is closed by a message that is ignored
         for last in np.setdiff1d(np.arange(num_workers), row):
@@ -111,12 +130,13 @@ def _of_arcs(num_workers: int, arcs: list[tuple[int, int]]) -> Graph:
 
 
 def _weighted(graph: Graph, arcs: _Arcs) -> Graph:
-    """The graph with these weights."""
+    """Returns the graph with the weights of the arcs. Raises ValueError if those are invalid."""
     weights = np.zeros(graph.sources.shape)
     remedy = "For an undirected graph without them, pass a list of its edges"
     for route, worker in np.argwhere(graph.receives).tolist():
-        weight = arcs[arc := (int(graph.sources[route, worker]), worker)]
-        if not (isinstance(weight, numbers.Real) and float(weight) > 0):
+        arc = int(graph.sources[route, worker]), worker
+        weight = arcs[arc]
+        if not _is_positive(weight):
             raise ValueError(f"from_edges: weights must be positive; {arc} has {weight!r}. {remedy}")
         weights[route, worker] = weight
     totals = weights.sum(axis=0)
@@ -125,15 +145,20 @@ def _weighted(graph: Graph, arcs: _Arcs) -> Graph:
             f"from_edges: a worker's mixing weights must add up to at most 1; those of worker "
             f"{totals.argmax()} make {totals.max():g}. {remedy}"
         )
-    loops = {i: weight for (k, i), weight in arcs.items() if k == i and weight is not None}
-    if loops:
+    self_weights = {
+        receiver: weight
+        for (source, receiver), weight in arcs.items()
+        if source == receiver and weight is not None
+    }
+    if self_weights:
         for worker, total in enumerate(np.ravel(totals)):
-            own = loops.get(worker, 0)
-            if not (isinstance(own, numbers.Real) and abs(total + float(own) - 1) <= _ROUNDING):
+            self_weight = self_weights.get(worker, 0)
+            is_number = isinstance(self_weight, numbers.Real)
+            if not (is_number and abs(total + float(self_weight) - 1) <= _ROUNDING):
                 raise ValueError(
                     f"from_edges: a worker's mixing weights must add up to 1 with its own; worker "
-                    f"{worker} gives {total:g} to others and {own} to itself. They stand in its row of "
-                    f"a matrix, or on the edges that lead to it in a networkx graph"
+                    f"{worker} gives {total:g} to others and {self_weight} to itself. They stand in "
+                    f"its row of a matrix, or on the edges that lead to it in a networkx graph"
                 )
     return Graph(graph.name, graph.sources, weights, turn_weights=weights, receives=graph.receives)
 
@@ -153,7 +178,9 @@ def chain(num_workers: int) -> Graph:
       [[1, 0, 3, 2], [0, 2, 1, 3]]
     """
     num_workers = limits.checked_workers("chain", num_workers)
-    edges = [(i, i + 1) for i in (*range(0, num_workers - 1, 2), *range(1, num_workers - 1, 2))]
+    # The edges that start at even workers form the first route, and the others the second.
+    starts = [*range(0, num_workers - 1, 2), *range(1, num_workers - 1, 2)]
+    edges = [(start, start + 1) for start in starts]
     return _of_edges(f"chain({num_workers})", num_workers, edges)
 
 
@@ -176,15 +203,15 @@ def star(num_workers: int) -> Graph:
 
 
 def _of_edges(name: str, num_workers: int, edges: list[tuple[int, int]]) -> Graph:
-    """The graph of distinct edges."""
+    """Returns the undirected graph of distinct edges, with Metropolis-Hastings weights."""
     degree = np.bincount(np.array(edges, np.int64).ravel(), minlength=num_workers)
     colours = _edge_colouring(num_workers, edges)
     num_routes = max(colours, default=-1) + 1
     sources = np.tile(np.arange(num_workers), (num_routes, 1))
     weights = np.zeros(sources.shape)
-    for (one, other), colour in zip(edges, colours, strict=True):
-        sources[colour, [one, other]] = other, one
-        weights[colour, [one, other]] = 1 / (1 + max(degree[one], degree[other]))
+    for (first, second), colour in zip(edges, colours, strict=True):
+        sources[colour, [first, second]] = second, first
+        weights[colour, [first, second]] = 1 / (1 + max(degree[first], degree[second]))
     return Graph(name, sources, weights)
 
 
@@ -194,91 +221,100 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
     It tries the first colour that is free at both ends, and then the algorithm of Misra and Gries
     (1992).
     """
-    at: list[dict[int, int]] = [{} for _ in range(num_workers)]  # by worker: colour -> neighbour
+    neighbours: list[dict[int, int]] = [{} for _ in range(num_workers)]  # by worker and colour
+    colour_bits = [0] * num_workers  # by worker: a bit for each colour in `neighbours`
     degree = np.bincount(np.array(edges, np.int64).ravel(), minlength=num_workers)
     max_degree = int(degree.max(initial=0))
-    taken = [0] * num_workers  # by worker: a bit for each colour in `at`
 
-    def free(*workers: int) -> int:
+    def lowest_free_colour(*workers: int) -> int:
         """Returns the lowest colour that none of the workers has."""
-        bits = functools.reduce(operator.or_, (taken[worker] for worker in workers))
-        return (~bits & (bits + 1)).bit_length() - 1
+        bits = 0
+        for worker in workers:
+            bits |= colour_bits[worker]
+        lowest_unset_bit = ~bits & (bits + 1)
+        return lowest_unset_bit.bit_length() - 1
 
-    def paint(one: int, other: int, colour: int) -> None:
-        at[one][colour], at[other][colour] = other, one
-        taken[one] |= 1 << colour
-        taken[other] |= 1 << colour
+    def paint(worker: int, neighbour: int, colour: int) -> None:
+        neighbours[worker][colour] = neighbour
+        neighbours[neighbour][colour] = worker
+        colour_bits[worker] |= 1 << colour
+        colour_bits[neighbour] |= 1 << colour
 
-    def erase(one: int, other: int, colour: int) -> None:
-        for worker in (one, other):
-            del at[worker][colour]
-            taken[worker] &= ~(1 << colour)
+    def erase(worker: int, neighbour: int, colour: int) -> None:
+        for end in (worker, neighbour):
+            del neighbours[end][colour]
+            colour_bits[end] &= ~(1 << colour)
 
     def flip_path(start: int, first: int, second: int) -> None:
         """Swaps two colours along the alternating path from a worker at which `first` is free."""
+        opposite = {first: second, second: first}
         path = []
         worker = start
         colour = second
-        while colour in at[worker]:
-            path.append((worker, at[worker][colour], colour))
-            worker = at[worker][colour]
-            colour = first + second - colour
-        for one, other, colour in path:
-            erase(one, other, colour)
-        for one, other, colour in path:
-            paint(one, other, first + second - colour)
+        while colour in neighbours[worker]:
+            neighbour = neighbours[worker][colour]
+            path.append((worker, neighbour, colour))
+            worker = neighbour
+            colour = opposite[colour]
+        for worker, neighbour, colour in path:
+            erase(worker, neighbour, colour)
+        for worker, neighbour, colour in path:
+            paint(worker, neighbour, opposite[colour])
 
-    for one, other in edges:
-        both_free = free(one, other)
-        if both_free < max_degree:
-            paint(one, other, both_free)
-            continue
-        fan = [other]
+    def maximal_fan(centre: int, start: int) -> list[int]:
+        """Lists neighbours of `centre`, each joined to it in a colour that the one before lacks."""
+        fan = [start]
         while True:
-            following = (
-                worker
-                for colour, worker in at[one].items()
-                if worker not in fan and colour not in at[fan[-1]]
-            )
-            worker = next(following, None)
-            if worker is None:
-                break
-            fan.append(worker)
-        mine = free(one)
-        last = free(fan[-1])
-        if mine != last:
-            flip_path(one, mine, last)
-        colour_of = {worker: colour for colour, worker in at[one].items()}
-        # The shortest prefix that is still a fan after the flip, and at whose end `last` is free.
-        end = next(
-            end
-            for end in range(len(fan))
-            if last not in at[fan[end]]
-            and all(colour_of[fan[i + 1]] not in at[fan[i]] for i in range(end))
-        )
+            for colour, neighbour in neighbours[centre].items():
+                if neighbour not in fan and colour not in neighbours[fan[-1]]:
+                    fan.append(neighbour)
+                    break
+            else:
+                return fan
+
+    for centre, other in edges:
+        free_at_both = lowest_free_colour(centre, other)
+        if free_at_both < max_degree:
+            paint(centre, other, free_at_both)
+            continue
+        fan = maximal_fan(centre, other)
+        free_at_centre = lowest_free_colour(centre)
+        free_at_end = lowest_free_colour(fan[-1])
+        if free_at_centre != free_at_end:
+            flip_path(centre, free_at_centre, free_at_end)
+        colour_of = {neighbour: colour for colour, neighbour in neighbours[centre].items()}
+        # The fan is cut at the first worker at which that colour is now free. Misra and Gries prove
+        # that there is one, and that the part up to it is still a fan after the flip.
+        end = 0
+        while free_at_end in neighbours[fan[end]]:
+            end += 1
         for i in range(end):  # rotates the fan
             colour = colour_of[fan[i + 1]]
-            erase(one, fan[i + 1], colour)
-            paint(one, fan[i], colour)
-        paint(one, fan[end], last)
-    colours = [{neighbour: colour for colour, neighbour in own.items()} for own in at]
-    return [colours[one][other] for one, other in edges]
+            erase(centre, fan[i + 1], colour)
+            paint(centre, fan[i], colour)
+        paint(centre, fan[end], free_at_end)
+
+    colours: dict[tuple[int, int], int] = {}
+    for worker, by_colour in enumerate(neighbours):
+        for colour, neighbour in by_colour.items():
+            colours[worker, neighbour] = colour
+    return [colours[edge] for edge in edges]
 
 
 def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, int]]:
     """Validates the edges, and returns each once, with the lower worker first."""
-    found = {}
+    distinct: dict[tuple[int, int], None] = {}  # an ordered set
     for edge in edges:
         try:
-            one, other = sorted(operator.index(end) for end in edge)
+            lower, higher = sorted(operator.index(end) for end in edge)
         except TypeError, ValueError:
-            one = other = -1
-        if not 0 <= one < other < num_workers:
+            lower = higher = -1
+        if not 0 <= lower < higher < num_workers:
             raise ValueError(
                 f"from_edges: an edge is a pair of two different workers, 0 to {num_workers - 1}; "
                 f"got {edge!r}"
             )
-        found[one, other] = None
-        if len(found) > limits.MAX_EDGES:
+        distinct[lower, higher] = None
+        if len(distinct) > limits.MAX_EDGES:
             raise ValueError(f"from_edges: there can be at most {limits.MAX_EDGES} edges; got more")
-    return list(found)
+    return list(distinct)

@@ -72,7 +72,7 @@ def matcha(graph: Graph, budget: float) -> Matcha:
     if not len(laplacians):
         return Matcha(graph, np.zeros(0), float(graph.num_workers > 1))
     probabilities = _maximise_connectivity(laplacians, budget * len(laplacians))
-    weight, norm = _weight(laplacians, probabilities)
+    weight, norm = _best_weight(laplacians, probabilities)
     weights = np.full(graph.sources.shape, weight)
     name = f"matcha({graph.name}, {budget:g})"
     weighted = Graph(name, sources, weights, graph.turns, weights)
@@ -81,46 +81,56 @@ def matcha(graph: Graph, budget: float) -> Matcha:
 
 def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:
     """The probabilities with the largest second smallest eigenvalue that the ascent finds."""
-    at = np.full(len(laplacians), total / len(laplacians))
-    best = at
-    highest = -np.inf
+    probabilities = np.full(len(laplacians), total / len(laplacians))
+    best = probabilities
+    best_connectivity = -np.inf
     for step in range(1, _STEPS + 1):
-        values, vectors = np.linalg.eigh(np.tensordot(at, laplacians, 1))
-        if values[1] > highest:
-            best = at
-            highest = values[1]
+        values, vectors = np.linalg.eigh(np.tensordot(probabilities, laplacians, 1))
+        if values[1] > best_connectivity:
+            best = probabilities
+            best_connectivity = values[1]
         # Average over the vectors of coinciding eigenvalues: following one would lower the others.
-        low = vectors[:, 1:][:, values[1:] <= values[1] + 1 / step]
-        slope = np.einsum("eij,ij->e", laplacians, low @ low.T) / low.shape[1]
-        at = _projected(at + slope / (np.linalg.norm(slope) + 1e-12) / np.sqrt(step), total)
+        lowest_vectors = vectors[:, 1:][:, values[1:] <= values[1] + 1 / step]
+        slope = (
+            np.einsum("eij,ij->e", laplacians, lowest_vectors @ lowest_vectors.T)
+            / lowest_vectors.shape[1]
+        )
+        ascended = probabilities + slope / (np.linalg.norm(slope) + 1e-12) / np.sqrt(step)
+        probabilities = _projected(ascended, total)
     return best
 
 
-def _projected(at: np.ndarray, total: float) -> np.ndarray:
-    """Projects onto the probabilities that have this sum."""
-    low = at.min() - 1
-    high = at.max()
+def _projected(point: np.ndarray, total: float) -> np.ndarray:
+    """Projects a point onto the probabilities with this sum, by bisection for the shift."""
+    low = point.min() - 1
+    high = point.max()
     for _ in range(60):
         middle = (low + high) / 2
-        low, high = (middle, high) if np.clip(at - middle, 0, 1).sum() > total else (low, middle)
-    return np.clip(at - high, 0, 1)
+        if np.clip(point - middle, 0, 1).sum() > total:
+            low = middle
+        else:
+            high = middle
+    return np.clip(point - high, 0, 1)
 
 
-def _weight(laplacians: np.ndarray, probabilities: np.ndarray) -> tuple[float, float]:
+def _best_weight(laplacians: np.ndarray, probabilities: np.ndarray) -> tuple[float, float]:
     """The edge weight that minimises ρ, and that ρ."""
     mean = np.tensordot(probabilities, laplacians, 1)
     spread = np.tensordot(probabilities * (1 - probabilities), laplacians, 1)
     centring = np.eye(len(mean)) - 1 / len(mean)
 
     def norm(weight: float) -> float:
-        return float(
-            np.linalg.norm(centring - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread), 2)
-        )
+        matrix = centring - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread)
+        return float(np.linalg.norm(matrix, 2))
 
     low = 0.0
     high = 1.0
     for _ in range(60):  # ternary search on a convex function
         first = low + (high - low) / 3
         second = high - (high - low) / 3
-        low, high = (low, second) if norm(first) <= norm(second) else (first, high)
-    return (low + high) / 2, norm((low + high) / 2)
+        if norm(first) <= norm(second):
+            high = second
+        else:
+            low = first
+    best = (low + high) / 2
+    return best, norm(best)

@@ -25,9 +25,8 @@ def mixing_matrices(graph: Graph, in_turn: bool = False) -> list[Float64[np.ndar
     if in_turn or not supports_all_routes(graph):
         entries = graph.num_turns * graph.num_workers**2
         limits.check(graph.name, "turns times workers squared", entries, limits.MAX_MIXING_ENTRIES)
-        return [
-            mixing_matrix_of(turn, turn.weights) for turn in map(graph.turn, range(graph.num_turns))
-        ]
+        turns = (graph.turn(number) for number in range(graph.num_turns))
+        return [mixing_matrix_of(turn, turn.weights) for turn in turns]
     return [mixing_matrix_of(graph, graph.weights)]
 
 
@@ -59,26 +58,30 @@ def keeps_sum(graph: Graph, is_whole: bool, may_miss: bool) -> bool:
       is_whole: whether each round uses all routes or none. If not, each turn must conserve the sum too.
       may_miss: whether workers may be inactive. If so, the matrices must be symmetric.
     """
-    parts = [(graph.sources, graph.weights)]
+    matrices = [(graph.sources, graph.weights)]  # each as its routes' sources and weights
     if not is_whole or graph.num_turns == 1:
-        starts = np.flatnonzero(np.diff(graph.turns)) + 1
-        parts += zip(np.split(graph.sources, starts), np.split(graph.turn_weights, starts), strict=True)
-    return all((_is_symmetric if may_miss else _is_doubly_stochastic)(*part) for part in parts)
+        turn_starts = np.flatnonzero(np.diff(graph.turns)) + 1
+        sources_by_turn = np.split(graph.sources, turn_starts)
+        weights_by_turn = np.split(graph.turn_weights, turn_starts)
+        matrices.extend(zip(sources_by_turn, weights_by_turn, strict=True))
+    conserves_sum = _is_symmetric if may_miss else _is_doubly_stochastic
+    return all(conserves_sum(sources, weights) for sources, weights in matrices)
 
 
 def _is_doubly_stochastic(sources: np.ndarray, weights: np.ndarray) -> bool:
-    given = np.bincount(sources.ravel(), weights.ravel(), sources.shape[1])
-    return np.allclose(1 - weights.sum(axis=0) + given, 1)
+    from_others = np.bincount(sources.ravel(), weights.ravel(), sources.shape[1])
+    self_weights = 1 - weights.sum(axis=0)
+    return np.allclose(self_weights + from_others, 1)
 
 
 def _is_symmetric(sources: np.ndarray, weights: np.ndarray) -> bool:
     """Compares the two directions of each edge, without building a [W, W] matrix for every turn."""
     workers = np.arange(sources.shape[1])[None]
     edges = np.minimum(sources, workers) * workers.size + np.maximum(sources, workers)
-    index = np.unique(edges.ravel(), return_inverse=True)[1]
-    directions = sources > workers, sources < workers
-    up, down = (np.bincount(index, (weights * direction).ravel()) for direction in directions)
-    return np.allclose(up, down)
+    _, edge_index = np.unique(edges.ravel(), return_inverse=True)
+    from_higher = np.bincount(edge_index, (weights * (sources > workers)).ravel())
+    from_lower = np.bincount(edge_index, (weights * (sources < workers)).ravel())
+    return np.allclose(from_higher, from_lower)
 
 
 def spectral_gap(graph: Graph, in_turn: bool = False) -> float:
@@ -142,13 +145,17 @@ def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False
         return bool(np.linalg.norm(after - after.mean(axis=0), 2) > share)
 
     # A large ring takes some 100,000 rounds, so first search over whole cycles by repeated squaring.
-    powers = [functools.reduce(lambda before, matrix: matrix @ before, matrices)]
+    cycle = matrices[0]
+    for matrix in matrices[1:]:
+        cycle = matrix @ cycle
+    powers = [cycle]  # entry i mixes for 2^i cycles
     while is_too_large(powers[-1] @ disagreement):
         powers.append(powers[-1] @ powers[-1])
-    for power in reversed(range(len(powers))):
-        if is_too_large(after := powers[power] @ disagreement):
+    for exponent in reversed(range(len(powers))):
+        after = powers[exponent] @ disagreement
+        if is_too_large(after):
             disagreement = after
-            rounds = rounds + (len(matrices) << power)
+            rounds += len(matrices) * 2**exponent
     while is_too_large(disagreement):
         disagreement = matrices[rounds % len(matrices)] @ disagreement
         rounds += 1
@@ -166,4 +173,5 @@ def messages_per_worker(graph: Graph, in_turn: bool = False) -> float:
     for sources, receives in zip(graph.sources, graph.receives, strict=True):
         sent += np.bincount(sources[receives], minlength=graph.num_workers)
     is_by_turn = in_turn or not supports_all_routes(graph)
-    return float(sent.max() / (max(graph.num_turns, 1) if is_by_turn else 1))
+    num_rounds = max(graph.num_turns, 1) if is_by_turn else 1
+    return float(sent.max() / num_rounds)

@@ -123,4 +123,8 @@ def _with_equal_weights(name: str, shifts: Sequence[Int[np.ndarray, " W"]], num_
 def _shifts(grid: np.ndarray, axis: int = 0) -> list[np.ndarray]:
     """Every worker's neighbours along an axis, as distinct shifts of the grid."""
     size = grid.shape[axis]
-    return [np.roll(grid, shift, axis) for shift in {1: (), 2: (1,)}.get(size, (1, -1))]
+    if size == 1:
+        return []
+    if size == 2:  # both directions lead to the same neighbour
+        return [np.roll(grid, 1, axis)]
+    return [np.roll(grid, 1, axis), np.roll(grid, -1, axis)]
