@@ -1,7 +1,8 @@
 """The mean replica of a group. It is collected beside the exchanges, and changes no replica.
 
-The asker collects the other replicas one after the other, so that it holds only one besides their sum.
-It repeats its request while it waits; a member that is alive but cannot serve it yet answers Accept.
+The requesting peer collects the other replicas one after the other, so that it holds only one besides
+their sum. It repeats its request while it waits. A member that is alive but cannot serve the request
+yet answers Accept.
 """
 
 import dataclasses
@@ -22,7 +23,8 @@ from gossip_jax.asynchronous.screening import Summary
 
 _ID_PREFIX = "mean-"
 _REPEAT_SECONDS = 0.25
-_ABSENT = (Reason.INACTIVE, Reason.INCOMPATIBLE, Reason.TIMEOUT)  # such a member asks for no replica
+# A member that was left out for one of these reasons will ask for no replica itself.
+_ABSENT = (Reason.INACTIVE, Reason.INCOMPATIBLE, Reason.TIMEOUT)
 
 
 class Replica(NamedTuple):
@@ -55,25 +57,26 @@ class Averager:
     """Collects the replicas of the other members for one peer, and sends its replica to them."""
 
     def __init__(self, endpoint: Endpoint, signature: messages.Signature, timeout: float):
-        self.is_final = False  # the peer has made its last step, and waits for the others' last
+        self.is_final = False  # whether the peer has made its last step, and waits for the others
         self._endpoint = endpoint
         self._signature = signature
         self._timeout = timeout
         self._changed = threading.Condition()
-        self._requests: dict[str, Collect] = {}  # that wait for a step boundary, by sender
+        self._requests: dict[str, Collect] = {}  # those that wait for a step boundary, by sender
         self._started: dict[str, str] = {}  # the ID of the last request that was taken up, by sender
         self._finished: set[str] = set()  # the members whose final request has been served
-        self._own: Replica | None = None  # while this peer takes a mean itself
-        self._answer: _Answer | None = None
+        self._replica: Replica | None = None  # this peer's replica, while it takes a mean itself
+        self._answer: _Answer | None = None  # of the member that this peer is waiting for
 
     def receive(self, message: messages.Message, is_training: bool) -> bool:
         """Handles a message if it concerns a mean, and returns whether it did."""
         if not isinstance(message, Collect | Accept | Chunk | Abort):
             return False
         with self._changed:
+            answer = self._answer  # read once, because `mean` clears it without the lock
             if isinstance(message, Collect):
                 self._admit(message, is_training)
-            elif (answer := self._answer) and answer.includes(message):
+            elif answer is not None and answer.includes(message):
                 answer.heard_at = time.monotonic()
                 if isinstance(message, Chunk):
                     answer.chunks[message.index] = message.data
@@ -88,31 +91,38 @@ class Averager:
         with self._changed:
             requests = self._requests.values()
             self._requests = {}
+            has_final_replica = self.is_final and self._replica is not None
             replica = None
             for request in requests:
-                if request.is_final and not (self.is_final and self._own):
-                    self._reply(request)
-                else:
-                    replica = replica or take()
-                    self._started[request.sender] = request.exchange
-                    threading.Thread(target=self._send, args=(request, replica), daemon=True).start()
+                if request.is_final and not has_final_replica:
+                    self._reply(request)  # the sender will ask again
+                    continue
+                if replica is None:
+                    replica = take()
+                self._started[request.sender] = request.exchange
+                threading.Thread(target=self._send, args=(request, replica), daemon=True).start()
 
-    def mean(self, own: Replica) -> list[Array] | None:
+    def mean(self, replica: Replica) -> list[Array] | None:
         """Returns the mean of the usable replicas, or None if there is none."""
-        id = _ID_PREFIX + uuid.uuid4().hex
-        request = Collect(self._endpoint.name, id, self._signature, self.is_final, own.measured())
+        request_id = _ID_PREFIX + uuid.uuid4().hex
+        request = Collect(
+            self._endpoint.name, request_id, self._signature, self.is_final, replica.measured()
+        )
         with self._changed:
-            self._own = own
-            self.serve(lambda: own)
+            self._replica = replica
+            self.serve(lambda: replica)
         try:
-            total, reasons = self._sum(request, own)
+            total, reasons = self._sum_replicas(request, replica)
             for member, reason in reasons.items():
                 if self.is_final and member != request.sender and reason not in _ABSENT:
                     self._wait_until_served(member, request)
         finally:
-            self._own = self._answer = None
+            self._replica = None
+            self._answer = None
         count = sum(reason is None for reason in reasons.values())
-        return assemble((piece / count for piece in total), own.snapshot.leaves) if count else None
+        if count == 0:
+            return None
+        return assemble((piece / count for piece in total), replica.snapshot.leaves)
 
     def close(self) -> None:
         """Refuses the requests that wait."""
@@ -120,21 +130,27 @@ class Averager:
             for request in self._requests.values():
                 self._reply(request, Reason.INACTIVE)
 
-    def _sum(self, request: Collect, own: Replica) -> tuple[list[np.ndarray], dict[str, Reason | None]]:
+    def _sum_replicas(
+        self, request: Collect, replica: Replica
+    ) -> tuple[list[np.ndarray], dict[str, Reason | None]]:
         """Returns the sum of the replicas, and for each member why it was left out, or None."""
         total: list[np.ndarray] = []
         name = request.sender
-        remaining = {request.sender}
-        reasons = dict[str, Reason | None]()
-        while remaining := (remaining | self._endpoint.members()) - reasons.keys():
-            member = min(remaining)  # in the same order everywhere, so that all round alike
-            chunks = _own_chunks(own) if member == name else self._collect(member, request)
+        remaining = {name}
+        reasons: dict[str, Reason | None] = {}
+        while True:
+            # Members that join meanwhile are collected too.
+            remaining = (remaining | self._endpoint.members()) - reasons.keys()
+            if not remaining:
+                break
+            member = min(remaining)  # in the same order on all peers, so that all sums round alike
+            chunks = _local_chunks(replica) if member == name else self._collect(member, request)
             if isinstance(chunks, Reason):
                 logger.warning("peer %s: %s is left out of the mean (%s)", name, member, chunks)
                 reasons[member] = chunks
                 continue
             reasons[member] = None
-            for index, piece in enumerate(unpack(chunks, own.snapshot.leaves)):
+            for index, piece in enumerate(unpack(chunks, replica.snapshot.leaves)):
                 if index == len(total):
                     total.append(piece.astype(np.float64 if piece.itemsize > 4 else np.float32))
                 else:
@@ -146,9 +162,13 @@ class Averager:
             return Reason.INACTIVE
         answer = _Answer(member, request)
         self._poll(answer, lambda: answer.is_complete)
-        return answer.chunks if answer.is_complete else answer.reason or Reason.TIMEOUT
+        if answer.is_complete:
+            return answer.chunks
+        return Reason.TIMEOUT if answer.reason is None else answer.reason
 
     def _wait_until_served(self, member: str, request: Collect) -> None:
+        """Waits until a member has this peer's final replica, has left, or no longer answers."""
+
         def is_done() -> bool:
             return member in self._finished or member not in self._endpoint.members()
 
@@ -158,37 +178,47 @@ class Averager:
         """Repeats a request until `is_done`, an abort, or a timeout without any answer."""
         interval = min(_REPEAT_SECONDS, self._timeout / 4)
         patience = self._timeout
+
+        def has_ended() -> bool:
+            return is_done() or answer.reason is not None
+
         with self._changed:
             self._answer = answer
             answer.heard_at = time.monotonic()
-            while not (is_done() or answer.reason) and time.monotonic() < answer.heard_at + patience:
+            while not has_ended() and time.monotonic() < answer.heard_at + patience:
                 self._endpoint.post(answer.member, answer.request)
-                self._changed.wait_for(lambda: is_done() or answer.reason, interval)
+                self._changed.wait_for(has_ended, interval)
                 if answer.member not in self._endpoint.members():
                     patience = DEPARTURE_GRACE * self._timeout
 
     def _admit(self, request: Collect, is_training: bool) -> None:
+        """Refuses a request, serves it at once, or stores it until the next step boundary."""
         if request.signature.digest != self._signature.digest:
             self._reply(request, Reason.INCOMPATIBLE)
-        elif self._started.get(request.sender) == request.exchange:
+        elif self._started.get(request.sender) == request.exchange:  # the request is a repetition
             if request.is_final:
                 self._reply(request)
-        elif not (request.is_final or is_training or self.is_final or self._own):
+        elif not (request.is_final or is_training or self.is_final or self._replica):
             self._reply(request, Reason.INACTIVE)
         else:
             self._requests[request.sender] = request
-            own = self._own
-            if own:
-                self.serve(lambda: own)
-            elif self.is_final:  # it is settling its last exchange
+            replica = self._replica
+            if replica is not None:
+                self.serve(lambda: replica)
+            elif self.is_final:  # this peer is still settling its last exchange
                 self._reply(request)
 
     def _reply(self, request: Collect, reason: Reason | None = None) -> None:
-        about = self._endpoint.name, request.exchange
-        self._endpoint.post(request.sender, Abort(*about, reason) if reason else Accept(*about))
+        """Answers a request with Accept, or with Abort if there is a reason."""
+        name = self._endpoint.name
+        if reason is None:
+            self._endpoint.post(request.sender, Accept(name, request.exchange))
+        else:
+            self._endpoint.post(request.sender, Abort(name, request.exchange, reason))
 
     def _send(self, request: Collect, replica: Replica) -> None:
-        # At the end, a worker's step is low if it was the first to finish.
+        """Sends a replica to the sender of a request, or the reason why it must be left out."""
+        # At the end a lag is ignored, because a worker's step is low if it was the first to finish.
         is_stale = not request.is_final and replica.summary.is_stale(request.summary)
         try:
             if is_stale or replica.summary.is_untrained:
@@ -196,16 +226,16 @@ class Averager:
             elif replica.measured().has_diverged(request.summary, is_copy=False):
                 self._reply(request, Reason.DIVERGED)
             else:
-                about = (self._endpoint.name, request.exchange)
+                name = self._endpoint.name
                 snapshot = replica.snapshot
                 for index, data in enumerate(snapshot.chunks()):
-                    chunk = Chunk.of(*about, index, snapshot.num_chunks, data)
+                    chunk = Chunk.of(name, request.exchange, index, snapshot.num_chunks, data)
                     self._endpoint.send(request.sender, chunk, self._timeout)
         except NonFiniteError:
             self._reply(request, Reason.NON_FINITE)
         except ConnectionError, TimeoutError:
             self._reply(request, Reason.UNREACHABLE)
-        except Exception:  # the asker continues without this replica
+        except Exception:  # the requesting peer continues without this replica
             logger.exception("peer %s: cannot send to %s", self._endpoint.name, request.sender)
             self._reply(request, Reason.ERROR)
         with self._changed:
@@ -214,10 +244,11 @@ class Averager:
             self._changed.notify_all()
 
 
-def _own_chunks(own: Replica) -> Chunks | Reason:
-    if own.summary.is_untrained:
+def _local_chunks(replica: Replica) -> Chunks | Reason:
+    """Returns the chunks of this peer's replica, or the reason why it is left out of the mean."""
+    if replica.summary.is_untrained:
         return Reason.STALE
     try:
-        return dict(enumerate(own.snapshot.chunks()))
+        return dict(enumerate(replica.snapshot.chunks()))
     except NonFiniteError:
         return Reason.NON_FINITE

@@ -1,4 +1,4 @@
-"""A snapshot whose large leaves are sent with a few bits an entry: `join(wire_bits=...)`.
+"""A snapshot whose large leaves are sent with a few bits per entry: `join(wire_bits=...)`.
 
 Its chunks hold the probes of the large leaves, then the other leaves as they are, then the codes. Codes
 depend on the partner's probes, which arrive while the other leaves are sent.
@@ -7,6 +7,7 @@ depend on the partner's probes, which arrive while the other leaves are sent.
 import collections
 import contextlib
 import functools
+import math
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -20,11 +21,11 @@ from gossip_jax.asynchronous.layout import Chunks, Correction, Layout, Snapshot
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._lattice import BLOCK, PROBES
 
-_BLOCKS_PER_GROUP = 256  # coded in one call, so that only two shapes are compiled
+_BLOCKS_PER_GROUP = 256  # in a batch, which one call codes, so that only two shapes are compiled
 
 
 class CodedSnapshot:
-    """Has the methods of the exact `Snapshot` that it wraps. It codes on the host."""
+    """Codes an exact `Snapshot` on the host, and offers the same methods for an exchange."""
 
     def __init__(self, exact: Snapshot, bits: int, exchange: str):
         """Derives the noise that both sides share from the ID of the exchange."""
@@ -32,40 +33,59 @@ class CodedSnapshot:
         self._seed = np.uint32(zlib.crc32(exchange.encode()))
         self._coded = [i for i, leaf in enumerate(exact.leaves) if _is_coded(leaf)]
         self._plain = [i for i, leaf in enumerate(exact.leaves) if not _is_coded(leaf)]
-        self._large, self._small = exact.subset(self._coded), exact.subset(self._plain)
-        self._blocks = sum(-(-leaf.size // BLOCK) for leaf in self._large.leaves)
-        groups = -(-self._blocks // _BLOCKS_PER_GROUP)
-        self._probe_chunks = _split(groups, 4 * PROBES)
-        self._code_chunks = _split(groups, BLOCK * bits // 8)
-        self._first_codes = len(self._probe_chunks) + self._small.num_chunks
-        self.num_chunks = self._first_codes + len(self._code_chunks)
+        self._large = exact.subset(self._coded)
+        self._small = exact.subset(self._plain)
+        self._num_blocks = sum(math.ceil(leaf.size / BLOCK) for leaf in self._large.leaves)
+        num_batches = math.ceil(self._num_blocks / _BLOCKS_PER_GROUP)
+        self._probe_chunks = _batches_by_chunk(num_batches, bytes_per_block=4 * PROBES)
+        self._code_chunks = _batches_by_chunk(num_batches, bytes_per_block=BLOCK * bits // 8)
+        self._first_code_chunk = len(self._probe_chunks) + self._small.num_chunks
+        self.num_chunks = self._first_code_chunk + len(self._code_chunks)
         self.magnitudes = exact.magnitudes
-        self._encoded = collections.deque[tuple[Array, Array]]()  # each group's codes and step sizes
+        self._encoded = collections.deque[tuple[Array, Array]]()  # each batch's codes and step sizes
 
     def chunks(self, wait: Callable[[int], Chunks]) -> Iterator[tuple[np.ndarray, ...]]:
-        """Yields the bytes of each chunk, once. `wait(n)` returns the partner's, after its first n."""
-        groups = self._groups()
-        rotated = collections.deque[tuple[Array, Array]]()
+        """Yields the bytes of each chunk. It can be called only once.
+
+        Args:
+          wait: `wait(n)` returns the partner's chunks, once the first n of them have arrived.
+        """
+        batches = self._batches()
+        rotated = collections.deque[tuple[Array, Array]]()  # each batch's rotated blocks and probes
         for chunk in self._probe_chunks:
-            rotated.extend(_rotate(_on_cpu(next(groups)), self._seed) for _ in chunk)
-            yield tuple(np.asarray(rotated[group][1]) for group in chunk)
+            rotated.extend(_rotate(_on_cpu(next(batches)), self._seed) for _ in chunk)
+            yield tuple(np.asarray(rotated[batch][1]) for batch in chunk)
+
         yield from self._small.chunks()
-        received = wait(count := len(self._probe_chunks))
-        theirs = [probes for index in range(count) for probes in received[index]]
+
+        num_probe_chunks = len(self._probe_chunks)
+        received = wait(num_probe_chunks)
+        their_probes = [probes for index in range(num_probe_chunks) for probes in received[index]]
         for chunk in self._code_chunks:
-            for group in chunk:
-                self._encoded.append(_encode(*rotated.popleft(), theirs[group], self._seed, self._bits))
-            yield tuple(np.asarray(self._encoded[group][0]) for group in chunk)
+            for batch in chunk:
+                # The blocks get no name, so that they are freed before the chunk is sent.
+                encoded = _encode(*rotated.popleft(), their_probes[batch], self._seed, self._bits)
+                self._encoded.append(encoded)
+            yield tuple(np.asarray(self._encoded[batch][0]) for batch in chunk)
 
     def correction(self, chunks: Chunks, alpha: float) -> Correction:
-        """See `Snapshot.correction`. The difference of the large leaves is an estimate."""
-        plain = {i: chunks.pop(len(self._probe_chunks) + i) for i in range(self._small.num_chunks)}
-        small = self._small.correction(plain, alpha)
-        codes = (group for i in range(self._first_codes, self.num_chunks) for group in chunks.pop(i))
-        blocks = self._decoded(codes, alpha)
-        leaves = self._large.leaves
-        pieces = (next(blocks)[: one.size - i] for one in leaves for i in range(0, one.size, BLOCK))
-        large = layout.assemble(pieces, leaves)
+        """Like `Snapshot.correction`, but the difference of the large leaves is an estimate."""
+        first_plain_chunk = len(self._probe_chunks)
+        plain_chunks = {i: chunks.pop(first_plain_chunk + i) for i in range(self._small.num_chunks)}
+        small = self._small.correction(plain_chunks, alpha)
+
+        def their_codes() -> Iterator[np.ndarray]:
+            for index in range(self._first_code_chunk, self.num_chunks):
+                yield from chunks.pop(index)
+
+        def pieces() -> Iterator[np.ndarray]:
+            """Yields the blocks of the correction, without the padding at the end of each leaf."""
+            blocks = self._decoded(their_codes(), alpha)
+            for leaf in self._large.leaves:
+                for start in range(0, leaf.size, BLOCK):
+                    yield next(blocks)[: leaf.size - start]
+
+        large = layout.assemble(pieces(), self._large.leaves)
         values = dict(zip(self._plain + self._coded, small.values + large, strict=True))
         return Correction(
             [values[i] for i in sorted(values)], [self._plain[i] for i in small.nonnegative]
@@ -73,24 +93,25 @@ class CodedSnapshot:
 
     def compile(self) -> None:
         """Compiles the coding, by using it on zeros."""
-        sizes = {min(self._blocks, _BLOCKS_PER_GROUP), self._blocks % _BLOCKS_PER_GROUP}
+        sizes = {min(self._num_blocks, _BLOCKS_PER_GROUP), self._num_blocks % _BLOCKS_PER_GROUP}
         for size in sizes - {0}:
             blocks, probes = _rotate(_on_cpu(np.zeros((size, BLOCK), np.float32)), self._seed)
             codes, step = _encode(blocks, probes, np.asarray(probes), self._seed, self._bits)
             _decode(codes, np.asarray(codes), step, self._seed, self._bits)
 
-    def _groups(self) -> Iterator[np.ndarray]:
-        """Yields the large leaves as groups of blocks. No block holds entries of two leaves."""
-        blocks = (
-            block
-            for flat in self._large.drain()
-            for block in np.split(flat, range(BLOCK, flat.size, BLOCK))
-        )
-        for first in range(0, self._blocks, _BLOCKS_PER_GROUP):
-            group = np.zeros((min(_BLOCKS_PER_GROUP, self._blocks - first), BLOCK), np.float32)
-            for row, block in zip(group, blocks, strict=False):
+    def _batches(self) -> Iterator[np.ndarray]:
+        """Yields the large leaves as batches of blocks. No block holds entries of two leaves."""
+
+        def all_blocks() -> Iterator[np.ndarray]:
+            for flat in self._large.drain():
+                yield from np.split(flat, range(BLOCK, flat.size, BLOCK))
+
+        blocks = all_blocks()
+        for first in range(0, self._num_blocks, _BLOCKS_PER_GROUP):
+            batch = np.zeros((min(_BLOCKS_PER_GROUP, self._num_blocks - first), BLOCK), np.float32)
+            for row, block in zip(batch, blocks, strict=False):
                 row[: block.size] = block
-            yield layout.finite(group)
+            yield layout.finite(batch)
 
     def _decoded(self, their_codes: Iterator[np.ndarray], alpha: float) -> Iterator[np.ndarray]:
         """Yields the correction block by block."""
@@ -100,24 +121,27 @@ class CodedSnapshot:
             yield from layout.finite(difference) * np.float32(alpha)
 
 
-def for_exchange(of: Layout, params: Any, exchange: str) -> Snapshot | CodedSnapshot:
+def for_exchange(replica_layout: Layout, params: Any, exchange: str) -> Snapshot | CodedSnapshot:
     """Starts the snapshot for an exchange, in the format that the layout has on the wire."""
-    snapshot = of.snapshot(params)
-    return CodedSnapshot(snapshot, of.wire_bits, exchange) if of.wire_bits else snapshot
+    snapshot = replica_layout.snapshot(params)
+    if replica_layout.wire_bits:
+        return CodedSnapshot(snapshot, replica_layout.wire_bits, exchange)
+    return snapshot
 
 
 def _is_coded(leaf: layout.Leaf) -> bool:
     return _lattice.is_coded(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)) and not leaf.is_variance
 
 
-def _split(groups: int, bytes_per_block: int) -> Sequence[range]:
-    """Returns the groups of each chunk."""
-    count = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_GROUP), 1)
-    return [range(first, min(first + count, groups)) for first in range(0, groups, count)]
+def _batches_by_chunk(num_batches: int, bytes_per_block: int) -> Sequence[range]:
+    """Returns the indices of the batches that each chunk holds."""
+    per_chunk = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_GROUP), 1)
+    starts = range(0, num_batches, per_chunk)
+    return [range(start, min(start + per_chunk, num_batches)) for start in starts]
 
 
 def _on_cpu(array: np.ndarray) -> Array:
-    """On an accelerator, each call would wait behind a training step."""
+    """Puts an array on the CPU, since on an accelerator a call would wait behind a training step."""
     with contextlib.suppress(RuntimeError):  # JAX_PLATFORMS leaves out the CPU
         return jax.device_put(array, jax.local_devices(backend="cpu")[-1])
     return jax.device_put(array)
@@ -128,19 +152,21 @@ def _noise(seed: Array) -> _lattice.Noise:
 
 
 @jax.jit
-def _rotate(group: Array, seed: Array) -> tuple[Array, Array]:
+def _rotate(batch: Array, seed: Array) -> tuple[Array, Array]:
     noise = _noise(seed)
-    blocks = _lattice.rotate(group, noise)
+    blocks = _lattice.rotate(batch, noise)
     return blocks, _lattice.probe(blocks, noise)
 
 
 @functools.partial(jax.jit, static_argnums=4)
-def _encode(blocks: Array, own: Array, theirs: Array, seed: Array, bits: int) -> tuple[Array, Array]:
-    step = _lattice.step_size(own, theirs, bits)
+def _encode(
+    blocks: Array, probes: Array, their_probes: Array, seed: Array, bits: int
+) -> tuple[Array, Array]:
+    step = _lattice.step_size(probes, their_probes, bits)
     return _lattice.encode(blocks, step, _noise(seed), bits), step
 
 
 @functools.partial(jax.jit, static_argnums=4)
-def _decode(own: Array, theirs: Array, step: Array, seed: Array, bits: int) -> Array:
-    blocks = _lattice.decode(own, theirs, step, bits)
+def _decode(codes: Array, their_codes: Array, step: Array, seed: Array, bits: int) -> Array:
+    blocks = _lattice.decode(codes, their_codes, step, bits)
     return _lattice.unrotate(blocks, _noise(seed), blocks.shape)

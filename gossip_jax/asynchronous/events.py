@@ -36,7 +36,7 @@ class Event:
     reason: str | None = None
 
 
-_START = b'{"kind"'  # of an event's line
+_LINE_START = b'{"kind"'  # how every event's line begins
 
 
 class EventFile:
@@ -52,10 +52,11 @@ class EventFile:
             file.seek(max(file.tell() - 1, 0))
             if file.read() not in (b"", b"\n"):
                 file.seek(0)
-                last = file.read().rpartition(b"\n")[2]
-                if _START.startswith(last[: len(_START)]):
-                    file.truncate(file.tell() - len(last))
-                else:  # it is the user's
+                _, _, last_line = file.read().rpartition(b"\n")
+                is_cut_event = _LINE_START.startswith(last_line[: len(_LINE_START)])
+                if is_cut_event:
+                    file.truncate(file.tell() - len(last_line))
+                else:  # the user wrote this line, so it stays
                     file.write(b"\n")
 
     def __call__(self, event: Event) -> None:

@@ -31,7 +31,27 @@ BEFORE_TRANSFER = (Phase.ACCEPTED, Phase.COPYING, Phase.REQUESTED)
 
 @dataclasses.dataclass(eq=False)
 class Exchange:
-    """One side of an exchange. The machine stores `chunks` and `result` without reading them."""
+    """One side of an exchange. The machine stores `chunks` and `result` without reading them.
+
+    Attributes:
+      id: the ID that both sides share.
+      partner: the name of the other side.
+      role: whether this side swaps snapshots, fetches a replica or serves one.
+      phase: how far the exchange has come.
+      is_initiator: whether this side sent the request.
+      opened_at: the time at which this side opened the exchange.
+      deadline: the time at which the exchange fails, unless it makes progress.
+      own: the summary of this side's snapshot.
+      other: the summary of the partner's snapshot, once it is known.
+      snapshot_step: the number of steps that this peer had made at its snapshot.
+      patience: the step and the time after both of which the initiator withdraws its request.
+      is_accepted: whether the responder has accepted this side's request.
+      is_sent: whether this side has sent all of its chunks.
+      is_received: whether all of the partner's chunks have arrived.
+      chunks: the partner's chunks that have arrived, by index.
+      result: the correction or the fetched replica, once it is computed.
+      reason: why the exchange was refused or failed.
+    """
 
     id: str
     partner: str
@@ -43,7 +63,7 @@ class Exchange:
     own: Summary
     other: Summary | None = None
     snapshot_step: int = 0
-    patience: tuple[int, float] = (0, math.inf)  # the step and the time after which to withdraw
+    patience: tuple[int, float] = (0, math.inf)
     is_accepted: bool = False
     is_sent: bool = False
     is_received: bool = False

@@ -23,7 +23,7 @@ class Group(abc.ABC):
 
     @abc.abstractmethod
     def connect(self, name: str | None) -> Endpoint:
-        """Adds a member, under a generated name if it has none; raises ValueError if it is taken."""
+        """Adds a member, under a generated name if it has none. Raises ValueError if it is taken."""
 
     def join(
         self,
@@ -53,7 +53,7 @@ class Group(abc.ABC):
             contact follows it.
           alpha: the moving rate α, in (0, 1]. With 0.5, two peers move to their mean.
           wire_dtype: the dtype in which snapshots are sent, such as "bfloat16". Default: their own.
-          wire_bits: send arrays of 4,096 entries or more with 3 to 8 bits an entry, as for
+          wire_bits: send arrays of 4,096 entries or more with 3 to 8 bits per entry, as for
             `elastic_gossip`. Fetches and means stay exact. Default: no coding.
           mask: the leaves to exchange, as for `optax.masked`: a pytree of bools, a prefix of one, or a
             function of `params` that returns one. Default: all.
@@ -63,7 +63,7 @@ class Group(abc.ABC):
           name: unique in the group. Default: a generated one.
           log: called with each `Event`, for example `events.append` or an `EventFile`. Keep it quick.
           step: the steps for which `params` has been trained, if it comes from a checkpoint.
-          max_lag: a worker that has fallen more than so many steps behind a partner, by a stall or by
+          max_lag: a worker that has fallen more than this many steps behind a partner, by a stall or by
             joining late, copies the partner's replica instead of mixing. A steadily slow worker still
             mixes. `math.inf` turns this off. Default: 200, or the steps of `timeout` seconds if fewer.
 
@@ -75,7 +75,8 @@ class Group(abc.ABC):
         p = checks.in_range("join", "p", p, "[0, 1]")
         alpha = checks.in_range("join", "alpha", alpha, "(0, 1]")
         timeout = checks.in_range("join", "timeout", timeout, "(0, 1e6]")
-        if not checks.in_range("join", "step", step, "[0, inf)").is_integer():
+        step_number = checks.in_range("join", "step", step, "[0, inf)")
+        if not step_number.is_integer():
             raise ValueError(f"join: step must be a whole number; got {step!r}")
         if max_lag is not None:
             max_lag = checks.in_range("join", "max_lag", max_lag, "[0, inf]")
@@ -141,8 +142,10 @@ class LocalGroup(Group):
           workers: the number of threads. Default: one for each local device.
         """
         devices = jax.local_devices()
-        count = len(devices) if workers is None else checks.at_least_one("run", "workers", workers)
-        results: list[Any] = [None] * count
+        num_threads = (
+            len(devices) if workers is None else checks.at_least_one("run", "workers", workers)
+        )
+        results: list[Any] = [None] * num_threads
         errors: list[BaseException] = []
 
         def call(worker: int) -> None:
@@ -157,7 +160,7 @@ class LocalGroup(Group):
                         peer.close()
 
         # Daemons, so that Ctrl-C ends the process without waiting for the loops.
-        threads = [threading.Thread(target=call, args=(i,), daemon=True) for i in range(count)]
+        threads = [threading.Thread(target=call, args=(i,), daemon=True) for i in range(num_threads)]
         for thread in threads:
             thread.start()
         for thread in threads:

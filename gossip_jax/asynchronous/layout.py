@@ -26,7 +26,7 @@ _VARIANCE = re.compile(
     r"\b(var|variance|running_var|moving_variance)\W*(value)?$"
     r"|\b(var_ema|nu|sum_of_squares|v_row|v_col)\b"
 )
-_WATCHED_SIZES = range(4, 2**16 + 1)  # of other arrays that may be variances
+_WATCHED_SIZES = range(4, 2**16 + 1)  # other arrays of these sizes may be variances too
 
 
 Chunks = dict[int, tuple[np.ndarray, ...]]
@@ -45,14 +45,19 @@ class Piece(NamedTuple):
 
 
 class Correction(NamedTuple):
-    """What an exchange adds to each leaf, and the small leaves without a negative entry on any side."""
+    """The effect of an exchange.
+
+    Attributes:
+      values: what is added to each leaf.
+      nonnegative: the indices of the small leaves that have no negative entry in either snapshot.
+    """
 
     values: list[Array]
     nonnegative: list[int]
 
 
 class Leaf(NamedTuple):
-    """An exchanged array without its values. A result placed otherwise would recompile the step."""
+    """An exchanged array's type and placement. A result placed otherwise would recompile the step."""
 
     shape: tuple[int, ...]
     dtype: np.dtype
@@ -69,7 +74,8 @@ class Leaf(NamedTuple):
         """Copies an array to the leaf's devices."""
         if self.sharding is None or self.is_committed:
             return jax.device_put(array, self.sharding)
-        with jax.default_device(next(iter(self.sharding.device_set))):
+        device = next(iter(self.sharding.device_set))
+        with jax.default_device(device):
             return jax.device_put(array)
 
 
@@ -83,20 +89,23 @@ class Layout:
           ValueError: the mask does not fit, no leaf is selected, or a leaf spans several processes.
           TypeError: a selected leaf is complex.
         """
-        with_paths, self._structure = jax.tree.flatten_with_path(params)
+        leaves_with_paths, self._structure = jax.tree.flatten_with_path(params)
         is_selected = _broadcast_mask(mask, params)
-        self._indices = [
-            index
-            for index, (path, leaf) in enumerate(with_paths)
-            if is_selected[index] and _is_exchangeable(jax.tree_util.keystr(path), leaf)
-        ]
+        # These lists describe the exchanged leaves, and `_indices` locates them among all leaves.
+        self._indices: list[int] = []
+        self._paths: list[str] = []
+        self._types: list[tuple[tuple[int, ...], np.dtype]] = []
+        for index, (keys, leaf) in enumerate(leaves_with_paths):
+            path = jax.tree_util.keystr(keys)
+            if is_selected[index] and _is_exchangeable(path, leaf):
+                self._indices.append(index)
+                self._paths.append(path)
+                self._types.append(_shape_and_dtype(leaf))
         if not self._indices:
             selected = "" if mask is None else " that the mask selects"
             raise ValueError(f"params has no floating-point array{selected}")
         self.wire_dtype = wire_dtype
         self.wire_bits = wire_bits
-        self._paths = [jax.tree_util.keystr(with_paths[index][0]) for index in self._indices]
-        self._types = [_shape_and_dtype(with_paths[index][1]) for index in self._indices]
         self._variances = frozenset(i for i, path in enumerate(self._paths) if _VARIANCE.search(path))
 
     def signature(self, alpha: float) -> Signature:
@@ -122,13 +131,14 @@ class Layout:
                 raise ValueError("a peer cannot be used inside jax.jit: call it between the steps")
             if _shape_and_dtype(leaf) != (shape, dtype):
                 raise ValueError(
-                    f"params{path} is {leaf.dtype}{list(leaf.shape)}, but joined as {dtype}{list(shape)}"
+                    f"params{path} is {leaf.dtype}{list(leaf.shape)}, but joined as "
+                    f"{dtype}{list(shape)}"
                 )
         return selected
 
     def replace(self, params: Any, selected: Sequence[Any]) -> Any:
         """Returns `params` with other values for the exchanged leaves."""
-        self.select(params)  # checks them
+        self.select(params)  # raises an error if `params` does not fit the layout
         leaves = jax.tree.leaves(params)
         for index, leaf in zip(self._indices, selected, strict=True):
             leaves[index] = leaf
@@ -136,20 +146,19 @@ class Layout:
 
     def add(self, params: Any, correction: Correction, alpha: float) -> Any:
         """Returns `params` plus a correction, whose buffers are donated to the result."""
-        return self.replace(
-            params, _add(self.select(params), correction.values, self._variances, alpha)
-        )
+        corrected = _add(self.select(params), correction.values, self._variances, alpha)
+        return self.replace(params, corrected)
 
     def turned_negative(self, before: Any, after: Any, correction: Correction) -> list[str]:
         """Returns the paths of the leaves that had no negative entry until `correction` was added."""
         old = self.select(before)
         new = self.select(after)
-        leaves = correction.nonnegative
-        values = jax.device_get([new[leaf] for leaf in leaves])
+        indices = correction.nonnegative
+        values = jax.device_get([new[index] for index in indices])
         return [
-            self._paths[leaf]
-            for leaf, value in zip(leaves, values, strict=True)
-            if (value < 0).any() and (np.asarray(old[leaf]) >= 0).all()
+            self._paths[index]
+            for index, value in zip(indices, values, strict=True)
+            if (value < 0).any() and (np.asarray(old[index]) >= 0).all()
         ]
 
     def compile(self, params: Any, alpha: float) -> None:
@@ -165,13 +174,15 @@ class Layout:
         return Snapshot(copies, magnitudes, self.describe(params), wire_dtype)
 
     def describe(self, params: Any) -> list[Leaf]:
-        """Returns what the exchanged leaves are, and where they live."""
+        """Returns the type and the placement of each exchanged leaf."""
         leaves = []
-        for index, leaf in enumerate(self.select(params)):
-            sharding, committed = (
-                (leaf.sharding, leaf.committed) if isinstance(leaf, Array) else (None, False)
-            )
-            leaves.append(Leaf(*self._types[index], index in self._variances, sharding, committed))
+        for index, array in enumerate(self.select(params)):
+            shape, dtype = self._types[index]
+            is_variance = index in self._variances
+            if isinstance(array, Array):
+                leaves.append(Leaf(shape, dtype, is_variance, array.sharding, array.committed))
+            else:
+                leaves.append(Leaf(shape, dtype, is_variance, sharding=None, is_committed=False))
         return leaves
 
 
@@ -199,7 +210,7 @@ class Snapshot:
     def chunks(self, wait: object = None) -> Iterator[tuple[np.ndarray, ...]]:
         """Yields the bytes of each chunk's pieces; raises NonFiniteError if one is not finite.
 
-        Unlike those of a `CodedSnapshot`, they never `wait` for the partner's.
+        `wait` is unused. Only a `CodedSnapshot` needs the partner's chunks to make its own.
         """
         for pieces in self._chunks:
             yield tuple(finite(self._on_host(piece)).view(np.uint8) for piece in pieces)
@@ -234,17 +245,18 @@ class Snapshot:
                     value = correction(own, other, alpha, leaf.dtype)
                 yield finite(value)
 
-        return Correction(assemble(values(), self.leaves), sorted(watched))
+        arrays = assemble(values(), self.leaves)  # this also narrows down `watched`
+        return Correction(arrays, sorted(watched))
 
     def subset(self, indices: list[int]) -> Snapshot:
-        """Moves some leaves of an exact snapshot into one of their own."""
+        """Moves some leaves of an exact snapshot into a new snapshot."""
         copies = [self._copies[index] for index in indices]
         for index in indices:
             self._copies[index] = None
         return Snapshot(copies, self._magnitudes, [self.leaves[index] for index in indices], None)
 
     def drain(self) -> Iterator[np.ndarray]:
-        """Yields each leaf flattened on the host, and keeps none."""
+        """Yields each leaf flattened on the host, and removes it from the snapshot."""
         while self._copies:
             yield np.asarray(self._copies.pop(0)).reshape(-1)
 
@@ -257,8 +269,10 @@ class Snapshot:
 
 @functools.partial(jax.jit, static_argnums=1)
 def _copy(leaves: list[Array], dtype: np.dtype | None) -> tuple[list[Array], Array]:
+    """Returns copies of the leaves in the wire dtype, and the largest absolute value of each leaf."""
     copies = [jnp.copy(wire.round_to(leaf, dtype).astype(dtype or leaf.dtype)) for leaf in leaves]
-    return copies, jnp.stack([jnp.max(jnp.abs(leaf).astype(jnp.float32), initial=0) for leaf in leaves])
+    magnitudes = [jnp.max(jnp.abs(leaf).astype(jnp.float32), initial=0) for leaf in leaves]
+    return copies, jnp.stack(magnitudes)
 
 
 @functools.partial(jax.jit, donate_argnums=1, static_argnums=(2, 3))
@@ -274,22 +288,24 @@ def _add(
 def _chunks(leaves: list[Leaf], wire_dtype: np.dtype | None) -> list[list[Piece]]:
     """Splits the leaves into chunks of at most CHUNK_BYTES. Small leaves share a chunk."""
     chunks: list[list[Piece]] = [[]]
-    free = CHUNK_BYTES
+    free_bytes = CHUNK_BYTES
     for index, leaf in enumerate(leaves):
         start = 0
         size = leaf.size
         itemsize = (wire_dtype or leaf.dtype).itemsize
         while start < size:
-            if free < itemsize:
+            if free_bytes < itemsize:
                 chunks.append([])
-                free = CHUNK_BYTES
-            stop = min(size, start + free // itemsize)
+                free_bytes = CHUNK_BYTES
+            stop = min(size, start + free_bytes // itemsize)
             chunks[-1].append(Piece(index, slice(start, stop)))
-            start, free = stop, free - (stop - start) * itemsize
+            free_bytes -= (stop - start) * itemsize
+            start = stop
     return chunks
 
 
 def _pop_pieces(chunks: Chunks, pieces: list[list[Piece]]) -> Iterator[tuple[Piece, np.ndarray]]:
+    """Yields each piece with its bytes, and removes each chunk from `chunks` as it is read."""
     for index, of_chunk in enumerate(pieces):
         yield from zip(of_chunk, chunks.pop(index), strict=True)
 

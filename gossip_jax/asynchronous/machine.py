@@ -20,20 +20,22 @@ logger = logging.getLogger("gossip_jax.asynchronous")
 
 DEPARTURE_GRACE = 0.1
 """The share of the timeout for which the last chunks of a partner that has left may still arrive."""
-# The time between two step events: at least so many seconds, and this share of the time since joining.
+# Two step events are at least this many seconds apart, and this share of the time since joining.
 _STEP_EVENT_SECONDS = 0.1
 _STEP_EVENT_SHARE = 0.002
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
 # if steps are much quicker than messages, all peers always wait for answers and refuse each other.
 _BACKOFF_ROUND_TRIPS = 4
-_RETRIES = 3  # of a contact that a busy peer refused; each costs a snapshot and doubles that time
-_MAX_DUE_CONTACTS = 3  # that wait until the peer is free
+# How often a contact that a busy peer refused is retried. Each retry costs a snapshot, and doubles the
+# time of the backoff.
+_RETRIES = 3
+_MAX_DUE_CONTACTS = 3  # the most contacts that can wait until the peer is free
 # An initiator withdraws after this many of its own steps, but waits at least these times for Accept
 # and for Start. Both times grow with the delays that it observes.
 _PATIENCE_STEPS = 4
 _ACCEPT_SECONDS = 0.5
 _START_SECONDS = 0.02
-_UNAVAILABLE = Reason.BUSY, Reason.AWAY, Reason.INACTIVE  # an abort for these is a refusal
+_UNAVAILABLE = Reason.BUSY, Reason.AWAY, Reason.INACTIVE  # an abort for these counts as a refusal
 _RESERVED_SECONDS = 0.5  # the longest that a donor stays free for a fetch that it had to refuse
 
 
@@ -74,18 +76,22 @@ class Machine:
         self.others: Set[str] = frozenset()
         self.pongs: dict[str, bool] = {}  # whether each peer that answered a ping is training
         self.is_training = False
-        self._due_contacts = self._retries = 0
+        self._due_contacts = 0
+        self._retries = 0
         self._missed_donors: Set[str] = frozenset()  # members whose replica a fetch did not get
-        self._donor: tuple[str, Sequence[float]] | None = None  # to copy from, and the own magnitudes
+        # The peer whose replica this one must copy, with the magnitudes of this peer's replica.
+        self._donor: tuple[str, Sequence[float]] | None = None
         self._avoided: dict[str, float] = {}  # peers that are not stepping, and when to ping again
         self._silent: set[str] = set()  # those of them that have neither answered nor been reported
-        self._accept_seconds: dict[str, float] = {}
+        self._accept_seconds: dict[str, float] = {}  # how long to wait for each peer's Accept
         self._incompatible: set[str] = set()
         self._pinged_by: set[str] = set()
         self._aborted = collections.deque[str](maxlen=16)  # an Abort can overtake its Request
         self._warned: set[tuple[str, Reason]] = set()
         self._ids = (f"{self.id_prefix}-{number}" for number in itertools.count())
-        self._next_step_event = self._backoff_until = self._reserved_until = -math.inf
+        self._next_step_event = -math.inf
+        self._backoff_until = -math.inf
+        self._reserved_until = -math.inf  # until then, this peer stays free for a fetch that it refused
         self._has_refused_fetch = False
         self._rate = RateCheck()
         self._joined_at = self.clock()
@@ -100,8 +106,9 @@ class Machine:
     def step(self) -> Exchange | None:
         """Handles a step boundary, and returns the exchange that needs the parameters now, if any.
 
-        If it has a `result`, the caller applies that. Otherwise the caller starts it: a fetch by
-        awaiting the replica, and any other by taking a snapshot and then calling `copied`.
+        If that exchange has a `result`, the caller applies it. Otherwise the caller starts the
+        exchange: a fetch by awaiting the replica, and any other by taking a snapshot and then calling
+        `copied`.
         """
         now = self.clock()
         self.stats.steps += 1
@@ -111,18 +118,20 @@ class Machine:
             interval = max(_STEP_EVENT_SECONDS, _STEP_EVENT_SHARE * (now - self._joined_at))
             self._next_step_event = now + interval
             self.record("step")
-        while self._pinged_by:
-            self._pinged_by.remove(other := min(self._pinged_by))
+        for other in sorted(self._pinged_by):
             self.post(other, messages.Pong(self.name, is_training=True))
+        self._pinged_by.clear()
         has_partners = any(self.pongs.get(other, True) for other in self.others)
-        if has_partners and (low_rate := self._rate.count_step(self.stats, self.p)):
-            self._warn(self.name, Reason.BUSY, low_rate)
+        if has_partners:
+            low_rate_warning = self._rate.count_step(self.stats, self.p)
+            if low_rate_warning:
+                self._warn(self.name, Reason.BUSY, low_rate_warning)
         if self.rng.random() < self.p:
             self._add_contact()
         exchange = self.open
         if exchange and exchange.phase is Phase.REQUESTED:
-            step, time = exchange.patience
-            if self.stats.steps >= step and now >= time:
+            last_step, last_time = exchange.patience
+            if self.stats.steps >= last_step and now >= last_time:
                 if not exchange.is_accepted:  # its process is frozen, or the link is slow
                     waited = self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS)
                     self._accept_seconds[exchange.partner] = 2 * waited
@@ -166,7 +175,7 @@ class Machine:
             self.post(other, messages.Ping(self.name))
 
     def fetch(self, donor: str, magnitudes: Sequence[float]) -> Exchange:
-        """Asks a peer for its replica, given those of the own. There must be no open exchange."""
+        """Asks a peer for its replica, given this peer's magnitudes. No exchange may be open."""
         exchange = self._open(next(self._ids), donor, Role.FETCH, is_initiator=True)
         exchange.phase = Phase.COPYING
         exchange.is_sent = True
@@ -186,17 +195,17 @@ class Machine:
         """Notes that the snapshot is ready, with the largest absolute value of each array."""
         if exchange is not self.open:
             return
-        own = exchange.own = dataclasses.replace(exchange.own, magnitudes=magnitudes)
-        self._extend(exchange)
-        if exchange.other:
-            self.post(exchange.partner, Start(self.name, exchange.id, own))
+        exchange.own = dataclasses.replace(exchange.own, magnitudes=magnitudes)
+        self._extend_deadline(exchange)
+        if exchange.other:  # this peer is the responder
+            self.post(exchange.partner, Start(self.name, exchange.id, exchange.own))
             self._screen(exchange, exchange.other)
             return
-        exchange.phase, is_fetch = Phase.REQUESTED, exchange.role is Role.FETCH
-        self._be_patient(exchange, self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS))
-        self.post(
-            exchange.partner, messages.Request(self.name, exchange.id, self.signature, is_fetch, own)
-        )
+        exchange.phase = Phase.REQUESTED
+        self._set_patience(exchange, self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS))
+        is_fetch = exchange.role is Role.FETCH
+        request = messages.Request(self.name, exchange.id, self.signature, is_fetch, exchange.own)
+        self.post(exchange.partner, request)
 
     def sent(self, exchange: Exchange, chunk: Chunk) -> None:
         """Notes that a chunk was delivered. Chunks are sent in order."""
@@ -218,7 +227,8 @@ class Machine:
         self.post(exchange.partner, Abort(self.name, exchange.id, reason))
         has_sent = exchange.role is Role.SWAP and exchange.phase not in BEFORE_TRANSFER
         # The partner sees a non-finite snapshot too, and does not apply it either.
-        self.stats.one_sided_failures += has_sent and reason is not Reason.NON_FINITE
+        if has_sent and reason is not Reason.NON_FINITE:
+            self.stats.one_sided_failures += 1
         # In ACCEPTED, the exchange was waiting for this peer's own step.
         if reason in (Reason.TIMEOUT, Reason.UNREACHABLE) and exchange.phase is not Phase.ACCEPTED:
             self._avoid(exchange.partner)
@@ -278,33 +288,41 @@ class Machine:
                 if message.is_training:
                     self._avoided.pop(message.sender, None)
             case Refuse() | Abort() if self.open and message.exchange == self.open.id:
-                self._end(self.open, message)
+                self._handle_cancellation(self.open, message)
             case Accept() | Start() | Chunk() if self.open and message.exchange == self.open.id:
-                self._continue(self.open, message)
+                self._handle_progress(self.open, message)
             case Abort():
                 self._aborted.append(message.exchange)
 
     def record(self, kind: Kind, exchange: Exchange | None = None) -> None:
         """Logs an event."""
-        about = (exchange.id, exchange.partner, exchange.reason) if exchange else ()
-        self.log(Event(kind, self.name, self.stats.steps, self.clock(), *about))
+        event = Event(kind, self.name, self.stats.steps, self.clock())
+        if exchange is not None:
+            event = dataclasses.replace(
+                event, exchange=exchange.id, partner=exchange.partner, reason=exchange.reason
+            )
+        self.log(event)
 
     def _add_contact(self) -> None:
         self._due_contacts = min(self._due_contacts + 1, _MAX_DUE_CONTACTS)
 
     def _initiate(self, now: float) -> Exchange | None:
+        """Opens a fetch from the donor, or an exchange with a random peer, if one is due."""
         if not (self._due_contacts or self._donor):
             return None
         if now < max(self._backoff_until, self._reserved_until):
             return None
         candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
-        if self._donor and self._donor[0] in candidates:
-            return self.fetch(*self._donor)
+        if self._donor is not None:
+            donor, magnitudes = self._donor
+            if donor in candidates:
+                return self.fetch(donor, magnitudes)
         if not (self._due_contacts and candidates):
             return None
         self._due_contacts -= 1
         partner = self.rng.choice(candidates)
-        return self._take_snapshot(self._open(next(self._ids), partner, Role.SWAP, is_initiator=True))
+        exchange = self._open(next(self._ids), partner, Role.SWAP, is_initiator=True)
+        return self._take_snapshot(exchange)
 
     def _open(self, id: str, partner: str, role: Role, is_initiator: bool) -> Exchange:
         assert self.open is None
@@ -317,13 +335,17 @@ class Machine:
     def _take_snapshot(self, exchange: Exchange) -> Exchange:
         exchange.phase = Phase.COPYING
         exchange.snapshot_step = self.stats.steps
-        exchange.own, exchange.deadline = self.summary(), math.inf  # the copy is local
+        exchange.own = self.summary()
+        exchange.deadline = math.inf  # copying is local, so it cannot time out
         self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
         return exchange
 
     def _answer(self, request: messages.Request) -> None:
+        """Accepts a request and opens its exchange, or refuses it."""
         is_compatible = request.signature.digest == self.signature.digest
-        is_usable = not (request.is_fetch and (self._donor or self.summary().is_untrained))
+        is_usable = True
+        if request.is_fetch:  # a replica that must itself be replaced is not passed on
+            is_usable = self._donor is None and not self.summary().is_untrained
         if not request.is_fetch:
             self._avoided.pop(request.sender, None)
         elif is_compatible and is_usable and self.open and self.open.role is Role.SWAP:
@@ -336,7 +358,8 @@ class Machine:
         elif not is_usable:
             reason = Reason.STALE
         elif self.open:
-            self._has_refused_fetch |= request.is_fetch
+            if request.is_fetch:
+                self._has_refused_fetch = True
             reason = Reason.AWAY if self.open.phase in (Phase.ACCEPTED, Phase.READY) else Reason.BUSY
         elif self.clock() < self._reserved_until and not request.is_fetch:
             reason = Reason.BUSY
@@ -349,18 +372,19 @@ class Machine:
             return
         self.post(request.sender, Refuse(self.name, request.exchange, reason, self.signature))
 
-    def _continue(self, exchange: Exchange, message: Accept | Start | Chunk) -> None:
+    def _handle_progress(self, exchange: Exchange, message: Accept | Start | Chunk) -> None:
         if isinstance(message, Chunk):
             exchange.chunks[message.index] = message.data
             exchange.is_received = len(exchange.chunks) == message.count
             self.stats.bytes_received += message.num_bytes
             self._advance(exchange)
         elif exchange.phase is Phase.REQUESTED:  # otherwise it is an Accept that Start overtook
-            took = self.clock() - exchange.opened_at  # to copy the parameters, and for a round trip
+            # This is the time for copying the parameters and for a round trip.
+            elapsed = self.clock() - exchange.opened_at
             exchange.is_accepted = True
-            self._accept_seconds[exchange.partner] = max(_ACCEPT_SECONDS, 3 * took)
-            self._be_patient(exchange, max(_START_SECONDS, 2 * took))
-            self._extend(exchange)
+            self._accept_seconds[exchange.partner] = max(_ACCEPT_SECONDS, 3 * elapsed)
+            self._set_patience(exchange, max(_START_SECONDS, 2 * elapsed))
+            self._extend_deadline(exchange)
             if isinstance(message, Start):
                 self._screen(exchange, message.summary)
 
@@ -369,17 +393,17 @@ class Machine:
         own = exchange.own
         role = exchange.role
         exchange.other = other
-        gives = role is Role.SERVE or (role is Role.SWAP and other.is_stale(own))
-        takes = role is Role.FETCH or (role is Role.SWAP and own.is_stale(other))
-        if role is not Role.FETCH and own.has_diverged(other, is_copy=gives):
+        is_donor = role is Role.SERVE or (role is Role.SWAP and other.is_stale(own))
+        is_recipient = role is Role.FETCH or (role is Role.SWAP and own.is_stale(other))
+        if role is not Role.FETCH and own.has_diverged(other, is_copy=is_donor):
             self._warn(self.name, Reason.DIVERGED, "has diverged: its parameters are too large to mix")
             self._close(exchange, "failure", Reason.DIVERGED)
-        elif role is not Role.SERVE and other.has_diverged(own, is_copy=takes):
+        elif role is not Role.SERVE and other.has_diverged(own, is_copy=is_recipient):
             text = f"has diverged and is ignored: it has values of up to {max(other.magnitudes):.0e}"
             self._warn(exchange.partner, Reason.DIVERGED, text)
             self._close(exchange, "failure", Reason.DIVERGED)
-        elif role is Role.SWAP and (gives or takes):
-            if takes:
+        elif role is Role.SWAP and (is_donor or is_recipient):
+            if is_recipient:
                 self._donor = exchange.partner, own.magnitudes
                 state = "untrained" if own.is_untrained else f"{other.step - own.step} steps behind"
                 self._warn(self.name, Reason.STALE, f"is {state}, and copies {exchange.partner}")
@@ -390,7 +414,7 @@ class Machine:
             self._retries = 0
             self._advance(exchange)
 
-    def _end(self, exchange: Exchange, message: Refuse | Abort) -> None:
+    def _handle_cancellation(self, exchange: Exchange, message: Refuse | Abort) -> None:
         reason = message.reason
         if isinstance(message, Refuse) and reason is Reason.INCOMPATIBLE:
             self._note_incompatible(message.sender, message.signature)
@@ -409,19 +433,22 @@ class Machine:
         self._close(exchange, "refusal" if is_refusal else "failure", reason)
 
     def _advance(self, exchange: Exchange) -> None:
-        self._extend(exchange)
+        """Notes progress in a transfer, and ends the transfer once all chunks are through."""
+        self._extend_deadline(exchange)
         if exchange.phase is Phase.TRANSFERRING and exchange.is_sent:
             if exchange.role is Role.SERVE:
                 self.progress.count_transfer(0)
                 self._close(exchange)
             elif exchange.is_received:
-                exchange.phase, exchange.deadline = Phase.RECEIVED, math.inf  # the rest is local
+                exchange.phase = Phase.RECEIVED
+                exchange.deadline = math.inf  # the rest is local, so it cannot time out
 
-    def _extend(self, exchange: Exchange) -> None:
+    def _extend_deadline(self, exchange: Exchange) -> None:
         exchange.deadline = self.clock() + self.timeout
 
-    def _be_patient(self, exchange: Exchange, seconds: float) -> None:
-        if exchange.role is Role.SWAP:  # a peer that needs a replica has nothing better to do
+    def _set_patience(self, exchange: Exchange, seconds: float) -> None:
+        """Sets when the initiator withdraws its request if the partner has not started."""
+        if exchange.role is Role.SWAP:  # a peer that fetches a replica waits for the whole timeout
             exchange.patience = self.stats.steps + _PATIENCE_STEPS, self.clock() + seconds
 
     def _withdraw(self, reason: Reason) -> None:
@@ -443,13 +470,15 @@ class Machine:
             now = self.clock()
             self._has_refused_fetch = False
             self._reserved_until = now + min(now - exchange.opened_at, _RESERVED_SECONDS)
-        self.stats.refusals += kind == "refusal"
-        self.stats.failures += kind == "failure"
+        if kind == "refusal":
+            self.stats.refusals += 1
+        elif kind == "failure":
+            self.stats.failures += 1
         if kind:
             self.record(kind, exchange)
 
     def _avoid(self, other: str) -> None:
-        """Contacts a peer no more until it reaches a step boundary."""
+        """Stops contacting a peer until it reaches a step boundary."""
         self._avoided[other] = self.clock() + self.timeout
         self._silent.add(other)
         self.post(other, messages.Ping(self.name))
@@ -460,14 +489,14 @@ class Machine:
 
     def _note_incompatible(self, other: str, signature: Signature) -> None:
         self._incompatible.add(other)
-        difference = (
-            "other parameter names or shapes"
-            if signature.summary == self.signature.summary
-            else f"{signature.summary}, but this peer has {self.signature.summary}"
-        )
+        if signature.summary == self.signature.summary:
+            difference = "other parameter names or shapes"
+        else:
+            difference = f"{signature.summary}, but this peer has {self.signature.summary}"
         self._warn(other, Reason.INCOMPATIBLE, f"is ignored: it has {difference}")
 
     def _warn(self, about: str, reason: Reason, text: str) -> None:
+        """Logs a warning about a peer, once for each peer and reason."""
         if (about, reason) not in self._warned:
             self._warned.add((about, reason))
             logger.warning("peer %s: %s %s", self.name, "it" if about == self.name else about, text)

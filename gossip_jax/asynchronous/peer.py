@@ -34,7 +34,8 @@ from gossip_jax.asynchronous.stats import Stats
 
 _TICK_SECONDS = 0.25  # the resolution of timeouts
 _RETRY_SECONDS = 0.02  # between requests to a busy donor
-# Running ahead of the device delays an exchange by a step, which counts if they are more frequent.
+# Running ahead of the device delays an exchange by a step, so a peer does that only if it makes more
+# than this many steps per exchange.
 _RUN_AHEAD_STEPS_PER_EXCHANGE = 8
 
 
@@ -71,17 +72,17 @@ class Peer:
         self._changed = threading.Condition()  # guards the machine
         self._is_closed = False
         self._is_compiled = False
-        self._worker = threading.current_thread()  # the last that used this peer
-        self._previous_step: Array | None = None  # ready when that step is
-        self._negative: set[str] = set()  # the leaves that were reported
-        epoch = time.time() - time.monotonic()
+        self._worker = threading.current_thread()  # the last thread that used this peer
+        self._previous_step: Array | None = None  # a marker that is ready when that step is
+        self._reported_negative: set[str] = set()  # paths of leaves that an exchange made negative
+        clock_offset = time.time() - time.monotonic()
         self._machine = Machine(
             self.name,
             layout.signature(alpha),
             p,
             timeout,
             rng=random.Random(None if seed is None else f"{seed} {self.name}"),
-            clock=lambda: epoch + time.monotonic(),
+            clock=lambda: clock_offset + time.monotonic(),
             post=endpoint.post,
             log=self._record,
             id_prefix=uuid.uuid4().hex[:8],
@@ -119,15 +120,16 @@ class Peer:
         p contacts a random peer. Most calls do none of these and return `params` itself. A worker
         that has fallen far behind gets a copy of a live replica instead; see `max_lag` of `join`.
 
-        So that no snapshot waits behind queued steps, it waits until the device has finished the
-        previous step; or the latest, if this peer exchanges more often than every eighth step.
+        So that no snapshot waits behind queued steps, the call waits until the device has finished the
+        previous step. If this peer exchanges more often than every eighth step, it waits for the latest
+        step instead.
 
         Raises:
           ValueError: `params` differs in structure, shapes or dtypes from the pytree given to `join`.
           RuntimeError: the peer has left.
         """
         self._begin_call()
-        if not self._is_compiled:  # again, if the step has placed the parameters otherwise
+        if not self._is_compiled:  # the step may have placed the parameters otherwise than at `join`
             self._layout.compile(params, self._alpha)
             self._is_compiled = True
         self._wait_for_device(params)
@@ -221,22 +223,28 @@ class Peer:
             raise RuntimeError(f"peer {self.name} has left its group; call join again")
 
     def _wait_for_device(self, params: PyTree) -> None:
-        """JAX queues steps without waiting, and a snapshot is ready only after all that were queued."""
-        arrays = jax.tree.leaves(params)
+        """Limits the steps that JAX has queued, because a snapshot is ready only after all of them."""
+        pending = _first_pending(params)
+        if pending is None:
+            return
         stats = self._machine.stats
-        pending = next((one for one in arrays if hasattr(one, "is_ready") and not one.is_ready()), None)
-        if pending is not None and stats.steps > _RUN_AHEAD_STEPS_PER_EXCHANGE * (stats.exchanges + 1):
-            pending, self._previous_step = self._previous_step, _marker(pending)
-        if pending is not None:
+        may_run_ahead = stats.steps > _RUN_AHEAD_STEPS_PER_EXCHANGE * (stats.exchanges + 1)
+        if not may_run_ahead:
             pending.block_until_ready()
+            return
+        previous_step = self._previous_step
+        self._previous_step = _marker(pending)
+        if previous_step is not None:
+            previous_step.block_until_ready()
 
     def _perform[Params](self, due: Exchange | None, params: Params) -> Params:
         """Ends or starts the exchange that `Machine.step` has returned."""
         if due is None:
             return params
         if due.result is not None:
-            apply = self._layout.replace if due.role is Role.FETCH else self._correct
-            return apply(params, due.result)
+            if due.role is Role.FETCH:
+                return self._layout.replace(params, due.result)
+            return self._correct(params, due.result)
         if due.role is Role.FETCH:
             self._start(self._assemble, due, self._layout.describe(params))
         elif due.role is Role.SERVE:
@@ -246,9 +254,11 @@ class Peer:
         return params
 
     def _correct[Params](self, params: Params, correction: Correction) -> Params:
+        """Adds a correction, and warns once about each leaf that it makes negative."""
         corrected = self._layout.add(params, correction, self._alpha)
-        for path in set(self._layout.turned_negative(params, corrected, correction)) - self._negative:
-            self._negative.add(path)
+        negative_paths = set(self._layout.turned_negative(params, corrected, correction))
+        for path in negative_paths - self._reported_negative:
+            self._reported_negative.add(path)
             logger.warning(
                 "peer %s: an exchange made params%s negative. If it is a variance, name it 'var' or "
                 "leave it out with join(mask=...)",
@@ -272,14 +282,19 @@ class Peer:
     def _await_replica(self, magnitudes: Sequence[float]) -> Exchange | None:
         """Asks the training peers in turn, the quickest first, until a replica has arrived."""
         machine = self._machine
-        failed = dict[str, Reason | None]()
+        failed: dict[str, Reason | None] = {}
         machine.set_members(self._endpoint.members())
         machine.ping_all()
         asked = machine.others
         deadline = time.monotonic() + self._timeout
         while time.monotonic() < deadline:
-            donors = [name for name, trains in machine.pongs.items() if trains and name not in failed]
-            if not donors and machine.pongs.keys() >= asked & machine.others:
+            donors = [
+                name
+                for name, is_training in machine.pongs.items()
+                if is_training and name not in failed
+            ]
+            have_all_answered = machine.pongs.keys() >= (asked & machine.others)
+            if not donors and have_all_answered:
                 break
             for donor in donors:
                 exchange = machine.fetch(donor, magnitudes)
@@ -292,8 +307,8 @@ class Peer:
                     deadline = time.monotonic() + self._timeout
             self._changed.wait(_RETRY_SECONDS)
         training = {name for name in asked & machine.others if machine.pongs.get(name, True)}
-        useless = (Reason.INCOMPATIBLE, Reason.NON_FINITE, Reason.DIVERGED)
-        machine.miss({name for name in training if failed.get(name) not in useless})
+        unusable_reasons = (Reason.INCOMPATIBLE, Reason.NON_FINITE, Reason.DIVERGED)
+        machine.miss({name for name in training if failed.get(name) not in unusable_reasons})
         if training:
             logger.warning(
                 "peer %s: no peer sent its replica; using the default until one does", self.name
@@ -302,15 +317,16 @@ class Peer:
 
     def _receive(self) -> None:
         while not self._is_closed:
-            self._handle_messages()  # a function of its own, so that no chunk stays referenced
+            self._handle_messages()  # a separate function, so that no chunk stays referenced
 
     def _handle_messages(self) -> None:
-        messages = self._endpoint.receive(min(_TICK_SECONDS, self._timeout))
-        messages = [
-            one for one in messages if not self._averager.receive(one, self._machine.is_training)
-        ]
+        machine_messages = []
+        for message in self._endpoint.receive(min(_TICK_SECONDS, self._timeout)):
+            concerns_mean = self._averager.receive(message, self._machine.is_training)
+            if not concerns_mean:
+                machine_messages.append(message)
         with self._changed:
-            for message in messages:
+            for message in machine_messages:
                 self._machine.receive(message)
             self._machine.set_members(self._endpoint.members())
             self._machine.tick()
@@ -341,6 +357,7 @@ class Peer:
             self._notify(self._machine.combined, exchange, snapshot.correction(chunks, self._alpha))
 
     def _assemble(self, exchange: Exchange, leaves: list[Leaf]) -> None:
+        """Runs a fetch from its request to the replica on the device."""
         chunks = self._await_chunks(exchange)
         if chunks:
             self._notify(self._machine.combined, exchange, assemble(unpack(chunks, leaves), leaves))
@@ -352,24 +369,27 @@ class Peer:
             return exchange.chunks
 
     def _send(self, exchange: Exchange, snapshot: Snapshot | CodedSnapshot) -> None:
+        """Sends the chunks of a snapshot. Raises ConnectionError if the exchange is closed first."""
+
         def wait(count: int) -> Chunks:
-            """Returns the partner's chunks, once the transfer has started and so many have arrived."""
+            """Returns the partner's chunks, once the transfer has started and `count` have arrived."""
             with self._changed:
                 while exchange.phase is not Phase.CLOSED:
                     has_arrived = all(index in exchange.chunks for index in range(count))
                     if has_arrived and exchange.phase not in BEFORE_TRANSFER:
                         return exchange.chunks
                     self._changed.wait()
-            raise ConnectionError("the exchange was closed")  # which ends its thread
+            raise ConnectionError("the exchange was closed")  # this ends the exchange's thread
 
         wait(0)  # a snapshot that is refused stays on the device
         for index, data in enumerate(snapshot.chunks(wait)):
-            wait(0)
+            wait(0)  # raises an error if the exchange was closed meanwhile
             chunk = Chunk.of(self.name, exchange.id, index, snapshot.num_chunks, data)
             self._endpoint.send(exchange.partner, chunk, self._timeout)
             self._notify(self._machine.sent, exchange, chunk)
 
     def _notify(self, handler: Callable[[Exchange, Any], None], exchange: Exchange, value: Any) -> None:
+        """Passes an event to the machine under its lock, and wakes the threads that wait for it."""
         with self._changed:
             handler(exchange, value)
             self._changed.notify_all()
@@ -381,6 +401,14 @@ class Peer:
         except Exception as error:  # a full disk must not leave the machine between two states
             logger.warning("peer %s: the event log is incomplete from here on: %s", self.name, error)
             self._log = None
+
+
+def _first_pending(params: PyTree) -> Array | None:
+    """Returns the first array that is still being computed, if there is one."""
+    for leaf in jax.tree.leaves(params):
+        if hasattr(leaf, "is_ready") and not leaf.is_ready():
+            return leaf
+    return None
 
 
 @functools.partial(jax.jit, keep_unused=True)

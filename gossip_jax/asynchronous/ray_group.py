@@ -92,7 +92,8 @@ def connect_to_ray(address: str | None, **options: Any) -> None:
 def _check_address(address: str) -> None:
     """Refuses "local", which would start a cluster, and an address that Ray would retry for minutes."""
     host, _, port = address.rpartition(":")
-    if not host or "/" in host or not (port.isdecimal() and 0 < int(port) < 2**16):
+    is_port = port.isdecimal() and 0 < int(port) < 2**16
+    if not host or "/" in host or not is_port:
         raise ValueError(
             f"the Ray address must be HOST:PORT, as printed by `ray start --head`, or 'auto'; got "
             f"{address!r}"
@@ -144,14 +145,15 @@ class _RayEndpoint:
         self.name = name
         self._namespace = namespace
         self._ray = import_ray()
-        here = NodeAffinitySchedulingStrategy(self._ray.get_runtime_context().get_node_id(), soft=False)
+        node_id = self._ray.get_runtime_context().get_node_id()
+        here = NodeAffinitySchedulingStrategy(node_id, soft=False)
         mailbox = _mailbox_class().options(name=name, namespace=namespace, scheduling_strategy=here)
         try:
             self._mailbox = mailbox.remote()
         except ValueError as error:
             raise ValueError(f"join: the group already has a peer named {name!r}") from error
         self._ray.get(self._mailbox.__ray_ready__.remote())
-        self._taking: Any = None
+        self._pending_take: Any = None  # a call of the mailbox's `take` that has not returned yet
         self._handles: dict[str, Any] = {}
         self._members = self._list_members()
         self._closed = threading.Event()
@@ -174,14 +176,15 @@ class _RayEndpoint:
     def receive(self, timeout: float) -> Sequence[Message]:
         try:
             with self._connected() as ray:
-                self._taking = self._taking or self._mailbox.take.remote()
-                items = ray.get(self._taking, timeout=timeout)
+                if self._pending_take is None:
+                    self._pending_take = self._mailbox.take.remote()
+                items = ray.get(self._pending_take, timeout=timeout)
         except TimeoutError:
             return []
         except ConnectionError:  # the mailbox is restarting, or gone
             self._closed.wait(timeout)
             items = []
-        self._taking = None
+        self._pending_take = None
         return [pickle.loads(header, buffers=buffers) for header, buffers in items]
 
     def close(self) -> None:
@@ -204,7 +207,7 @@ class _RayEndpoint:
             raise ConnectionError(str(error)) from error
 
     def _handle(self, name: str) -> Any:
-        handles = self._handles
+        handles = self._handles  # another thread may replace the attribute meanwhile
         if name not in handles:
             handles[name] = self._ray.get_actor(name, self._namespace)
         return handles[name]
@@ -220,15 +223,16 @@ class _RayEndpoint:
             self._handles = {}  # a peer may have left and joined again under its name
 
     def _post_all(self) -> None:
-        last: dict[str, Any] = {}  # the latest call to each member
+        """Sends the messages of the outbox until `close`, and then removes the mailbox."""
+        last_calls: dict[str, Any] = {}  # the latest call to each member
         while item := self._outbox.get():
             to, message = item
             with contextlib.suppress(ConnectionError, TimeoutError), self._connected():
-                last = {name: call for name, call in last.items() if name in self._members}
-                last[to] = self._handle(to).put.remote(_encode(message))
+                last_calls = {name: call for name, call in last_calls.items() if name in self._members}
+                last_calls[to] = self._handle(to).put.remote(_encode(message))
         with contextlib.suppress(ConnectionError, TimeoutError), self._connected() as ray:
-            if last:
-                ray.wait(list(last.values()), num_returns=len(last), timeout=_FLUSH_SECONDS)
+            if last_calls:
+                ray.wait(list(last_calls.values()), num_returns=len(last_calls), timeout=_FLUSH_SECONDS)
             ray.kill(self._mailbox)
             while self.name in self._list_members() and not self._closed.wait(0.05):
                 pass  # the name is free when `close` returns

@@ -47,8 +47,10 @@ def replay(
     by_peer: dict[str, list[Event]] = collections.defaultdict(list)
     for event in events:
         by_peer[event.peer].append(event)
-    ends = [e for log in by_peer.values() for e in log if e.kind in ("apply", "fetch")]
-    completed = {event.exchange for event in ends}
+    completed: set[str | None] = set()  # the exchanges that at least one side applied
+    for log in by_peer.values():
+        completed.update(event.exchange for event in log if event.kind in ("apply", "fetch"))
+    # The snapshots that wait for their counterpart, by exchange and peer.
     snapshots: dict[str | None, dict[str, Snapshot | CodedSnapshot]] = collections.defaultdict(dict)
     arrived: dict[tuple[str | None, str | None], Chunks] = {}  # by exchange and receiver
     replicas: dict[str, Any] = {}
@@ -60,9 +62,9 @@ def replay(
         params = init(name)
         layout = Layout(params, mask, wire_dtype, wire_bits)
         steps = 0
-        own = None
+        snapshot = None
         for number, event in enumerate(by_peer[name]):
-            if event.kind == "join" and number:  # the name was used again
+            if event.kind == "join" and number > 0:  # the name was used again
                 params = init(name)
                 steps = 0
             for index in range(steps, event.step):
@@ -73,19 +75,19 @@ def replay(
                 exact = layout.snapshot(params, is_exact=True)
                 arrived[event.exchange, event.partner] = dict(enumerate(exact.chunks()))
             elif event.kind == "snapshot" and event.exchange in completed:
-                own = for_exchange(layout, params, str(event.exchange))
-                snapshots[event.exchange][name] = own
+                snapshot = for_exchange(layout, params, str(event.exchange))
+                snapshots[event.exchange][name] = snapshot
                 if len(snapshots[event.exchange]) == 2:
                     for receiver, chunks in _swap(snapshots.pop(event.exchange)).items():
                         arrived[event.exchange, receiver] = chunks
-            elif event.kind == "apply" and own is None:
+            elif event.kind == "apply" and snapshot is None:
                 raise ValueError(f"replay: the log of {name} lacks its snapshot for {event.exchange}")
             elif event.kind in ("apply", "fetch"):
                 while key not in arrived:
                     yield event
-                if own and event.kind == "apply":
-                    params = layout.add(params, own.correction(arrived.pop(key), alpha), alpha)
-                    own = None
+                if snapshot is not None and event.kind == "apply":
+                    params = layout.add(params, snapshot.correction(arrived.pop(key), alpha), alpha)
+                    snapshot = None
                 else:
                     leaves = layout.describe(params)
                     params = layout.replace(params, assemble(unpack(arrived.pop(key), leaves), leaves))
@@ -94,8 +96,11 @@ def replay(
 
     running = {name: run(name) for name in by_peer}
     while running:
-        waiting = [next(peer, None) for peer in running.values()]
-        if all(waiting) and (event := waiting[0]):
+        # Each peer advances by one event. If all of them wait, none can ever continue.
+        awaited = [next(peer, None) for peer in running.values()]
+        waiting = [event for event in awaited if event is not None]
+        if len(waiting) == len(running):
+            event = waiting[0]
             raise ValueError(
                 f"replay: {event.peer} received exchange {event.exchange} from {event.partner}, whose "
                 f"snapshot is not in the log; pass the events of all peers"
@@ -106,10 +111,13 @@ def replay(
 
 def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, Chunks]:
     """Returns the chunks that each of two peers receives from the other."""
-    (first, of_first), (second, of_second) = snapshots.items()
-    to_first = Chunks()
-    to_second = Chunks()
-    both = zip(of_first.chunks(lambda _: to_first), of_second.chunks(lambda _: to_second), strict=True)
-    for index, pair in enumerate(both):
-        to_second[index], to_first[index] = pair
+    first, second = snapshots
+    to_first: Chunks = {}
+    to_second: Chunks = {}
+    # Both advance together, so the partner's chunks that a coded snapshot waits for are already there.
+    from_first = snapshots[first].chunks(lambda _: to_first)
+    from_second = snapshots[second].chunks(lambda _: to_second)
+    for index, (first_chunk, second_chunk) in enumerate(zip(from_first, from_second, strict=True)):
+        to_second[index] = first_chunk
+        to_first[index] = second_chunk
     return {first: to_first, second: to_second}

@@ -9,15 +9,16 @@ from collections.abc import Sequence
 # An array has diverged if its largest entry exceeds that of the other replica by this factor. A copy
 # allows the square, because an untrained replica says little about the scale of a trained one.
 _DIVERGENCE = 1e4
-_SCALE_OF_ZEROS = 100.0
+_SCALE_OF_ZEROS = 100.0  # the magnitude that an array of zeros counts as
 _MAX_LAG = 200  # steps
-# The usual duration of a step is the mean of the latest, without the longest: those may be pauses.
+# The usual duration of a step is the mean over the latest steps. The longest are left out, because they
+# may be pauses.
 _TIMED_STEPS = 16
 _MIN_TIMED_STEPS = 5
 _PAUSES = 2
-_GAPS = 5
-# The lag that slowness explains is allowed so many times, because news takes several exchanges to
-# spread through a group.
+_GAPS = 5  # the usual gap between two exchanges is the median of this many
+# The lag that slowness explains is multiplied by this margin, because a step count takes several
+# exchanges to spread through a group.
 _SLOWNESS_MARGIN = 8
 
 
@@ -55,15 +56,17 @@ class Summary:
         else:
             is_far = lag > self.max_lag
         slowdown = self.step_seconds / max(other.step_seconds, 1e-9) if self.is_timed else 1
-        return is_far and lag > self.gap * (2 + _SLOWNESS_MARGIN * max(slowdown - 1, 0))
+        explained_lag = self.gap * (2 + _SLOWNESS_MARGIN * max(slowdown - 1, 0))
+        return is_far and lag > explained_lag
 
     def has_diverged(self, other: Summary, is_copy: bool) -> bool:
         """Whether an array is far larger than the other's. Non-finite ones are found in transfer."""
         factor = _DIVERGENCE**2 if is_copy else _DIVERGENCE
-        return any(
-            factor * (max(theirs, 1) if theirs else _SCALE_OF_ZEROS) < own < math.inf
-            for own, theirs in zip(self.magnitudes, other.magnitudes, strict=True)
-        )
+        for magnitude, other_magnitude in zip(self.magnitudes, other.magnitudes, strict=True):
+            scale = _SCALE_OF_ZEROS if other_magnitude == 0 else max(other_magnitude, 1)
+            if factor * scale < magnitude < math.inf:
+                return True
+        return False
 
 
 class Progress:
@@ -93,13 +96,17 @@ class Progress:
 
     def summary(self, is_untrained: bool) -> Summary:
         """Returns the summary of a snapshot taken now, without its magnitudes."""
-        durations = sorted(self._durations) or [0.0]
+        durations = sorted(self._durations)
+        if len(durations) > _PAUSES:
+            step_seconds = statistics.fmean(durations[:-_PAUSES])
+        else:
+            step_seconds = float(min(durations, default=0.0))
         return Summary(
-            self.step,
-            statistics.fmean(durations[:-_PAUSES] or durations[:1]),
-            len(durations) >= _MIN_TIMED_STEPS,
-            max(self._gap, statistics.median_low(self._gaps)),
-            self._max_lag,
-            self._timeout,
-            is_untrained,
+            step=self.step,
+            step_seconds=step_seconds,
+            is_timed=len(durations) >= _MIN_TIMED_STEPS,
+            gap=max(self._gap, statistics.median_low(self._gaps)),
+            max_lag=self._max_lag,
+            timeout=self._timeout,
+            is_untrained=is_untrained,
         )

@@ -3,8 +3,8 @@
 import dataclasses
 
 # A rate is low if a peer makes fewer than the first number of exchanges while p implies the second.
-_FEW = 8
-_IMPLIED = 64
+_MIN_EXCHANGES = 8
+_IMPLIED_EXCHANGES = 64
 
 
 @dataclasses.dataclass
@@ -51,16 +51,16 @@ class RateCheck:
 
     def count_step(self, stats: Stats, p: float) -> str | None:
         """Notes a step in which the peer had partners. Describes the rate if it has been low."""
-        self._implied += 2 * p  # it contacts others, and is contacted
-        if self._implied < _IMPLIED:
+        self._implied += 2 * p  # a peer both contacts others and is contacted
+        if self._implied < _IMPLIED_EXCHANGES:
             return None
         exchanges = stats.exchanges - self._before.exchanges
         steps = stats.steps - self._before.steps
         self._implied = 0.0
         self._before = dataclasses.replace(stats)
-        if exchanges >= _FEW:
+        if exchanges >= _MIN_EXCHANGES:
             return None
         return (
-            f"made {exchanges} exchanges in {steps} steps, where p={p:g} implies {_IMPLIED}: its peers "
-            f"are slow or paused, or a transfer takes many steps"
+            f"made {exchanges} exchanges in {steps} steps, where p={p:g} implies {_IMPLIED_EXCHANGES}: "
+            f"its peers are slow or paused, or a transfer takes many steps"
         )
