@@ -38,9 +38,9 @@ def shared_secret() -> bytes:
     Raises:
       OSError: the file cannot be created or read.
     """
-    given = os.environ.get(SECRET_VARIABLE)
-    if given:
-        return os.fsencode(given)  # the same bytes in any locale
+    from_environment = os.environ.get(SECRET_VARIABLE)
+    if from_environment:
+        return os.fsencode(from_environment)  # the same bytes in any locale
     path = user_cache() / "secret"
     try:
         cache.private_root()
@@ -102,7 +102,8 @@ class Authenticator:
         for connection, pending in list(self._pending.items()):
             try:
                 received = connection.receive() if connection in readable else []
-                if received and (hello := self._advance(connection, pending, received[0])):
+                hello = self._advance(connection, pending, received[0]) if received else None
+                if hello:
                     completed.append((connection, hello))
                     del self._pending[connection]
                 elif now > pending.deadline:
@@ -121,17 +122,20 @@ class Authenticator:
             self._drop(connection)
 
     def _accept(self, listener: socket.socket, now: float) -> None:
+        """Accepts a connection, and sends it a challenge."""
         stream, _ = listener.accept()
         connection = Connection(stream, _HANDSHAKE_TIMEOUT)
         nonce = secrets.token_hex(16)
         self._pending[connection] = _Pending(nonce, now + _HANDSHAKE_TIMEOUT)
         if len(self._pending) > _MAX_PENDING:
-            self._drop(next(iter(self._pending)))
+            oldest = next(iter(self._pending))
+            self._drop(oldest)
         connection.send(messages.Challenge(nonce))
 
     def _advance(
         self, connection: Connection, pending: _Pending, message: messages.Message
     ) -> Hello | Report | None:
+        """Handles one message of a handshake. Returns it if it completes the handshake."""
         match message:
             case Hello() | Report() if pending.is_authenticated:
                 return message
@@ -139,9 +143,8 @@ class Authenticator:
                 if not _is_valid(proof, self._secret, "process", pending.nonce, nonce):
                     connection.send(Refused(f"the coordinator has {_WRONG_SECRET}"))
                     raise ConnectionError
-                connection.send(
-                    messages.Accepted(_proof(self._secret, "coordinator", pending.nonce, nonce))
-                )
+                own_proof = _proof(self._secret, "coordinator", pending.nonce, nonce)
+                connection.send(messages.Accepted(own_proof))
                 pending.is_authenticated = True
                 return None
             case _:
@@ -153,7 +156,7 @@ class Authenticator:
 
 
 def authenticate(connection: Connection, secret: bytes) -> None:
-    """The supervisor's side of the handshake.
+    """Performs the supervisor's side of the handshake.
 
     Raises:
       ValueError: the other end has a different secret.
@@ -163,8 +166,9 @@ def authenticate(connection: Connection, secret: bytes) -> None:
         challenge = connection.receive_one()
         if not isinstance(challenge, messages.Challenge):
             raise ProtocolError
-        nonces = challenge.nonce, secrets.token_hex(16)
-        connection.send(messages.Response(nonces[1], _proof(secret, "process", *nonces)))
+        nonce = secrets.token_hex(16)
+        proof = _proof(secret, "process", challenge.nonce, nonce)
+        connection.send(messages.Response(nonce, proof))
         answer = connection.receive_one()
         if not isinstance(answer, messages.Accepted | Refused):
             raise ProtocolError
@@ -172,14 +176,15 @@ def authenticate(connection: Connection, secret: bytes) -> None:
         raise ConnectionError("the server there is not a coordinator of this version") from error
     if isinstance(answer, Refused):
         raise ValueError(answer.reason)
-    if not _is_valid(answer.proof, secret, "coordinator", *nonces):
+    if not _is_valid(answer.proof, secret, "coordinator", challenge.nonce, nonce):
         raise ValueError(f"the server there has {_WRONG_SECRET}")
 
 
 def _is_valid(proof: str, secret: bytes, role: str, *nonces: str) -> bool:
-    # As bytes, because `compare_digest` accepts only ASCII strings.
+    # The proofs are compared as bytes, because `compare_digest` refuses strings that are not ASCII.
     return hmac.compare_digest(proof.encode(errors="replace"), _proof(secret, role, *nonces).encode())
 
 
 def _proof(secret: bytes, role: str, *nonces: str) -> str:
+    """Returns the HMAC of the nonces. With the role, one end cannot replay the other's proof."""
     return hmac.new(secret, json.dumps([role, *nonces]).encode(), "sha256").hexdigest()

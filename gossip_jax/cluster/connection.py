@@ -32,11 +32,13 @@ class Connection:
     def route(self) -> Route | None:
         """The addresses of the two ends; None if both are on this machine.
 
-        The two ends may then still differ: Debian resolves the machine's own name to 127.0.1.1.
+        On one machine, the two addresses may still differ: Debian resolves its host name to 127.0.1.1.
         """
         local = plain(self._socket.getsockname()[0])
         remote = plain(self._socket.getpeername()[0])
-        return None if local == remote or ip_address(local).is_loopback else Route(local, remote)
+        if local == remote or ip_address(local).is_loopback:
+            return None
+        return Route(local, remote)
 
     def send(self, message: Message) -> None:
         """Sends a message. Thread-safe.
@@ -68,10 +70,11 @@ class Connection:
         return [decode(line) for line in lines]
 
     def receive_one(self) -> Message:
-        """Waits for a reply, if exactly one is due. Raises as `receive` does."""
-        while not (messages := self.receive()):
-            pass
-        return messages[0]
+        """Waits for a reply. Call it only if exactly one is due. It raises as `receive` does."""
+        while True:
+            messages = self.receive()
+            if messages:
+                return messages[0]
 
     def close_gracefully(self, timeout: float) -> None:
         """Closes the connection once the other end has read everything, or after `timeout` seconds.

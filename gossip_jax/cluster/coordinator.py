@@ -6,7 +6,8 @@ is ready again, it starts the next generation with the processes that are connec
 
 A process that gets SIGTERM leaves. All trainers save the same step and stop, and the next generation
 continues from that step. A scheduler signals the processes of a job one after another, so the
-coordinator first waits for further signals. If all have one by then, the run ends with that checkpoint.
+coordinator first waits for further signals. If every process has been signalled by then, the run ends
+with that checkpoint.
 """
 
 import dataclasses
@@ -63,6 +64,7 @@ def serve(
     """
     authenticator = Authenticator(listeners, secret)
     while timeout:
+        # A fresh state machine serves the processes that reconnect or try again.
         timeout = _Coordinator(authenticator, trust_network, parent).run(timeout)
     authenticator.close()
 
@@ -79,13 +81,14 @@ class _Member:
 
     connection: Connection
     hello: Hello
-    route: Route | None  # from the coordinator
-    last_heard: float
+    route: Route | None  # of the connection, as the coordinator sees it
+    last_heard: float  # when its last message arrived
     ready: messages.Ready | None  # None while it has a trainer, or has not answered a `Halt`
     generation: int  # the last one that it trained in
     is_training: bool = False  # in the current generation
     is_done: bool = False  # its trainer has finished or failed, so it is about to disconnect
-    is_on_probation: bool = False  # it joined late and has not begun an epoch: its failure ends nobody
+    # It joined late and has not begun an epoch, so its failure does not end the run.
+    is_on_probation: bool = False
     leaving_since: float | None = None  # when it reported SIGTERM
 
 
@@ -93,10 +96,10 @@ class _Member:
 class _Barrier:
     """A barrier that some trainers have reached."""
 
-    first: messages.AtBarrier
-    since: float  # the first arrival, or the last transfer after it
+    first: messages.AtBarrier  # the first arrival
+    since: float  # the time of the first arrival, or of the last transfer after it
     values: dict[int, Any] = dataclasses.field(default_factory=dict)  # by process
-    mismatch: str | None = None  # describes a trainer that has reached another barrier in its place
+    mismatch: str | None = None  # describes a trainer that has reached a different barrier instead
 
 
 class _Failure(NamedTuple):
@@ -114,11 +117,11 @@ class _Generation:
     barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
     last_barrier: str = "the start"
     last_progress: float = 0.0  # the time of that barrier, or of the last transfer after it
-    timeout: messages.Timeout | None = None  # from then to the next barrier
+    timeout: messages.Timeout | None = None  # limits the time from `last_progress` to the next barrier
     failures: list[_Failure] = dataclasses.field(default_factory=list)
     is_finishing: bool = False  # a trainer has finished, so there will be no restart
     has_begun: bool = False  # whether it has begun an epoch
-    defers_joins: bool = False  # until then
+    defers_joins: bool = False  # no process may join until it has begun an epoch
     is_stopping: bool = False  # its trainers have been told to stop, so that processes can leave
 
 
@@ -132,18 +135,20 @@ class _Coordinator:
         self._state = _State.GATHERING
         self._members: dict[int, _Member] = {}
         self._generation = _Generation()
-        self._reference: Hello | None = None  # the first of those from the latest generation
-        self._proposal: str | None = None
+        # The first `Hello` from the latest generation. Its timeouts and policies apply to all.
+        self._reference: Hello | None = None
+        self._proposal: str | None = None  # see `Hello.proposal`
         self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
         self._reports: dict[tuple[str, int], tuple[Report, float]] = {}  # with their expiry
         self._failures_in_a_row = 0
-        self._has_trained = self._is_branch = False
+        self._has_trained = False  # whether any generation has begun an epoch
+        self._is_branch = False  # whether any process gave --init-from
         self._may_reconnect = False  # the last process that was lost may only have been cut off
         self._end_reason: str | None = None
         self._exit_deadline = math.inf
         self._num_missing = 0  # as last told to the user
         self._clock = Clock()
-        self._last_arrival = 0.0
+        self._last_arrival = 0.0  # when the last process was admitted
         self._window_end = -math.inf  # until then, further processes may get SIGTERM
         self._last_heartbeat = 0.0  # in real time: heartbeats are also due after a suspension
 
@@ -153,14 +158,16 @@ class _Coordinator:
         Returns:
           The seconds for which processes may still connect; 0 if the run is over.
         """
-        while self._members or not (self._reference or self._clock.now > timeout):
+        while self._members or (self._reference is None and self._clock.now <= timeout):
             self._poll()
-        if self._reference is None:
+        if self._reference is None:  # no process has connected
             return 0.0
-        if math.isinf(timeout) and not (self._generation.number or self._reference.generation):
+        has_started = self._generation.number > 0 or self._reference.generation > 0
+        if math.isinf(timeout) and not has_started:
             return timeout
-        may_reconnect = self._may_reconnect and self._state is not _State.ENDING
-        return self._reference.join_timeout if may_reconnect else 0.0
+        if self._may_reconnect and self._state is not _State.ENDING:
+            return self._reference.join_timeout
+        return 0.0
 
     @property
     def _options(self) -> Hello:
@@ -169,7 +176,8 @@ class _Coordinator:
         return self._reference
 
     def _poll(self) -> None:
-        sockets = [*self._authenticator.sockets, *(one.connection for one in self._members.values())]
+        """Waits briefly for messages, handles them, and advances the state machine."""
+        sockets = self._authenticator.sockets + [member.connection for member in self._members.values()]
         readable, _, _ = select.select(sockets, [], [], HEARTBEAT_INTERVAL / 2)
         self._clock.update(self._reference.peer_timeout if self._reference else math.inf)
         is_heartbeat_due = time.monotonic() - self._last_heartbeat >= HEARTBEAT_INTERVAL
@@ -189,7 +197,7 @@ class _Coordinator:
                 self._admit(connection, route, message)
         self._serve_leaving()
         if self._state is _State.TRAINING:
-            self._pass_barriers()
+            self._pass_barriers()  # which may change the state
         if self._state is _State.TRAINING:
             self._check_progress()
         elif self._state is _State.ENDING:
@@ -201,33 +209,45 @@ class _Coordinator:
     # Membership
 
     def _send_inventory(self, connection: Connection, route: Route | None, report: Report) -> None:
+        """Answers a report with the recent reports of all processes, and closes the connection."""
         refusal = self._exposure(f"process {report.process}", list(route or ()), is_trusting=True)
         if refusal:
             connection.try_send(Refused(refusal))
         else:
             now = self._clock.now
             settings = self._reference.settings if self._reference else None
-            recent = [one for one, expiry in self._reports.values() if now < expiry]
+            recent = [earlier for earlier, expiry in self._reports.values() if now < expiry]
             self._reports[report.topic, report.process] = report, now + _REPORT_LIFETIME
             connection.try_send(messages.Inventory(recent, settings))
         connection.close()
 
     def _exposure(self, name: str, hosts: list[str], is_trusting: bool) -> str | None:
-        """Describes a public address of a newcomer or a member, unless all trust the network."""
+        """Describes a public address of a newcomer or a member, unless all trust the network.
+
+        Args:
+          name: the newcomer's name.
+          hosts: its addresses.
+          is_trusting: whether it trusts the network.
+        """
         members = self._members.values()
-        if self._trust_network and is_trusting and all(one.hello.trusts_network for one in members):
+        members_trust = all(member.hello.trusts_network for member in members)
+        if self._trust_network and is_trusting and members_trust:
             return None
-        for owner, own in [
-            (name, hosts),
-            *((one.hello.name, _hosts(one.hello, one.route)) for one in members),
-        ]:
-            public = first_public(own)
+        owners = [(name, hosts)]
+        for member in members:
+            owners.append((member.hello.name, _hosts(member.hello, member.route)))
+        for owner, addresses in owners:
+            public = first_public(addresses)
             if public:
                 command = "every process, and to a standalone coordinator,"
                 return str(UntrustedNetworkError(f"the connection of {owner}", public, command))
         return None
 
     def _admit(self, connection: Connection, route: Route | None, hello: Hello) -> None:
+        """Makes a process a member, or refuses it. Before the first generation, a refusal ends the run.
+
+        The exception is a second process with a member's ID, which alone is refused.
+        """
         process = hello.process
         if process in self._members and self._members[process].hello.name == hello.name:
             self._lose(process, "is lost: it reconnected")  # it noticed the broken connection first
@@ -240,11 +260,13 @@ class _Coordinator:
         if refusal is None:
             if self._reference is None or hello.generation > self._reference.generation:
                 self._reference = hello
-            now = self._last_arrival = self._clock.now
+            now = self._clock.now
+            self._last_arrival = now
             generation = 0 if self._has_trained else hello.generation  # it may be another coordinator's
             self._members[process] = _Member(connection, hello, route, now, hello.ready, generation)
             self._gpu_pools[process] = hello.gpu_pool
-            self._is_branch |= hello.is_branch
+            if hello.is_branch:
+                self._is_branch = True
             return
         connection.try_send(Refused(refusal))
         connection.close()
@@ -252,6 +274,7 @@ class _Coordinator:
             self._end(Refused(refusal))
 
     def _poll_member(self, process: int, is_readable: bool, is_heartbeat_due: bool) -> None:
+        """Handles a member's messages, sends it a heartbeat if due, and removes it if it is lost."""
         member = self._members[process]
         timeout = self._options.peer_timeout
         now = self._clock.now
@@ -270,6 +293,7 @@ class _Coordinator:
             self._lose(process, f"is lost: {error.strerror or error}")
 
     def _handle(self, process: int, message: messages.Message) -> None:
+        """Handles a member's message. Raises OSError if the member must be treated as lost."""
         member = self._members[process]
         match message:
             case messages.Heartbeat():
@@ -289,7 +313,8 @@ class _Coordinator:
             case messages.Crashed(cause, reason):
                 self._fail(_Failure(cause, process, f"{member.hello.name} {reason}"))
             case messages.Finished():
-                member.is_done = self._generation.is_finishing = True
+                member.is_done = True
+                self._generation.is_finishing = True
             case messages.Failed(reason) if member.is_on_probation:
                 raise ConnectionError(f"it failed: {reason}")
             case messages.Failed(reason):
@@ -307,7 +332,7 @@ class _Coordinator:
             self._fail(_Failure(Cause.LOST, process, f"{member.hello.name} {reason}"))
 
     def _dismiss(self, process: int, reason: str) -> None:
-        """Like `_lose`, for a member that is still connected, and so is told."""
+        """Removes a member that is still connected, as `_lose` does, and tells it the reason."""
         member = self._members[process]
         member.connection.try_send(Refused(f"{member.hello.name} {reason}"))
         self._lose(process, reason)
@@ -319,31 +344,37 @@ class _Coordinator:
     # Leaving
 
     def _note_signal(self, member: _Member) -> None:
+        """Records a member's first SIGTERM, and restarts the wait for further signals."""
         if member.leaving_since is None:
             member.leaving_since = self._clock.now
             self._window_end = self._clock.now + _SIGNAL_WINDOW
 
     def _leaving(self) -> dict[int, float]:
-        """Returns the members that have reported SIGTERM, with the time of that."""
+        """Returns the time at which each leaving process reported SIGTERM."""
         times = {process: member.leaving_since for process, member in self._members.items()}
         return {process: since for process, since in times.items() if since is not None}
 
     def _ends_with(self, processes: Collection[int]) -> bool:
         """Returns whether the coordinator ends with these processes, while other machines need it."""
-        return self._parent in processes and any(one.hello.route for one in self._members.values())
+        return self._parent in processes and any(
+            member.hello.route for member in self._members.values()
+        )
 
     def _serve_leaving(self) -> None:
-        """Has the trainers stop for processes that leave, or dismisses those that have no new work."""
+        """Dismisses the leaving processes that have no work to save, or else stops the trainers."""
         leaving = self._leaving()
         generation = self._generation
         if not leaving or self._state is _State.ENDING or generation.is_finishing:
             return
-        training = self._training() if self._state is _State.TRAINING and generation.has_begun else []
+        training = []
+        if self._state is _State.TRAINING and generation.has_begun:
+            training = self._training()
         idle = [process for process in leaving if process not in training]
         if idle:
             self._let_leave(idle)
             return
-        is_due = self._clock.now > min(self._window_end, min(leaving.values()) + _MAX_LEAVE_DELAY)
+        deadline = min(self._window_end, min(leaving.values()) + _MAX_LEAVE_DELAY)
+        is_due = self._clock.now > deadline
         ends_run = len(leaving) == len(training) or self._ends_with(leaving)
         if (is_due or ends_run) and not generation.is_stopping:
             generation.is_stopping = True
@@ -356,20 +387,31 @@ class _Coordinator:
         ends_with_parent = self._ends_with(processes)
         for process in processes:
             self._dismiss(process, "has left after SIGTERM")
-        holders = [one for one in self._members.values() if one.generation and not one.is_on_probation]
+        is_state_held = any(
+            member.generation and not member.is_on_probation for member in self._members.values()
+        )
         if ends_with_parent:
             self._end(Abort(_ENDS_WITH_PARENT.format(self._parent)))
-        elif self._has_trained and self._members and not holders:
+        elif self._has_trained and self._members and not is_state_held:
             self._end(
                 Abort(f"{name} has left after SIGTERM, and no other process holds the run's state")
             )
 
     def _continues_after_stop(self, signals: dict[int, int]) -> bool:
-        """Lets processes leave a run that has been saved and stopped. False if the whole run ends."""
-        if self._options.on_lost == "stop" or set(signals.values()) - {0} != {signal.SIGTERM}:
+        """Lets processes leave a run that has been saved and stopped.
+
+        Args:
+          signals: the signal that each process's trainer stopped for; 0 for none.
+
+        Returns:
+          Whether the other processes continue. If not, the whole run ends.
+        """
+        is_sigterm_only = set(signals.values()) - {0} == {signal.SIGTERM}
+        if self._options.on_lost == "stop" or not is_sigterm_only:
             return False
-        for process in filter(signals.get, signals):  # a scheduler may signal the trainers themselves
-            self._note_signal(self._members[process])
+        for process, number in signals.items():
+            if number:  # a scheduler may signal the trainers themselves
+                self._note_signal(self._members[process])
         leaving = [process for process in self._leaving() if process in signals]
         if len(leaving) == len(signals):
             return False
@@ -382,6 +424,7 @@ class _Coordinator:
     # Ending a generation, or the run
 
     def _fail(self, failure: _Failure) -> None:
+        """Records a failure, and halts the generation. If that is finishing, the run is aborted."""
         self._generation.failures.append(failure)
         if self._state is not _State.TRAINING:
             return
@@ -391,12 +434,14 @@ class _Coordinator:
             self._halt()
 
     def _halt(self) -> None:
+        """Has all trainers killed, so that a new generation can start."""
         self._state = _State.GATHERING
         for member in self._members.values():
             member.ready = None  # until it answers, even if it had no trainer
         self._broadcast(messages.Halt())
 
     def _end(self, message: Abort | Refused) -> None:
+        """Ends the run, and tells all members why. Only the first call has an effect."""
         if self._state is not _State.ENDING:
             self._state = _State.ENDING
             self._end_reason = message.reason
@@ -421,11 +466,12 @@ class _Coordinator:
                 f"--process-id {', '.join(missing)} (of {options.num_processes} processes) did not "
                 f"connect within --join-timeout {options.join_timeout:g} s"
             )
-            # If half are missing, those may have continued, and finished the run, without these.
+            # If half are missing, they may have continued and finished the run by themselves.
             if not options.generation or 2 * len(missing) >= len(options.expected):
                 self._end(Refused(reason))
                 return
-        if self._progress()[1] != generation.position:
+        _, position = self._progress()
+        if position != generation.position:
             self._failures_in_a_row = 0
         if generation.failures:
             _, process, reason = min(generation.failures, key=lambda failure: failure.cause)
@@ -453,24 +499,27 @@ class _Coordinator:
         connection.close()
 
     def _latest_generation(self) -> int:
-        return max(self._generation.number, *(one.generation for one in self._members.values()))
+        generations = [member.generation for member in self._members.values()]
+        return max(self._generation.number, *generations)
 
     def _progress(self) -> tuple[set[int], Position]:
-        """Returns the processes with snapshots from the last generation, and how far all have come."""
+        """Returns the processes with a snapshot from the last generation, and their least position."""
         latest = self._latest_generation()
-        reached = {
-            process: member.ready.snapshot
-            for process, member in self._members.items()
-            if member.ready and member.ready.snapshot is not None and member.generation == latest
-        }
-        return set(reached), min(reached.values(), default=Position())
+        positions: dict[int, Position] = {}
+        for process, member in self._members.items():
+            if member.ready and member.ready.snapshot is not None and member.generation == latest:
+                positions[process] = member.ready.snapshot
+        return set(positions), min(positions.values(), default=Position())
 
     def _start(self, reason: str | None) -> None:
+        """Starts the next generation with all members. `reason` says what ended the last one."""
         processes = sorted(self._members)
         latest = self._latest_generation()
         holders, position = self._progress()
         current = [process for process in processes if self._members[process].generation == latest]
-        arrived = ", ".join(str(process) for process in processes if process not in current)
+        if not reason:
+            arrived = ", ".join(str(process) for process in processes if process not in current)
+            reason = f"process {arrived} joined" if arrived else "all have reconnected"
         if self._proposal is None:
             self._proposal = self._members[current[0]].hello.proposal
         first = self._members[processes[0]]
@@ -478,13 +527,17 @@ class _Coordinator:
         port = first.ready.port
         names = [self._members[process].hello.name for process in processes]
         hosts = _addresses([self._members[process] for process in processes])
-        with_coordinator = tuple(one for one in processes if not self._members[one].hello.route)
+        with_coordinator = tuple(
+            process for process in processes if not self._members[process].hello.route
+        )
         for process, member in self._members.items():
             member.ready = None
             member.is_training = True
             member.generation = latest + 1
             member.is_on_probation = self._has_trained and bool(holders) and process not in holders
-            pool = sorted(one for one, key in self._gpu_pools.items() if key == member.hello.gpu_pool)
+            pool = sorted(
+                other for other, key in self._gpu_pools.items() if key == member.hello.gpu_pool
+            )
             start = messages.Start(
                 generation=latest + 1,
                 processes=processes,
@@ -498,10 +551,11 @@ class _Coordinator:
                 port=port,
                 pool_rank=pool.index(process),
                 pool_size=len(pool),
-                reason=reason or (f"process {arrived} joined" if arrived else "all have reconnected"),
+                reason=reason,
             )
             member.connection.try_send(start)
-        # Otherwise a process that joins and fails in a loop would keep the others from training.
+        # If the last generation made no progress, this one trains before it admits anybody. Otherwise a
+        # process that joins and fails in a loop would keep the others from training.
         defers_joins = self._generation.number > 0 and position == self._generation.position
         self._generation = _Generation(latest + 1, position, defers_joins=defers_joins)
         self._state = _State.TRAINING
@@ -509,6 +563,7 @@ class _Coordinator:
     # Barriers
 
     def _arrive(self, process: int, arrival: messages.AtBarrier) -> None:
+        """Records that a trainer has reached a barrier."""
         barrier = self._generation.barriers.setdefault(
             arrival.number, _Barrier(arrival, self._clock.now)
         )
@@ -532,7 +587,8 @@ class _Coordinator:
                 return
             if barrier.first.is_epoch_start:
                 if not generation.has_begun and now < self._window_end:
-                    generation.last_progress = now  # a step would leave the last checkpoint behind
+                    # More signals may follow, and any step now would not be in the last checkpoint.
+                    generation.last_progress = now
                     return
                 if len(training) < len(self._members) and not generation.defers_joins:
                     self._halt()  # to let the waiting processes join: all have a fresh snapshot
@@ -546,13 +602,12 @@ class _Coordinator:
             generation.last_barrier = barrier.first.name
             generation.last_progress = now
             generation.timeout = barrier.first.next_timeout
-            self._broadcast(
-                messages.Released(number, [barrier.values[process] for process in training])
-            )
+            values = [barrier.values[process] for process in training]
+            self._broadcast(messages.Released(number, values))
 
     def _resolve_mismatch(self, mismatch: str) -> None:
         """Ends the run, unless a newcomer may be why the trainers are at different barriers."""
-        newcomers = [one for one, member in self._members.items() if member.is_on_probation]
+        newcomers = [process for process, member in self._members.items() if member.is_on_probation]
         if newcomers:
             self._dismiss(newcomers[0], f"cannot join: {mismatch}")
         else:
@@ -575,8 +630,9 @@ class _Coordinator:
             self._report_waiting(len(late), now - barrier.since)
             seconds, flag = barrier.first.timeout
             if late and now - barrier.since > seconds:
+                names = ", ".join(self._members[process].hello.name for process in late)
                 reason = (
-                    f"{', '.join(self._members[process].hello.name for process in late)} did not reach "
+                    f"{names} did not reach "
                     f"{barrier.first.name} within {seconds:g} s of the first process: it is hung, or "
                     f"needs a longer {flag}"
                 )
@@ -600,7 +656,10 @@ class _Coordinator:
 
 def _hosts(hello: Hello, route: Route | None) -> list[str]:
     """Returns the addresses that a process's traffic may use, as it and the coordinator see them."""
-    return [*filter(None, [hello.host]), *(hello.route or ()), *(route or ())]
+    hosts = [hello.host] if hello.host else []
+    hosts.extend(hello.route or ())
+    hosts.extend(route or ())
+    return hosts
 
 
 def _addresses(members: list[_Member]) -> list[str]:
@@ -608,10 +667,19 @@ def _addresses(members: list[_Member]) -> list[str]:
 
     The members on the coordinator's machine get the address at which the others have reached it.
     """
-    reached = [one.route.local for one in members if one.route and one.hello.route]
-    here = next(filter(None, [*reached, *(one.hello.host for one in members)]), "127.0.0.1")
-    hellos = (member.hello for member in members)
-    return [one.host or (one.route.local if one.route else here) for one in hellos]
+    candidates = [member.route.local for member in members if member.route and member.hello.route]
+    candidates += [member.hello.host for member in members if member.hello.host]
+    coordinator_host = candidates[0] if candidates else "127.0.0.1"
+    addresses = []
+    for member in members:
+        hello = member.hello
+        if hello.host:
+            addresses.append(hello.host)
+        elif hello.route:
+            addresses.append(hello.route.local)
+        else:
+            addresses.append(coordinator_host)
+    return addresses
 
 
 def _mismatch(hellos: list[Hello]) -> str | None:

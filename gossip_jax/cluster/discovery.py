@@ -20,6 +20,8 @@ from gossip_jax.runner.util.messages import announce
 
 
 class _Cluster(NamedTuple):
+    """What one process has detected about its cluster."""
+
     coordinator: str
     process_id: int
     num_processes: int
@@ -40,8 +42,10 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
         return options
     method = _detection_method()
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):  # it sees only its own
-        os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(map(str, range(1 + visible.count(",")))))
+    if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):
+        # The process sees only the GPUs that were allotted to it, so it uses all of them.
+        indices = range(len(visible.split(",")))
+        os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(str(index) for index in indices))
     try:  # detection starts JAX's runtime, which a supervisor must not have
         detect = functools.partial(_detect, method, options.join_timeout, options.trust_network)
         cluster = children.ask(detect, "the detection of the cluster")
@@ -55,10 +59,11 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
     if cluster.gpus:
         os.environ[LOCAL_DEVICES_VARIABLE] = cluster.gpus
     if cluster.process_id == 0 and on_lost == "continue":
+        trust = " --trust-network" if options.trust_network else ""
+        gpus = f", and its GPUs in {LOCAL_DEVICES_VARIABLE}" if cluster.gpus else ""
         announce(
             f"a lost process can rejoin with --coordinator {cluster.coordinator} --num-processes "
-            f"{cluster.num_processes} --process-id I{' --trust-network' * options.trust_network} "
-            f"instead of auto" + (f", and its GPUs in {LOCAL_DEVICES_VARIABLE}" if cluster.gpus else "")
+            f"{cluster.num_processes} --process-id I{trust} instead of auto{gpus}"
         )
     return dataclasses.replace(
         options,
@@ -76,15 +81,17 @@ def _detection_method() -> str | None:
     if "OMPI_COMM_WORLD_SIZE" in os.environ:
         extras.require("mpi4py", "mpi", "--coordinator auto under Open MPI 5")
         return "mpi4py"
-    # JAX detects these two by their variables, even inside Kubernetes.
-    has_other_method = {"SLURM_STEP_NODELIST", "TPU_WORKER_HOSTNAMES", "TPU_PROCESS_ADDRESSES"}
-    if "KUBERNETES_SERVICE_HOST" in os.environ and not has_other_method & os.environ.keys():
+    # JAX detects SLURM and TPU pods by their variables, even inside Kubernetes.
+    variables = ("SLURM_STEP_NODELIST", "TPU_WORKER_HOSTNAMES", "TPU_PROCESS_ADDRESSES")
+    has_other_method = any(name in os.environ for name in variables)
+    if "KUBERNETES_SERVICE_HOST" in os.environ and not has_other_method:
         extras.require("kubernetes", "k8s", "--coordinator auto under Kubernetes")
     return None
 
 
 def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
-    uses_gpu = hardware.uses_gpu()  # which forks, so before JAX's runtime starts
+    """Joins the cluster through JAX, and describes it. This runs in a child process."""
+    uses_gpu = hardware.uses_gpu()  # this forks, so it must come before JAX's runtime starts
     try:
         with transport.without_proxy():
             _initialize_jax(method, int(timeout), trust_network)
@@ -103,13 +110,13 @@ def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster
 
 def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> None:
     """Joins the cluster's processes. By itself, JAX would use any address, and all interfaces."""
-    found = transport.detected_service(method, timeout)
-    if found is None:
+    detected = transport.detected_service(method, timeout)
+    if detected is None:
         raise ValueError("JAX detects none")
-    service = Address.parse(found)
+    service = Address.parse(detected)
     bound = address.listening_addresses(service, trust_network)[0]  # JAX takes only one
     hosts = address.resolve(service.host, trust_network)
-    host = bound.host or min(hosts, key=lambda host: ":" in host)  # IPv4 first, as the listener
+    host = bound.host or min(hosts, key=lambda host: ":" in host)  # IPv4 first, as for the listener
     jax.distributed.initialize(
         str(Address(host, service.port)),
         cluster_detection_method=method,
@@ -126,16 +133,17 @@ def _agree(timeout: float, uses_gpu: bool) -> _Cluster:
     state = transport.distributed_state()
     is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
     process = jax.process_index() if is_tpu else state.process_id  # a slice has its own order
-    own = json.dumps([host, reachable, free_port()])
-    state.client.key_value_set(f"gossip_jax/{process}", own)
+    state.client.key_value_set(f"gossip_jax/{process}", json.dumps([host, reachable, free_port()]))
     rows = [
         state.client.blocking_key_value_get(f"gossip_jax/{other}", int(1000 * timeout))
         for other in range(state.num_processes)
     ]
     hosts, names, ports = zip(*map(json.loads, rows), strict=True)
-    coordinator = Address(names[0] if len(set(names)) > 1 else "127.0.0.1", ports[0])
+    has_several_hosts = len(set(names)) > 1
+    coordinator = Address(names[0] if has_several_hosts else "127.0.0.1", ports[0])
     chosen = jax.config.values["jax_cuda_visible_devices"]
-    gpus = chosen if hosts.count(host) > 1 and chosen != "all" and uses_gpu else None
+    shares_host = hosts.count(host) > 1
+    gpus = chosen if shares_host and chosen != "all" and uses_gpu else None
     cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)
     jax.distributed.shutdown()
     return cluster

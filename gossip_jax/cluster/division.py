@@ -19,7 +19,7 @@ class Devices(NamedTuple):
 
 
 def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: int) -> tuple[int, ...]:
-    """Returns the workers of each process: equally many if possible, or else by their devices.
+    """Returns the number of workers of each process: equal if possible, or else by their devices.
 
     Raises:
       ValueError: neither is possible, or see `by_devices`.
@@ -27,10 +27,14 @@ def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: in
     num_processes = options.num_processes or 1
     if num_workers % num_processes == 0:
         return (num_workers // num_processes,) * num_processes
-    units = by_devices(options, devices_per_worker) if num_workers > num_processes else ()
-    if units and num_workers % sum(units) == 0:
-        return tuple(one * num_workers // sum(units) for one in units)
-    unequal = f", or of {sum(units)} to use all devices" if len(set(units)) > 1 else ""
+    unequal = ""
+    if num_workers > num_processes:
+        capacities = by_devices(options, devices_per_worker)
+        total = sum(capacities)
+        if capacities and num_workers % total == 0:
+            return tuple(capacity * num_workers // total for capacity in capacities)
+        if len(set(capacities)) > 1:
+            unequal = f", or of {total} to use all devices"
     raise ValueError(
         f"without --workers-per-process, --workers must be a multiple of --num-processes"
         f"{unequal}; got {num_workers} for {num_processes} processes"
@@ -46,24 +50,29 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
       ValueError: the coordinator or a process did not answer within --join-timeout.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    (platform, count) = hardware.probe()
+    platform, count = hardware.probe()
     pool = None
     if platform == "gpu":
         pool = hardware.pool_to_divide()
         chosen = os.environ.get(hardware.LOCAL_DEVICES_VARIABLE)
         if chosen:
             count = len(chosen.split(","))
-    known, settings = rendezvous.survey(options, "devices", own := Devices(count, pool and pool.key))
+    devices = Devices(count, pool.key if pool else None)
+    known, settings = rendezvous.survey(options, "devices", devices)
     if settings and SETTING in settings:
         return tuple(settings[SETTING])
-    return fill(known | {options.process_id or 0: own}, options.num_processes or 1, devices_per_worker)
+    known[options.process_id or 0] = devices
+    return fill(known, options.num_processes or 1, devices_per_worker)
 
 
 def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: int) -> tuple[int, ...]:
-    """Returns how many workers fill each process's devices. An unknown one counts as the smallest."""
-    pools = [one.gpu_pool for one in known.values()]
+    """Returns how many workers fill each process's devices.
+
+    A process that is not in `known` gets as many as the known process with the fewest.
+    """
+    pools = [devices.gpu_pool for devices in known.values()]
     counts = {}
-    for process, one in known.items():
-        sharing = pools.count(one.gpu_pool) if one.gpu_pool else 1
-        counts[process] = max(one.number // sharing // devices_per_worker, 1)
+    for process, devices in known.items():
+        sharing = pools.count(devices.gpu_pool) if devices.gpu_pool else 1
+        counts[process] = max(devices.number // sharing // devices_per_worker, 1)
     return tuple(counts.get(process, min(counts.values())) for process in range(num_processes))

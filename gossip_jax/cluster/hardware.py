@@ -30,7 +30,8 @@ def visible_pool() -> Pool:
     selected = os.environ.get("CUDA_VISIBLE_DEVICES")
     size = len(installed)
     if selected is not None:  # CUDA ignores everything from the first invalid entry on, such as -1
-        size = len(list(itertools.takewhile(lambda one: one not in ("", "-1"), selected.split(","))))
+        valid = itertools.takewhile(lambda entry: entry not in ("", "-1"), selected.split(","))
+        size = len(list(valid))
     identity = ascii((socket.gethostname(), installed, selected))
     return Pool(hashlib.sha256(identity.encode()).hexdigest()[:16], size)
 
@@ -62,7 +63,7 @@ class Hardware(NamedTuple):
 
 
 def probe() -> Hardware:
-    """Asks JAX in a forked process. This one must not have initialised JAX."""
+    """Asks JAX for the devices in a forked process. The calling process must not have started JAX."""
 
     def count() -> Hardware:
         os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"  # the GPUs may be in use
@@ -76,7 +77,8 @@ def probe() -> Hardware:
 
 
 def uses_gpu() -> bool:
-    """Returns whether JAX will take GPUs, or try to. Without a plugin for them, it answers at once."""
+    """Returns whether JAX will use GPUs, or try to. Without a GPU plugin, no process is forked."""
     if (jax.config.values["jax_platforms"] or "").startswith("cpu"):
         return False
-    return bool(set(plugins.installed()) - {"libtpu"}) and probe().platform in ("gpu", None)
+    has_gpu_plugin = any(name != "libtpu" for name in plugins.installed())
+    return has_gpu_plugin and probe().platform in ("gpu", None)

@@ -24,7 +24,8 @@ from gossip_jax.runner.util.awake_clock import Clock
 
 _SAMPLE_INTERVAL = 1.0  # seconds between two samples
 _MIN_BYTES = 2048  # on one connection in an interval; the heartbeats of JAX's runtime are far below
-_TCP_INFO = struct.Struct("120xQQ")  # Linux's `tcp_info`, to `tcpi_bytes_acked` and `_bytes_received`
+# Linux's `tcp_info`, of which only `tcpi_bytes_acked` and `tcpi_bytes_received` are read.
+_TCP_INFO = struct.Struct("120xQQ")
 
 
 class HeartbeatClient:
@@ -34,7 +35,7 @@ class HeartbeatClient:
     devices and the run's lock.
 
     Attributes:
-      seconds_waited: for the values of all barriers so far.
+      seconds_waited: the total time spent waiting at barriers.
     """
 
     def __init__(self, supervisor: Connection):
@@ -69,7 +70,8 @@ class HeartbeatClient:
 
         All trainers must pass the same barriers in the same order. See `AtBarrier` for the arguments.
         """
-        number = self._num_barriers = self._num_barriers + 1
+        self._num_barriers += 1
+        number = self._num_barriers
         arrival = messages.AtBarrier(number, name, value, timeout, next_timeout, is_epoch_start)
         self._supervisor.try_send(arrival)  # if this fails, the thread ends the process
 
@@ -83,21 +85,25 @@ class HeartbeatClient:
         return values
 
     def _run(self) -> None:
+        """Exchanges messages with the supervisor. This is the body of the thread."""
         supervisor = self._supervisor
         clock = Clock()
         last_heard = 0.0
         transfers = TransferMonitor()
         try:
             while not self._has_left.is_set():
-                supervisor.send(
-                    messages.Transferring() if transfers.has_moved() else messages.Heartbeat()
-                )
-                is_readable = bool(select.select([supervisor], [], [], HEARTBEAT_INTERVAL)[0])
+                if transfers.has_moved():
+                    supervisor.send(messages.Transferring())
+                else:
+                    supervisor.send(messages.Heartbeat())
+                readable, _, _ = select.select([supervisor], [], [], HEARTBEAT_INTERVAL)
                 now = clock.update(supervisor.timeout)
-                last_heard = now if is_readable else last_heard
-                if now - last_heard > supervisor.timeout:
-                    raise TimeoutError
-                for message in supervisor.receive() if is_readable else []:
+                if not readable:
+                    if now - last_heard > supervisor.timeout:
+                        raise TimeoutError
+                    continue
+                last_heard = now
+                for message in supervisor.receive():
                     if isinstance(message, messages.Released):
                         with self._on_release:
                             self._released[message.number] = message.values
@@ -124,19 +130,22 @@ class TransferMonitor:
         before = self._counts
         self._counts = _byte_counts()
         self._sampled_at = now
-        return any(count - before.get(file, 0) >= _MIN_BYTES for file, count in self._counts.items())
+        return any(
+            count - before.get(descriptor, 0) >= _MIN_BYTES
+            for descriptor, count in self._counts.items()
+        )
 
 
 def _byte_counts() -> dict[int, int]:
     """Returns the bytes that each TCP connection has delivered and received, by file descriptor."""
     if sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
         return {}
-    # Not through `socket.socket`, which would own the descriptor, and may make it non-blocking.
+    # This avoids `socket.socket`, which would own the descriptor, and may make it non-blocking.
     getsockopt = ctypes.PyDLL(None).getsockopt
     counts = {}
-    for file in map(int, os.listdir("/proc/self/fd")):
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
         info = ctypes.create_string_buffer(_TCP_INFO.size)
         size = ctypes.c_uint(_TCP_INFO.size)
-        if getsockopt(file, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)) == 0:
-            counts[file] = sum(_TCP_INFO.unpack(info.raw))
+        if getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)) == 0:
+            counts[descriptor] = sum(_TCP_INFO.unpack(info.raw))
     return counts

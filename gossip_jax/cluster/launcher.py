@@ -20,6 +20,7 @@ from gossip_jax.runner.util.interrupts import exit_code, stop_signals
 _TIME_SLICE = 0.01  # seconds that a straggler runs at a time: less than a step
 _GRACE_PERIOD = 10.0  # seconds for the others to exit by themselves after one has failed
 _POLL_INTERVAL = 0.1  # seconds
+_RUNNING = -1  # stands for the exit code of a process that has not ended
 
 # A KeyboardInterrupt during start-up or an import prints a traceback, or is swallowed. So a child
 # starts with SIGINT blocked, and unblocks it only once the signal would simply end it.
@@ -58,13 +59,14 @@ def run(
       failed first, or 128 + n if signal n ended it.
     """
     environment = os.environ if environment is None else environment
-    children = list[_Child]()
-    received = list[int]()
+    children: list[_Child] = []
+    received: list[int] = []  # signals that have yet to be forwarded
     with noting_signals(received), contextlib.ExitStack() as on_exit:
         for number, command in enumerate(commands):
             children.append(_Child(command, environment, str(number)))
             on_exit.callback(children[-1].kill)
-        for child in children:  # all at once, so that none reports the loss of another
+        # These callbacks run first and kill all at once, so that none reports the loss of another.
+        for child in children:
             on_exit.callback(child.process.kill)
         with _slowed(children[-1].process.pid, straggler):
             failed = _wait_for_failure(children, received)
@@ -75,7 +77,7 @@ def run(
                     _print(f"warning: {ending}; the others continued without it", sys.stderr)
             return 0
         deadline = time.monotonic() + _GRACE_PERIOD
-        while any(child.code == -1 for child in children) and time.monotonic() < deadline:
+        while any(child.code == _RUNNING for child in children) and time.monotonic() < deadline:
             _forward(children, received)
     _print(f"error: {failed.describe_exit()}", sys.stderr)
     return failed.code
@@ -90,7 +92,8 @@ class _Child:
         out = Output()
         errors = Output()
         self._targets = {out: sys.stdout, errors: sys.stderr}
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT] * (_BOOTSTRAP in command))
+        blocked = [signal.SIGINT] if _BOOTSTRAP in command else []
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
         try:
             with out.writer, errors.writer:
                 self.process = subprocess.Popen(
@@ -106,25 +109,26 @@ class _Child:
 
     @property
     def code(self) -> int:
-        """The exit code as a shell reports it; -1 while the process runs."""
+        """The exit code as a shell reports it, or `_RUNNING`."""
         code = self.process.poll()
-        return -1 if code is None else exit_code(code)
+        return _RUNNING if code is None else exit_code(code)
 
     @property
     def pipes(self) -> list[Any]:
-        """Those that are still open, to wait for."""
+        """The output pipes that are still open."""
         return [pipe for pipe in self._targets if not pipe.closed]
 
     def forward(self) -> None:
         """Prints the lines that have arrived."""
         for pipe, target in self._targets.items():
             for line in pipe.lines():
-                self._has_printed_error |= line.startswith("error: ")
+                if line.startswith("error: "):
+                    self._has_printed_error = True
                 if not line.startswith("[Gloo]"):  # one line for every pair that connects
                     _print(f"[{self._name}] {line}", target)
 
     def kill(self) -> None:
-        """Ends it, and prints the rest of its output. JAX's runtime would catch SIGTERM."""
+        """Kills the process, and prints the rest of its output. JAX's runtime would catch SIGTERM."""
         self.process.kill()
         self.process.wait()
         while self.pipes:
@@ -154,26 +158,30 @@ def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child 
         for child, code in zip(children, codes, strict=True):
             if 0 < code < 128 and code not in (PEER_LOST, LEFT_BEHIND):
                 return child
-        if {0, PEER_LOST} & set(codes):
+        if 0 in codes or PEER_LOST in codes:
             deadline = min(deadline, time.monotonic() + _GRACE_PERIOD)
-        if -1 not in codes or time.monotonic() >= deadline:
+        if _RUNNING not in codes or time.monotonic() >= deadline:
             break
         _forward(children, signals)
     if 0 in codes:
         return None
     killed = [child for child in children if child.code >= 128]
-    return next(iter(killed), next(child for child in children if child.code > 0))
+    if killed:
+        return killed[0]
+    return next(child for child in children if child.code > 0)
 
 
 def _forward(children: Sequence[_Child], signals: list[int]) -> None:
     """Forwards output for a moment, and one pending signal: two at once would arrive as one."""
     if signals:
         number = signals.pop(0)
-        for child in children:  # after a hang-up, too, they should save their run
-            child.process.send_signal(signal.SIGTERM if number == signal.SIGHUP else number)
+        if number == signal.SIGHUP:  # the children should save their run after a hang-up too
+            number = signal.SIGTERM
+        for child in children:
+            child.process.send_signal(number)
     deadline = time.monotonic() + _POLL_INTERVAL
-    while (left := deadline - time.monotonic()) > 0:
-        wait([pipe for child in children for pipe in child.pipes], left)
+    while (remaining := deadline - time.monotonic()) > 0:
+        wait([pipe for child in children for pipe in child.pipes], remaining)
         for child in children:
             child.forward()
 

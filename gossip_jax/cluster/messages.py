@@ -27,7 +27,7 @@ PEER_LOST = 3
 """The exit code if the run stopped because another process failed or was lost."""
 
 LEFT_BEHIND = 4
-"""That of a process that was evicted or lost the coordinator. The others may be continuing."""
+"""The exit code of a process that was evicted or lost the coordinator. The others may be continuing."""
 
 
 HEARTBEAT_INTERVAL = 0.5
@@ -62,7 +62,7 @@ class Timeout(NamedTuple):
     """A limit on waiting."""
 
     seconds: _Seconds
-    flag: str  # that raises it
+    flag: str  # the command-line flag that raises the limit
 
 
 class Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
@@ -104,13 +104,13 @@ class Report(Message, frozen=True):
     process: _Count
     topic: str
     value: Any
-    sender: str  # tells apart processes that were given the same ID
+    sender: str  # a random name, which distinguishes processes that were given the same ID
 
 
 class Inventory(Message, frozen=True):
     """The answer to a `Report`, after which the coordinator closes the connection."""
 
-    reports: list[Report]  # of the processes that have asked lately, as before this question
+    reports: list[Report]  # those that were received lately, before the one that is answered
     settings: dict[str, Any] | None  # of the run, if it has a member already
 
 
@@ -120,7 +120,7 @@ class Inventory(Message, frozen=True):
 class Ready(Message, frozen=True):
     """The supervisor has no trainer and can start one."""
 
-    snapshot: Position | None  # that it holds in memory
+    snapshot: Position | None  # the position of the snapshot that it holds in memory
     port: _Port  # for the coordination service of `jax.distributed`
 
 
@@ -142,7 +142,7 @@ class Hello(Message, frozen=True, kw_only=True):
     on_lost: Literal["continue", "stop"]
     peer_timeout: _Seconds
     join_timeout: _Seconds
-    host: str | None  # that of --advertise-address
+    host: str | None  # the address that --advertise-address names
     route: Route | None  # to the coordinator; None if it is on the coordinator's machine
     trusts_network: bool  # whether the run may use public addresses
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
@@ -169,7 +169,7 @@ class AtBarrier(Message, frozen=True):
 
 
 class Transferring(Message, frozen=True):
-    """The trainer is sending or receiving data, so whoever waits for it is not waiting for a hang."""
+    """The trainer is sending or receiving data, so it is slow and not hung."""
 
 
 class Finished(Message, frozen=True):
@@ -256,12 +256,12 @@ class Abort(Message, frozen=True):
     saves: bool = True  # whether each first saves its snapshot
 
 
-_ANY = functools.reduce(operator.or_, Message.__subclasses__())
+_ANY_MESSAGE = functools.reduce(operator.or_, Message.__subclasses__())  # the union of all of them
 
 
 def encode(message: Message) -> bytes:
     """Returns one line of JSON, without a newline."""
-    # Unlike msgspec's encoder, Python's keeps infinity and paths that are not valid UTF-8.
+    # Unlike msgspec's encoder, Python's preserves infinity and paths that are not valid UTF-8.
     return json.dumps(msgspec.to_builtins(message)).encode()
 
 
@@ -272,6 +272,6 @@ def decode(line: bytes) -> Message:
       ProtocolError: the line is not JSON, or a field is missing, unknown or invalid.
     """
     try:
-        return msgspec.convert(json.loads(line), _ANY)
+        return msgspec.convert(json.loads(line), _ANY_MESSAGE)
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise ProtocolError("it sent an invalid message") from error

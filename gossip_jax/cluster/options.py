@@ -12,8 +12,8 @@ from gossip_jax.runner.util.messages import announce
 
 AUTO = "auto"
 _MAX_PROCESSES = 1000  # the coordinator uses `select`, which takes file descriptors below 1024
-_MEMBERS = "num_processes", "process_id", "min_processes", "without"
-_NETWORK = "advertise_address", "jax_port"
+_MEMBERSHIP_OPTIONS = ("num_processes", "process_id", "min_processes", "without")
+_NETWORK_OPTIONS = ("advertise_address", "jax_port")
 
 # The variables for a process's rank and the number of processes. Open MPI comes first, because its
 # processes also inherit the variables of a SLURM job.
@@ -84,13 +84,16 @@ class ProcessOptions:
           ValueError: an option is missing or out of range, or contradicts another one.
         """
         for name in ("peer_timeout", "progress_timeout", "join_timeout"):
-            if not 1 <= (seconds := getattr(self, name)) <= 1e6:
+            seconds = getattr(self, name)
+            if not 1 <= seconds <= 1e6:
                 raise ValueError(f"{flag(name)} must be 1 to 1e6 seconds; got {seconds}")
-        given = [name for name in (*_NETWORK, *_MEMBERS) if getattr(self, name) not in (None, ())]
-        if given and self.coordinator is None:
-            raise ValueError(f"{flag(given[0])} needs --coordinator HOST:PORT")
-        if self.coordinator == AUTO and (detected := [name for name in given if name in _MEMBERS]):
-            raise ValueError(f"{flag(detected[0])} must be left out with --coordinator {AUTO}")
+        for name in _NETWORK_OPTIONS + _MEMBERSHIP_OPTIONS:
+            if getattr(self, name) in (None, ()):
+                continue
+            if self.coordinator is None:
+                raise ValueError(f"{flag(name)} needs --coordinator HOST:PORT")
+            if self.coordinator == AUTO and name in _MEMBERSHIP_OPTIONS:
+                raise ValueError(f"{flag(name)} must be left out with --coordinator {AUTO}")
         if self.advertise_address is not None:
             host = own_address(self.advertise_address)
             if not self.trust_network:
@@ -105,8 +108,9 @@ class ProcessOptions:
 
     def _with_rank_from_environment(self) -> ProcessOptions:
         if self.num_processes is None and self.process_id is None:
-            for names in _RANK_VARIABLES:
-                rank, size = (os.environ.get(name, "") for name in names)
+            for rank_variable, size_variable in _RANK_VARIABLES:
+                rank = os.environ.get(rank_variable, "")
+                size = os.environ.get(size_variable, "")
                 if rank.isdecimal() and size.isdecimal():
                     return dataclasses.replace(self, process_id=int(rank), num_processes=int(size))
         return self
@@ -114,21 +118,23 @@ class ProcessOptions:
     def _check_numbers(self) -> None:
         if self.num_processes is None or self.process_id is None:
             missing = [
-                flag(one) for one in ("num_processes", "process_id") if getattr(self, one) is None
+                flag(name) for name in ("num_processes", "process_id") if getattr(self, name) is None
             ]
             raise ValueError(f"--coordinator {self.coordinator} needs {' and '.join(missing)}")
         if Address.parse(self.coordinator or "").port == self.jax_port:
             raise ValueError(
                 f"--jax-port must differ from the port of --coordinator; got {self.jax_port}"
             )
-        if not 1 <= (count := self.num_processes) <= _MAX_PROCESSES:
+        count = self.num_processes
+        if not 1 <= count <= _MAX_PROCESSES:
             raise ValueError(f"--num-processes must be 1 to {_MAX_PROCESSES}; got {count}")
         if not 0 <= self.process_id < count:
             raise ValueError(
                 f"--process-id must be 0 to {count - 1}, since there are {count} processes; got "
                 f"{self.process_id}"
             )
-        if not set(self.without) <= set(range(count)) - {self.process_id}:
+        others = set(range(count)) - {self.process_id}
+        if not others.issuperset(self.without):
             raise ValueError(
                 f"--without takes the IDs of other processes, from 0 to {count - 1}; got "
                 f"{' '.join(map(str, self.without))} in process {self.process_id}"
@@ -163,9 +169,9 @@ class ProcessOptions:
         if self.on_lost == "continue" and survives_process_loss:
             return self
         if self.without or self.min_processes not in (None, self.num_processes):
-            given = "--without" if self.without else "--min-processes"
+            option = "--without" if self.without else "--min-processes"
             culprit = name if self.on_lost == "continue" else "--on-lost stop"
-            raise ValueError(f"{given} cannot be used with {culprit}, which needs every process")
+            raise ValueError(f"{option} cannot be used with {culprit}, which needs every process")
         if not self.is_distributed or self.on_lost == "stop":
             return self
         if not self.process_id:
@@ -182,16 +188,19 @@ class ProcessOptions:
         assert self.num_processes is not None
         without = tuple(process for process in range(self.num_processes) if process not in hosts)
         changed = dataclasses.replace(self, without=without, min_processes=None)
-        if not has_coordinator or without[:1] == (0,):  # the first process starts a coordinator
+        if not has_coordinator or 0 in without:  # the first process starts a coordinator
             port = Address.parse(self.coordinator or "").port
             changed = dataclasses.replace(changed, coordinator=str(Address(hosts[min(hosts)], port)))
         words = []
         for field in dataclasses.fields(changed):
             value = getattr(changed, field.name)
-            if value != field.default:
-                values = value if isinstance(value, tuple) else () if value is True else (value,)
-                words += [
-                    flag(field.name),
-                    *(f"{one:g}" if type(one) is float else str(one) for one in values),
-                ]
+            if value == field.default:
+                continue
+            words.append(flag(field.name))
+            if isinstance(value, tuple):
+                words.extend(str(process) for process in value)
+            elif type(value) is float:
+                words.append(f"{value:g}")
+            elif value is not True:  # a switch takes no value
+                words.append(str(value))
         return shlex.join(words)

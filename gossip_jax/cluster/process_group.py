@@ -35,8 +35,8 @@ class DistributedGroup(ProcessGroup):
         self._options = options
         self._client = client
         self._progress_timeout = Timeout(options.progress_timeout, "--progress-timeout")
-        self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
-        self._longest = 0.0  # that of the current program
+        self._longest_epochs: dict[Hashable, float] = {}  # in seconds, by program
+        self._longest_epoch = 0.0  # of the current program; 0 before its first epoch has ended
         self._rank_by_jax_index: dict[int, int] = {}
         self.num_processes = options.num_processes or 1
         self.size = len(start.processes)
@@ -49,14 +49,15 @@ class DistributedGroup(ProcessGroup):
         self.has_snapshots = len(start.joining) < self.size
         self.is_branch = start.is_branch
         self.newcomers = start.joining if self.has_trained and self.has_snapshots else ()
-        if self.has_restarted:  # less than the others wait
+        if self.has_restarted:  # it must give up on the lock before the others give up on it
             self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)
 
     def exchange_jax_indices(self) -> None:
-        """Completes the group once JAX is initialised, with each `process_index`. This is a barrier."""
-        own = [[device.id, device.device_kind] for device in jax.local_devices()]
-        indices, kinds = zip(*self.all_gather([jax.process_index(), own], "the start"), strict=True)
-        self.device_kinds = {number: kind for pairs in kinds for number, kind in pairs}
+        """Learns each process's `jax.process_index` and devices, once JAX is up. This is a barrier."""
+        local_devices = [[device.id, device.device_kind] for device in jax.local_devices()]
+        gathered = self.all_gather([jax.process_index(), local_devices], "the start")
+        indices, devices_by_rank = zip(*gathered, strict=True)
+        self.device_kinds = {number: kind for devices in devices_by_rank for number, kind in devices}
         self._rank_by_jax_index = {index: rank for rank, index in enumerate(indices)}
 
     @property
@@ -66,11 +67,13 @@ class DistributedGroup(ProcessGroup):
 
     @override
     def all_gather(self, value: Any, name: str) -> list[Any]:
-        return self._client.post(name, value, self._barrier_timeout(), self._progress_timeout)()
+        wait = self._client.post(name, value, self._barrier_timeout(), self._progress_timeout)
+        return wait()
 
     @override
     def barrier(self, name: str, value: Any = None) -> list[Any]:
-        return self._client.post(name, value, self._progress_timeout, self._progress_timeout)()
+        wait = self._client.post(name, value, self._progress_timeout, self._progress_timeout)
+        return wait()
 
     @override
     def post(self, value: Any, name: str) -> Callable[[], list[Any]]:
@@ -81,36 +84,48 @@ class DistributedGroup(ProcessGroup):
         self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
     ) -> tuple[dict[str, np.ndarray] | None, int]:
         name = f"a transfer to process {self.processes[target]}"
-        given = arrays or {}
-        layout = self.gather(packing.layout(given), packing.Layout, name)[source]
+        outgoing = arrays or {}
+        layout = self.gather(packing.layout(outgoing), packing.Layout, name)[source]
         size = packing.size(layout)
         devices = self.sort_devices([jax.local_devices(index)[0] for index in range(self.size)])
-        received = _send_bytes(given if self.rank == source else {}, size, devices, source, target)
+        received = _send_bytes(outgoing if self.rank == source else {}, size, devices, source, target)
         self.barrier(f"the end of {name}")
-        return None if received is None else packing.split(received, layout), size
+        if received is None:
+            return None, size
+        return packing.split(received, layout), size
 
     @override
     @contextlib.contextmanager
     def synchronised_epoch(self, program: Hashable, schedule: Any, name: str) -> Iterator[None]:
-        self._longest = self._longest_by_program.get(program, 0.0)
+        self._longest_epoch = self._longest_epochs.get(program, 0.0)
         content = b"".join(np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(schedule))
         digest = hashlib.sha256(content).hexdigest()
-        digests = self._client.post(
+        wait = self._client.post(
             name, digest, self._barrier_timeout(), self._epoch_timeout(), is_epoch_start=True
-        )()
-        others = [who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]]
+        )
+        digests = wait()
+        others = [
+            process_name
+            for process_name, process_digest in zip(self._start.names, digests, strict=True)
+            if process_digest != digests[0]
+        ]
         if others:
             raise DisagreementError(
                 f"{', '.join(others)} drew different rounds than process {self.processes[0]} for {name}"
             )
         began = time.monotonic()
         yield
-        self._longest = self._longest_by_program[program] = max(self._longest, time.monotonic() - began)
-        self._client.post(f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout)()
+        self._longest_epoch = max(self._longest_epoch, time.monotonic() - began)
+        self._longest_epochs[program] = self._longest_epoch
+        wait = self._client.post(
+            f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout
+        )
+        wait()
 
     @override
     def sort_devices(self, devices: Sequence[Any]) -> list[Any]:
-        if devices[0].client is not jax.devices()[0].client:  # CPUs beside accelerators have the rank
+        if devices[0].client is not jax.devices()[0].client:
+            # These are CPUs beside accelerators, whose process index is the rank already.
             return sorted(devices, key=lambda device: device.process_index)
         return sorted(devices, key=lambda device: self._rank_by_jax_index[device.process_index])
 
@@ -119,17 +134,21 @@ class DistributedGroup(ProcessGroup):
         self._client.set_interruptible(resume_hint, on_stop)
 
     def _barrier_timeout(self) -> Timeout:
+        """Returns how long the other processes may take to reach a barrier after the first."""
         options = self._options
-        if self._longest:
+        if self._longest_epoch:
             return Timeout(_BARRIER_TIMEOUT_FACTOR * options.peer_timeout, "--peer-timeout")
         # At first, some processes read and compile for longer than others.
         return Timeout(max(options.join_timeout, options.peer_timeout), "--join-timeout")
 
     def _epoch_timeout(self) -> Timeout:
+        """Returns how long an epoch may take."""
         options = self._options
-        if not self._longest:
+        if not self._longest_epoch:
             return self._progress_timeout
-        seconds = max(options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest)
+        seconds = max(
+            options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest_epoch
+        )
         return Timeout(seconds, "--join-timeout")
 
 

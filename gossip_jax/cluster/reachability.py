@@ -23,7 +23,7 @@ _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 class Reachability:
-    """The checks of one trainer. Each is a barrier, and only one process reports a failure."""
+    """The network checks of one trainer. Each is a barrier, and only one process reports a failure."""
 
     def __init__(self, start: Start, options: ProcessOptions, group: ProcessGroup):
         self._start = start
@@ -31,7 +31,7 @@ class Reachability:
         self._group = group
         self._rank = start.processes.index(options.process_id or 0)
         self._is_joining = [process in start.joining for process in start.processes]
-        self._hosts = list(map(ip_address, start.hosts))
+        self._hosts = [ip_address(host) for host in start.hosts]
 
     def require_service(self, address: Address) -> None:
         """Checks that all processes will reach JAX's coordination service, which the first one runs.
@@ -41,14 +41,15 @@ class Reachability:
           RuntimeError: they will not, and the trainers should restart.
         """
         self._require_one_family()
-        with contextlib.ExitStack() as held:
-            problem = None
+        with contextlib.ExitStack() as stack:
+            listen_error = None
             if self._rank == 0:
                 try:
-                    held.enter_context(listen(address))
+                    stack.enter_context(listen(address))
                 except OSError as error:
-                    problem = f"--jax-port: {error}"
-            problem, ports = self._group.all_gather([problem, _port_range()], "the network check")[0]
+                    listen_error = f"--jax-port: {error}"
+            reports = self._group.all_gather([listen_error, _port_range()], "the network check")
+            problem, ports = reports[0]
             if problem:
                 self._fail(0, problem, is_transient=self._options.jax_port is None)
             remedy = (
@@ -61,7 +62,9 @@ class Reachability:
         """Holds the others back until the first process runs the service, to save gRPC's backoff."""
         self._group.all_gather(None, "the start of JAX")  # the check's listener is closed by then
         deadline = time.monotonic() + _GRPC_BACKOFF
-        while self._rank and _try_to_connect(address, _GRPC_BACKOFF) and time.monotonic() < deadline:
+        if self._rank == 0:
+            return
+        while _try_to_connect(address, _GRPC_BACKOFF) is not None and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL)
 
     def require_peers(self, is_gloo: bool) -> None:
@@ -70,15 +73,17 @@ class Reachability:
         Args:
           is_gloo: of each pair, only the process with the higher address connects, as in gloo.
         """
-        own = self._hosts[self._rank]
-        family = socket.AF_INET if own.version == 4 else socket.AF_INET6
-        with socket.create_server((str(own), 0), family=family, backlog=socket.SOMAXCONN) as listener:
+        local_host = self._hosts[self._rank]
+        family = socket.AF_INET if local_host.version == 4 else socket.AF_INET6
+        with socket.create_server(
+            (str(local_host), 0), family=family, backlog=socket.SOMAXCONN
+        ) as listener:
             offers = self._group.all_gather(
                 [listener.getsockname()[1], _port_range()], "the network check of the devices"
             )
             targets = {}
             for rank, (host, (port, ports)) in enumerate(zip(self._hosts, offers, strict=True)):
-                if not is_gloo or host.packed <= own.packed:
+                if not is_gloo or host.packed <= local_host.packed:
                     remedy = (
                         f"let its firewall admit the run's machines at {ports}, of which gloo and NCCL "
                         f"take any. If {host} is on the wrong network, give it --advertise-address"
@@ -87,25 +92,32 @@ class Reachability:
             self._require_connections(targets)
 
     def _require_one_family(self) -> None:
+        """Fails if some processes have IPv4 addresses and others IPv6 addresses."""
         names = self._start.names
         first = self._hosts[0]
         others = [rank for rank, host in enumerate(self._hosts) if host.version != first.version]
         if others:
             rank = others[0]
-            other = self._hosts[others[0]]
+            other = self._hosts[rank]
+            port = Address.parse(self._options.coordinator or "").port
             self._fail(
                 self._culprit(rank, 0),
-                f"{names[rank]} reaches port {Address.parse(self._options.coordinator or '').port} of "
+                f"{names[rank]} reaches port {port} of "
                 f"the coordinator from the IPv{other.version} address {other}, but {names[0]} has the "
                 f"IPv{first.version} address {first}, and the two kinds cannot be mixed: give "
                 f"--coordinator, and any --advertise-address, the same kind of address everywhere",
             )
 
     def _require_connections(self, targets: dict[int, tuple[Address, str]]) -> None:
-        """Connects to an address of each target rank. The text is the remedy if that is blocked."""
+        """Tries to connect to each target, and fails if any process cannot reach one of its targets.
+
+        Args:
+          targets: by rank, an address and the remedy to suggest if it cannot be reached.
+        """
         timeout = min(_CONNECT_TIMEOUT, self._options.join_timeout / 2)  # the others wait meanwhile
+        addresses = [address for address, _ in targets.values()]
         with ThreadPoolExecutor(len(targets)) as pool:
-            errors = pool.map(lambda target: _try_to_connect(target[0], timeout), targets.values())
+            errors = pool.map(lambda address: _try_to_connect(address, timeout), addresses)
             failed = [(rank, error) for rank, error in zip(targets, errors, strict=True) if error]
         report = None
         if failed:
@@ -116,16 +128,17 @@ class Reachability:
                 f"{self._start.names[self._rank]} cannot connect to {self._start.names[rank]} at "
                 f"{address} ({error}): {remedy}. Across NAT, use a VPN",
             )
-        for found in self._group.all_gather(report, "the end of the network check"):
-            if found:
-                self._fail(*found)
+        for failure in self._group.all_gather(report, "the end of the network check"):
+            if failure:
+                culprit, problem = failure
+                self._fail(culprit, problem)
 
     def _culprit(self, source: int, target: int) -> int:
         """Returns which end of a failed connection should leave: a newcomer, if there is one."""
         return target if self._is_joining[target] and not self._is_joining[source] else source
 
     def _fail(self, culprit: int, problem: str, is_transient: bool = False) -> NoReturn:
-        """Raises in one process. The coordinator then tells the others, and ends their trainers."""
+        """Raises in the process of rank `culprit`. The others wait until their trainers are killed."""
         while self._rank != culprit:
             self._group.barrier("the report of a network fault")
         if is_transient or not self._is_joining[culprit]:

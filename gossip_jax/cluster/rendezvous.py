@@ -33,9 +33,10 @@ _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 
 
 _served: dict[Address, Address] = {}
-"""Where this process finds each coordinator that it has started, maybe to count devices.
+"""The local address of each coordinator that this process has started, by the address that was given.
 
-The name that was given may not lead back to this host.
+The given name may not lead back to this host. A survey may start the coordinator before the supervisor
+exists, so the addresses belong to the module.
 """
 
 
@@ -43,12 +44,13 @@ class Rendezvous:
     """Makes a supervisor's connections to the coordinator: the first one, and those after a loss."""
 
     def __init__(self, options: ProcessOptions, secret: bytes, snapshots: SnapshotStore | None = None):
-        """`snapshots` are the supervisor's; a forked coordinator must not keep them alive."""
+        """Takes the supervisor's `snapshots`, so that a forked coordinator can close its copy."""
         self.address = Address.parse(options.coordinator or "")
         self._options = options
         self._secret = secret
         self._snapshots = snapshots
-        self._may_serve = options.process_id == options.expected[0]  # until it finds a coordinator
+        # The first process starts a coordinator, unless it has found one that another process started.
+        self._may_serve = options.process_id == options.expected[0]
 
     def connect(self) -> Connection:
         """Returns an authenticated connection.
@@ -77,12 +79,13 @@ class Rendezvous:
                     address = _served[self.address]
                     continue
                 # A machine that runs no coordinator yet refuses; a firewall usually stays silent.
-                question = "Is process 0 running there?"
                 is_blocked = not isinstance(error, ConnectionError)
                 if is_blocked:
                     question = (
                         f"Is that the right address, and does its firewall admit port {address.port}?"
                     )
+                else:
+                    question = "Is process 0 running there?"
                 if waited > options.join_timeout:
                     raise ValueError(
                         f"no answer from --coordinator {self.address} for {options.join_timeout:g} s: "
@@ -100,8 +103,10 @@ class Rendezvous:
     def _connect_once(self, address: Address) -> Connection:
         connection = Connection(self._open(address), self._options.peer_timeout)
         try:
-            if not self._options.trust_network and (route := connection.route):
-                require_private("this process", [route.local])
+            if not self._options.trust_network:
+                route = connection.route
+                if route:
+                    require_private("this process", [route.local])
             authenticate(connection, self._secret)
         except BaseException:
             connection.close()
@@ -120,8 +125,9 @@ class Rendezvous:
         """Starts the coordinator as a daemon, which outlives this process."""
         options = self._options
         bound = listening_addresses(self.address, options.trust_network)
-        listeners = list(map(listen, bound))
-        if os.fork():
+        listeners = [listen(address) for address in bound]
+        pid = os.fork()
+        if pid:
             for listener in listeners:
                 listener.close()
             _served[self.address] = Address(bound[0].host or "localhost", bound[0].port)
@@ -143,12 +149,18 @@ class Rendezvous:
 
 
 def survey[Value](
-    options: ProcessOptions, topic: str, own: Value
+    options: ProcessOptions, topic: str, value: Value
 ) -> tuple[dict[int, Value], dict[str, Any] | None]:
-    """Tells the others what the settings depend on, before all must agree on those.
+    """Exchanges a value that the settings depend on, before the processes must agree on the settings.
+
+    Args:
+      options: checked options, with an explicit coordinator.
+      topic: names the survey, also in messages to the user.
+      value: this process's value.
 
     Returns:
-      The values of enough processes to start, by ID; or else the settings of a run that has begun.
+      The values of enough processes to start, by ID, and None. If the run has begun without this
+      process, the values that are known so far, and the settings of that run.
 
     Raises:
       ValueError: the coordinator or a process did not answer within --join-timeout, or another
@@ -157,19 +169,24 @@ def survey[Value](
     """
     rendezvous = Rendezvous(options, shared_secret())
     last_arrival = time.monotonic()
-    report = Report(process := options.process_id or 0, topic, own, secrets.token_hex(8))
-    known = dict[int, Value]()
+    process = options.process_id or 0
+    report = Report(process, topic, value, secrets.token_hex(8))
+    known: dict[int, Value] = {}
     has_reported = False
-    while (inventory := _ask(rendezvous, report)).settings is None:
-        reports = {one.process: one for one in inventory.reports if one.topic == topic}
-        if has_reported and reports.get(process, report).sender != report.sender:
+    while True:
+        inventory = _ask(rendezvous, report)
+        if inventory.settings is not None:
+            return known, inventory.settings
+        reports = {other.process: other for other in inventory.reports if other.topic == topic}
+        if has_reported and process in reports and reports[process].sender != report.sender:
             raise ValueError(f"two processes have --process-id {process}")
         # The first answer may still hold the report of an earlier process with this ID.
         has_reported = bool(inventory.reports)
         reports[process] = report
         arrived = reports.keys() - known.keys()
-        known |= {one: msgspec.convert(found.value, type(own)) for one, found in reports.items()}
-        missing = ", ".join(str(one) for one in options.expected if one not in known)
+        for other in reports.values():
+            known[other.process] = msgspec.convert(other.value, type(value))
+        missing = ", ".join(str(expected) for expected in options.expected if expected not in known)
         if arrived and missing:
             last_arrival = time.monotonic()
             if process == min(known):
@@ -183,13 +200,13 @@ def survey[Value](
                 f"--join-timeout {options.join_timeout:g} s"
             )
         time.sleep(_SURVEY_INTERVAL)
-    return known, inventory.settings
 
 
-def _ask(rendezvous: Rendezvous, own: Report) -> Inventory:
+def _ask(rendezvous: Rendezvous, report: Report) -> Inventory:
+    """Sends a report over a new connection, and returns the coordinator's answer."""
     with contextlib.closing(rendezvous.connect()) as connection:
         try:
-            connection.send(own)
+            connection.send(report)
             answer = connection.receive_one()
         except OSError:  # the caller asks again
             return Inventory([], None)

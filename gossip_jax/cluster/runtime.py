@@ -40,7 +40,7 @@ def supervise(
     has_pairs: bool = True,
     is_branch: bool = False,
 ) -> str | None:
-    """Calls `train(group, proposal)`, and again in a new child process after every change of members.
+    """Calls `train(processes, proposal)`, and again in a new child after every change of members.
 
     Without a coordinator, `train` is simply called in this process. With one, this process becomes the
     supervisor, and must not have used JAX's devices. An exception in one trainer ends all processes.
@@ -64,7 +64,7 @@ def supervise(
     """
     if not options.is_distributed:
         return train(SINGLE_PROCESS, proposal)
-    # Compared before JAX starts: a process with GPUs would wait for those of all others.
+    # This is compared before JAX starts, since a process with GPUs would wait for those of all others.
     uses_gpu = hardware.uses_gpu()
     settings = {**settings, "uses a GPU (JAX_PLATFORMS=cpu turns it off):": uses_gpu}
     if uses_gpu:
@@ -97,20 +97,20 @@ def _run_trainer(
     client = assignment.client
     code = 0
     result = None
-    group = DistributedGroup(assignment.start, options, client, assignment.snapshots)
+    processes = DistributedGroup(assignment.start, options, client, assignment.snapshots)
     try:
         try:
             with reported(ValueError):
-                _join_network(assignment, options, group, exchanges_on_cpu, has_pairs)
+                _join_network(assignment, options, processes, exchanges_on_cpu, has_pairs)
             with reported():
-                result = train(group, assignment.start.proposal)
+                result = train(processes, assignment.start.proposal)
         except SystemExit as exit:
             # All processes agree on a `Stopped`, so they shut down together, as after a success.
             if not isinstance(exit.__context__, Stopped):
                 raise
             code = exit.__context__.exit_code
         # The first process writes the last files, which may take longer than JAX's shutdown waits.
-        group.barrier("the end")
+        processes.barrier("the end")
         jax.distributed.shutdown()
     except SystemExit as exit:  # the reason has been printed
         client.leave(Failed(brief(exit.__context__ or exit)))
@@ -129,44 +129,45 @@ def _run_trainer(
 def _join_network(
     assignment: Assignment,
     options: ProcessOptions,
-    group: DistributedGroup,
+    processes: DistributedGroup,
     exchanges_on_cpu: bool,
     has_pairs: bool,
 ) -> None:
     """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
     start = assignment.start
-    host = start.hosts[group.rank]
+    host = start.hosts[processes.rank]
     service = Address(start.hosts[0], start.port)
     transport.configure_gloo(host)
     is_nccl_at_host = transport.configure_nccl(host)
     # XLA compiles for its number of threads. With jaxlib 0.12, the collectives of programs that
     # differ in that number wait for each other for ever.
-    needed = xla.cpu_threads(spare=int(exchanges_on_cpu))
-    xla.set_cpu_threads(max(group.all_gather(needed, "the number of threads")))
-    reachability = Reachability(start, options, group)
+    num_threads = xla.cpu_threads(spare=1 if exchanges_on_cpu else 0)
+    xla.set_cpu_threads(max(processes.all_gather(num_threads, "the number of threads")))
+    reachability = Reachability(start, options, processes)
     reachability.require_service(service)
     reachability.await_service(service)
     with transport.without_proxy():
         _initialize_jax(assignment, options, service)
     platform = jax.default_backend()
     uses_gloo = platform == "cpu" or exchanges_on_cpu
-    if platform == "gpu" and all(group.all_gather(is_nccl_at_host, "NCCL's interface")):
+    if platform == "gpu" and all(processes.all_gather(is_nccl_at_host, "NCCL's interface")):
         reachability.require_peers(is_gloo=False)  # which includes gloo's connections
     elif uses_gloo:
         reachability.require_peers(is_gloo=True)
-    group.exchange_jax_indices()
+    processes.exchange_jax_indices()
     # JAX reads this setting once, for all backends, at its first compilation.
-    if not is_compilation_cache_safe(platform, group.device_kinds.values()):
+    if not is_compilation_cache_safe(platform, processes.device_kinds.values()):
         jax.config.update("jax_enable_compilation_cache", False)
     elif platform == "cpu":
         transport.cache_programs_in_every_process()
     if uses_gloo:
-        warm_up = transport.compile_warm_up(group.sort_devices(jax.devices("cpu")), has_pairs)
-        group.all_gather(None, "the first connection")
+        warm_up = transport.compile_warm_up(processes.sort_devices(jax.devices("cpu")), has_pairs)
+        processes.all_gather(None, "the first connection")
         warm_up()
 
 
 def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Address) -> None:
+    """Joins the generation's `jax.distributed` system, with this process's share of the GPUs."""
     start = assignment.start
     pool = assignment.gpu_pool
     gpus = equal_parts(pool.size, start.pool_size)[start.pool_rank] if pool else ()

@@ -47,7 +47,7 @@ class Assignment(NamedTuple):
 
 
 class Rescue(NamedTuple):
-    """What a supervisor does when its trainer cannot save the run. Both get the run's proposal."""
+    """What a supervisor does if its trainer cannot save the run. Both functions get the proposal."""
 
     save: Callable[[SnapshotStore, str], object]
     hint: Callable[[Mapping[int, str], str], str]
@@ -64,8 +64,8 @@ class _Trainer:
         self.outcome: Finished | Failed | Crashed | None = None  # as it announced before exiting
         self.is_interruptible = False
         self.is_starting = True  # until it reaches its first epoch
-        self.awaits_heartbeat = False
-        self.snapshot_barrier: int | None = None  # the number of its latest
+        self.awaits_heartbeat = False  # it has sent something since the last heartbeat that it got
+        self.snapshot_barrier: int | None = None  # the number of its latest barrier before a snapshot
         self.has_begun_snapshot = False  # whether it has passed such a barrier
 
     @property
@@ -74,7 +74,10 @@ class _Trainer:
         return isinstance(self.outcome, Finished | Failed)
 
     def join(self, timeout: float) -> int:
-        """Returns the exit code of a trainer that is done; the one it announced, if its exit hangs."""
+        """Waits for a trainer that is done, and returns its exit code.
+
+        A trainer whose exit hangs is killed. The code is then the one that it has announced, if any.
+        """
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -85,26 +88,27 @@ class _Trainer:
         return self.outcome.exit_code if isinstance(self.outcome, Finished) else PEER_LOST
 
     def signal(self, number: int) -> None:
-        """Sends it a signal, if it still exists."""
+        """Sends a signal to the trainer, if it still exists."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kills it and waits for it."""
+        """Kills the trainer and waits for it."""
         self.signal(signal.SIGKILL)
         self.wait()
 
     def wait(self) -> int:
-        """Waits for it, and returns its exit code, or -n if signal n ended it."""
+        """Waits for the trainer, and returns its exit code, or -n if signal n ended it."""
         self.connection.close()
-        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        _, status = os.waitpid(self.pid, 0)
+        return os.waitstatus_to_exitcode(status)
 
 
 class Supervisor:
     """Supervises one process of a run.
 
     Attributes:
-      result: that of the trainer that finished the run.
+      result: the result of the trainer that finished the run.
     """
 
     result: str | None = None
@@ -146,7 +150,7 @@ class Supervisor:
             expected=options.expected,
             generation=0,
             name=f"process {options.process_id} (host {socket.gethostname()}, PID {os.getpid()})",
-            settings=json.loads(json.dumps(dict(settings), default=str)),
+            settings=json.loads(json.dumps(dict(settings), default=str)),  # as others receive them
             is_branch=is_branch,
             proposal=proposal,
             on_lost=options.on_lost,
@@ -160,11 +164,13 @@ class Supervisor:
         )
         self._trainer: _Trainer | None = None
         self._clock = Clock()
-        self._last_heard = self._last_heartbeat = 0.0
+        self._last_heard = 0.0  # when the coordinator's last message arrived
+        self._last_heartbeat = 0.0  # when this process last sent a heartbeat, in real time
         self._reconnected_at: Position | None = None  # the last snapshot when the coordinator was lost
         self._is_stopped = False  # the run was saved after a signal, and has not continued yet
         self._resume_hint = ""
-        self._survivors: dict[int, str] = {}  # if the coordinator's machine is lost: their addresses
+        # The addresses of the processes that would survive the loss of the coordinator's machine.
+        self._survivors: dict[int, str] = {}
         self._is_rescued = False  # no trainer has started since the snapshot was saved
         self._stop_request = StopRequest()
         self._handlers = {number: signal.getsignal(number) for number in stop_signals()}
@@ -193,9 +199,12 @@ class Supervisor:
             self._snapshots.close()
 
     def _poll(self) -> None:
+        """Waits briefly for messages, and handles them. Raises OSError if the coordinator is lost."""
         trainer = self._trainer
         timeout = self._options.peer_timeout
-        sockets = [self._coordinator, *([trainer.connection] if trainer else [])]
+        sockets = [self._coordinator]
+        if trainer:
+            sockets.append(trainer.connection)
         readable, _, _ = select.select(sockets, [], [], messages.HEARTBEAT_INTERVAL)
         now = self._clock.update(timeout)
         if trainer and trainer.connection in readable:
@@ -211,7 +220,7 @@ class Supervisor:
         if time.monotonic() - self._last_heartbeat >= messages.HEARTBEAT_INTERVAL:
             self._last_heartbeat = time.monotonic()
             # Heartbeats that a blocked trainer does not read would fill the socket's buffer.
-            trainer = self._trainer
+            trainer = self._trainer  # the messages above may have replaced it
             if trainer and trainer.awaits_heartbeat:
                 trainer.awaits_heartbeat = False
                 trainer.connection.try_send(messages.Heartbeat())
@@ -236,7 +245,8 @@ class Supervisor:
     def _reconnect(self, reason: str) -> None:
         """Kills the trainer and waits for the coordinator, but at most once between two epochs.
 
-        A coordinator that is lost right after a process has left has ended with that one's machine.
+        If the coordinator is lost right after a process has left, it has ended with that process's
+        machine, and is not waited for.
         """
         self._wait_for_snapshot()
         position = self._snapshots.position or Position()
@@ -264,6 +274,7 @@ class Supervisor:
         return messages.Ready(self._snapshots.position, self._options.jax_port or free_port())
 
     def _handle(self, message: messages.Message) -> None:
+        """Handles a message from the coordinator."""
         match message:
             case messages.Heartbeat():
                 pass
@@ -294,12 +305,15 @@ class Supervisor:
     # The trainer
 
     def _start(self, start: Start) -> None:
+        """Forks the trainer of a new generation."""
         process = self._hello.process
-        if process == start.processes[0] and (text := _describe(start, self._hello.num_processes)):
-            announce(text)
+        if process == start.processes[0]:
+            text = _describe(start, self._hello.num_processes)
+            if text:
+                announce(text)
         at_risk = () if process in start.with_coordinator else start.with_coordinator
         members = zip(start.processes, start.hosts, strict=True)
-        self._survivors = {one: host for one, host in members if one not in at_risk}
+        self._survivors = {member: host for member, host in members if member not in at_risk}
         self._is_rescued = False
         self._hello = msgspec.structs.replace(  # for a restarted coordinator
             self._hello,
@@ -342,6 +356,7 @@ class Supervisor:
             os._exit(code)
 
     def _check_heartbeat(self, trainer: _Trainer) -> None:
+        """Kills a trainer that has been silent for too long, and reports it as hung."""
         timeout = self._options.peer_timeout
         if trainer.is_starting:  # loading a GPU or TPU plugin holds the GIL, which stops the heartbeats
             timeout = max(timeout, self._options.join_timeout)
@@ -353,6 +368,7 @@ class Supervisor:
         self._coordinator.send(Crashed(Cause.HUNG, f"sent no heartbeat for {timeout:g} s"))
 
     def _receive_from(self, trainer: _Trainer) -> None:
+        """Handles the trainer's messages, or its exit if it has closed the connection."""
         try:
             received = trainer.connection.receive()
         except OSError:
@@ -363,7 +379,8 @@ class Supervisor:
         for message in received:
             match message:
                 case messages.AtBarrier():
-                    trainer.is_starting &= not message.is_epoch_start
+                    if message.is_epoch_start:
+                        trainer.is_starting = False
                     if message.name == BARRIER:
                         trainer.snapshot_barrier = message.number
                     elif message.name == STOP_BARRIER:
@@ -385,7 +402,7 @@ class Supervisor:
                 case messages.Interruptible(resume_hint):
                     self._resume_hint = resume_hint
                     trainer.is_interruptible = True
-                    # It came early, or the last trainer did not act on it.
+                    # Repeat a signal that came too early, or that the last trainer did not act on.
                     if self._stop_request.signal and not self._is_leaving:
                         trainer.signal(self._stop_request.signal)
 
@@ -411,8 +428,13 @@ class Supervisor:
         self._coordinator.send(crash)
 
     def _halt(self) -> None:
-        while (trainer := self._trainer) and select.select([trainer.connection], [], [], 0)[0]:
-            self._receive_from(trainer)  # it may have ended by itself, and be the cause
+        """Ends the trainer, and tells the coordinator that this process is ready for the next one."""
+        # The trainer may have ended by itself and be the cause, so its last messages are read first.
+        while True:
+            trainer = self._trainer
+            if not trainer or not _is_readable(trainer.connection):
+                break
+            self._receive_from(trainer)
         self._kill_trainer()
         self._coordinator.send(self._ready())
 
@@ -429,7 +451,7 @@ class Supervisor:
                 if now > min(deadline, trainer.last_heard + timeout):
                     break
                 self._coordinator.try_send(messages.Heartbeat())
-                if select.select([trainer.connection], [], [], 0)[0]:
+                if _is_readable(trainer.connection):
                     trainer.connection.receive()
                     trainer.connection.send(messages.Heartbeat())
                     trainer.last_heard = now
@@ -451,16 +473,22 @@ class Supervisor:
         self._kill_trainer()
         if saves:
             self._save()
-        consequence = "this process exits too"
         if code == LEFT_BEHIND:
             consequence = "if the others are still training, rerun this command to rejoin"
-        parts = (f"error: {reason}", consequence, self._resume_hint)
+        else:
+            consequence = "this process exits too"
+        text = f"error: {reason}; {consequence}"
+        if self._resume_hint:
+            text += f"; {self._resume_hint}"
         with contextlib.suppress(OSError):  # the reader may be gone
-            print("; ".join(filter(None, parts)), file=sys.stderr, flush=True)
+            print(text, file=sys.stderr, flush=True)
         self._exit(128 + signal.SIGTERM if self._is_leaving else code)
 
     def _exit_like_trainer(self, code: int) -> NoReturn:
-        """Saves the snapshot after an error. After a signal, the run is saved or must stop at once."""
+        """Exits with the code of a trainer that has ended. After an error, the snapshot is saved.
+
+        After a signal nothing is saved: the trainer has saved the run, or the user will not wait.
+        """
         self._trainer = None
         if 0 < code < 128:
             self._save()
@@ -476,7 +504,7 @@ class Supervisor:
         raise SystemExit(code)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """Forwards a signal to the trainer. If there is a snapshot, waits for one that can save it.
+        """Forwards a signal to the trainer. With an unsaved snapshot, waits for one that can save it.
 
         If this process is leaving, the coordinator decides when the trainer stops.
         """
@@ -499,14 +527,23 @@ class Supervisor:
             signal.signal(number, handler or signal.SIG_DFL)
 
 
+def _is_readable(connection: Connection) -> bool:
+    readable, _, _ = select.select([connection], [], [], 0)
+    return bool(readable)
+
+
 def _describe(start: Start, num_processes: int) -> str | None:
     """Returns the line that tells the user about a new generation; None for a normal start."""
     count = len(start.processes)
-    who = (
-        f"all {count} processes" if count == num_processes else f"{count} of {num_processes} processes"
-    )
+    if count == num_processes:
+        members = f"all {count} processes"
+    else:
+        members = f"{count} of {num_processes} processes"
     if start.generation > 1:
-        origin = "the latest state" if len(start.joining) < count or start.has_trained else "the start"
-        subject = f"process {start.processes[0]} continues" if count == 1 else f"{who} continue"
+        has_snapshots = len(start.joining) < count
+        origin = "the latest state" if has_snapshots or start.has_trained else "the start"
+        subject = f"process {start.processes[0]} continues" if count == 1 else f"{members} continue"
         return f"{start.reason}; {subject} from {origin}"
-    return f"starting with {who}; the others can join later" if count < num_processes else None
+    if count < num_processes:
+        return f"starting with {members}; the others can join later"
+    return None

@@ -38,7 +38,8 @@ def configure_gloo(host: str) -> None:
     make = private.make_gloo_tcp_collectives
 
     def make_at_host(*arguments: Any, **keywords: Any) -> Any:
-        return make(*arguments, **keywords | {"hostname": host})
+        keywords["hostname"] = host
+        return make(*arguments, **keywords)
 
     private.make_gloo_tcp_collectives = make_at_host
 
@@ -46,8 +47,9 @@ def configure_gloo(host: str) -> None:
 def detected_service(method: str | None, timeout: int) -> str | None:
     """Returns the address at which `jax.distributed.initialize` would serve; None without a cluster."""
     clusters = importlib.import_module("jax._src.clusters").ClusterEnv
-    given = os.environ.get("JAX_COORDINATOR_ADDRESS")
-    return clusters.auto_detect_unset_distributed_params(given, None, None, None, method, timeout)[0]
+    address = os.environ.get("JAX_COORDINATOR_ADDRESS")
+    detected = clusters.auto_detect_unset_distributed_params(address, None, None, None, method, timeout)
+    return detected[0]
 
 
 def distributed_state() -> Any:
@@ -70,12 +72,12 @@ def cache_programs_in_every_process() -> None:
 def configure_nccl(host: str) -> bool:
     """Makes NCCL use this address's interface, unless the user chose one. Returns whether it does."""
     address = ip_address(host)
-    chosen = _nccl_variables()
+    user_variables = _nccl_variables()
     interface = interface_of(_LOOPBACK if address.is_loopback else host)
-    if _NCCL_INTERFACE in chosen or not interface:
+    if _NCCL_INTERFACE in user_variables or not interface:
         return False
     os.environ[_NCCL_INTERFACE] = f"={interface}"  # without "=", eth1 would also match eth10
-    if "NCCL_SOCKET_FAMILY" not in chosen:
+    if "NCCL_SOCKET_FAMILY" not in user_variables:
         os.environ["NCCL_SOCKET_FAMILY"] = "AF_INET" if address.version == 4 else "AF_INET6"
     return True
 
@@ -83,13 +85,11 @@ def configure_nccl(host: str) -> bool:
 def _nccl_variables() -> set[str]:
     """Returns the names that are set in the environment, or in the files that NCCL reads."""
     names = set(os.environ)
-    for path in (
-        os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"),
-        "/etc/nccl.conf",
-    ):
+    user_file = os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
+    for path in (user_file, "/etc/nccl.conf"):
         with contextlib.suppress(OSError):
             lines = Path(path).read_text(encoding="utf-8", errors="replace").splitlines()
-            names |= {line.partition("=")[0] for line in lines if "=" in line}
+            names.update(line.partition("=")[0] for line in lines if "=" in line)
     return names
 
 
@@ -107,9 +107,9 @@ def without_proxy() -> Iterator[None]:
 
 
 def compile_warm_up(devices: Sequence[Any], has_pairs: bool) -> Callable[[], object]:
-    """Compiles a collective of each group that training uses: all devices, and perhaps every pair.
+    """Compiles a collective for each set of devices that training uses: all, and perhaps every pair.
 
-    Gloo connects a group at its first collective, and waits only 30 seconds for its members.
+    Gloo connects a set of devices at its first collective, and waits only 30 seconds for its members.
     Connections that are made right after a barrier cannot miss that limit, and they stay open.
     The pairs take several round trips for each device, so only a run that `has_pairs` connects them.
 
@@ -120,9 +120,15 @@ def compile_warm_up(devices: Sequence[Any], has_pairs: bool) -> Callable[[], obj
 
     def communicate(x: Array) -> Array:
         x = x + lax.psum(x, "devices")
-        for partners in matchings(len(devices)).tolist() if has_pairs else ():
-            # Each sum depends on the last, which orders them. An unmatched device is its own group.
-            pairs = [sorted({i, k}) for i, k in enumerate(partners) if i <= k]
+        if not has_pairs:
+            return x
+        for partners in matchings(len(devices)).tolist():
+            # Each sum depends on the last, which orders them. An unmatched device sums by itself.
+            pairs = [
+                sorted({device, partner})
+                for device, partner in enumerate(partners)
+                if device <= partner
+            ]
             x = x + lax.psum(x, "devices", axis_index_groups=pairs)
         return x
 
