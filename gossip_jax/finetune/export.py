@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import safetensors.numpy
+from jaxtyping import PyTree
 
 from gossip_jax.finetune import generation
 from gossip_jax.finetune.data import template
@@ -24,22 +25,25 @@ from gossip_jax.runner.util.messages import progress
 
 # The default is float32, because a short run changes many weights by less than bfloat16 can represent.
 DTYPES = ("float32", "bfloat16", "float16", "auto")
-"""The types that weights can be written in. "auto" is that of the pretrained model."""
+"""The types that weights can be written in. "auto" is the type of the pretrained model."""
 
 SHARD_BYTES = 2 * 10**9
-"""The limit of a weight file, which only a single larger tensor exceeds."""
+"""The size limit of a weight file. A tensor that is larger by itself gets a larger file."""
 
-_LEAST_KEPT = 0.9  # of the trained change; a type that rounds more of it away gets a warning
-_SAME_WEIGHTS = 0.03  # a relative distance: NF4 moves weights by 0.09, and double quantisation by 0.01
+_LEAST_RETAINED = 0.9  # of the trained change; a type that rounds more of it away gets a warning
+# Weights within this relative distance count as equal. NF4 moves them by 0.09, and double quantisation
+# by 0.01.
+_SAME_WEIGHTS = 0.03
 
 
 def write_adapter(
-    base: Pretrained, lora: Lora, adapters: Any, folder: Path, dtype: str = "float32"
+    base: Pretrained, lora: Lora, adapters: PyTree, folder: Path, dtype: str = "float32"
 ) -> None:
     """Writes a PEFT adapter that refers to its base model, and the tokenizer."""
-    stored = _stored_type(base, dtype)
+    stored_type = _stored_type(base, dtype)
     tensors = {
-        tensor_name(name): _narrowed(name, value, stored) for name, value in _named(adapters).items()
+        tensor_name(name): _narrowed(name, value, stored_type)
+        for name, value in _named(adapters).items()
     }
     _save(folder / ADAPTER_WEIGHTS, tensors)
     config = {
@@ -61,7 +65,7 @@ def write_adapter(
 def write_model(
     base: Pretrained,
     lora: Lora | None,
-    params: Any,
+    params: PyTree,
     folder: Path,
     dtype: str = "float32",
     quantise: bool = False,
@@ -69,13 +73,21 @@ def write_model(
 ) -> None:
     """Writes a whole model, holding one shard in memory at a time.
 
-    With `lora`, the `params` are adapters, and are added to `into.load(quantise)`; by default the
-    base's. Without it, they are all weights.
+    Args:
+      base: the pretrained model.
+      lora: the adapters' settings; None after full fine-tuning.
+      params: the adapters, which are merged into the pretrained weights; without `lora`, all weights.
+      folder: where the files are written.
+      dtype: one of `DTYPES`.
+      quantise: whether the pretrained projections are first rounded to 4 bits, as in training.
+      into: the pretrained weights. Default: those of `base`.
     """
     named = _named(params)
-    stored = _stored_type(base, dtype)
+    stored_type = _stored_type(base, dtype)
     pretrained = into or base.checkpoint
-    kept, trained = list[float](), list[float]()  # inner products with each projection's change
+    # For each projection, the inner product of its exact change with the rounded one, and with itself.
+    retained: list[float] = []
+    trained: list[float] = []
 
     def tensor(name: str) -> np.ndarray:
         exact = named[name] if lora is None else pretrained.read(name, quantise)
@@ -83,17 +95,18 @@ def write_model(
         module = name.removesuffix(".weight")
         if lora and f"{module}.lora_A" in named:
             exact += lora.scale * named[f"{module}.lora_B"] @ named[f"{module}.lora_A"]
-        result = _narrowed(name, exact, stored)
-        if stored != np.float32 and name.endswith("_proj.weight"):
-            change = exact - (before := pretrained.read(name, quantise).astype(np.float32))
-            kept.append(float(np.vdot(result.astype(np.float32) - before, change)))
+        rounded = _narrowed(name, exact, stored_type)
+        if stored_type != np.float32 and name.endswith("_proj.weight"):
+            before = pretrained.read(name, quantise).astype(np.float32)
+            change = exact - before
+            retained.append(float(np.vdot(rounded.astype(np.float32) - before, change)))
             trained.append(float(np.vdot(change, change)))
-        return result
+        return rounded
 
     shapes = _shapes(named if lora is None else base.checkpoint.tensors)
     shards = huggingface_hub.split_state_dict_into_shards_factory(
         shapes,
-        get_storage_size=lambda shape: stored.itemsize * math.prod(shape),
+        get_storage_size=lambda shape: stored_type.itemsize * math.prod(shape),
         filename_pattern="model{suffix}.safetensors",
         max_shard_size=SHARD_BYTES,
     )
@@ -102,15 +115,16 @@ def write_model(
     if shards.is_sharded:
         index = {"metadata": shards.metadata, "weight_map": shards.tensor_to_filename}
         _write_json(folder / weights.INDEX, index)
-    if sum(kept) < _LEAST_KEPT * sum(trained):
+    if sum(retained) < _LEAST_RETAINED * sum(trained):
         progress.warning(
-            f"rounding to {stored.name} kept only {sum(kept) / sum(trained):.0%} of what training "
-            f"changed; {flag('dtype', 'float32')} keeps all"
+            f"rounding to {stored_type.name} kept only {sum(retained) / sum(trained):.0%} of what "
+            f"training changed; {flag('dtype', 'float32')} keeps all"
         )
     config = hub.read_json(base.folder / hub.CONFIG)
     config.pop("quantization_config", None)
     # transformers 5 reads "dtype"; earlier versions read "torch_dtype".
-    config |= {"dtype": stored.name, "torch_dtype": stored.name}
+    config["dtype"] = stored_type.name
+    config["torch_dtype"] = stored_type.name
     if weights.HEAD in shapes:
         config["tie_word_embeddings"] = False
     _write_json(folder / hub.CONFIG, config)
@@ -125,55 +139,84 @@ def original_of(base: Pretrained, model: str) -> weights.Checkpoint:
             f"--merge-into {model}: {original.name} is stored in 4 bits. Give the name or the folder "
             f"of the model that it was quantised from"
         )
-    ours = base.checkpoint
-    theirs = original.checkpoint
-    if _shapes(ours.tensors) != _shapes(theirs.tensors):
+    base_weights = base.checkpoint
+    original_weights = original.checkpoint
+    if _shapes(base_weights.tensors) != _shapes(original_weights.tensors):
         raise ValueError(
             f"--merge-into {model}: its weights have other shapes than those of {base.name}"
         )
-    trained_on = ours.read(name := "model.layers.0.mlp.down_proj.weight").astype(np.float32)
-    distance = min(np.linalg.norm(theirs.read(name, bits) - trained_on) for bits in (False, True))
+    # One tensor shows whether the base holds the original's weights, as they are or in 4 bits.
+    name = "model.layers.0.mlp.down_proj.weight"
+    trained_on = base_weights.read(name).astype(np.float32)
+    distance = min(
+        np.linalg.norm(original_weights.read(name, quantise) - trained_on) for quantise in (False, True)
+    )
     if distance > _SAME_WEIGHTS * np.linalg.norm(trained_on):
         progress.warning(
             f"{base.name} does not seem to be quantised from {model}: their weights differ"
         )
-    return theirs
+    return original_weights
 
 
-def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, folder: Path) -> None:
-    """Makes an export tokenise, render and stop as in training, and name no folder of this machine."""
+def write_as_trained(base: Pretrained, encoder: Encoder, template_text: str, folder: Path) -> None:
+    """Edits an export so that it tokenises, renders chats and stops as the model did in training.
+
+    The paths of this machine are removed from its configuration files too.
+
+    Args:
+      base: the pretrained model.
+      encoder: the run's tokenizer and chat template.
+      template_text: the user's chat template; "" if the run used the model's.
+      folder: the export.
+    """
     for name, entries in encoder.tokenizer.changes.items():
         if entries:
             _write_json(folder / name, hub.read_json(folder / name) | entries)
-    if own_template:
+    _write_template(encoder, template_text, folder)
+    _write_end_tokens(base, encoder, folder)
+    for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
+        config = hub.read_json(folder / name, is_optional=True)
+        cleaned = _without_paths(config)
+        if cleaned != config:
+            _write_json(folder / name, cleaned)
+
+
+def _write_template(encoder: Encoder, template_text: str, folder: Path) -> None:
+    """Leaves the run's chat template as the only one that a reader of the export can find."""
+    if template_text:
         shutil.rmtree(folder / template.NAMED_FOLDER, ignore_errors=True)
-        (folder / template.FILE).write_text(own_template, encoding="utf-8")
-    if (folder / template.FILE).exists():  # some readers prefer these older places
+        (folder / template.FILE).write_text(template_text, encoding="utf-8")
+    if (folder / template.FILE).exists():  # some readers prefer the older places below
         (folder / "chat_template.json").unlink(missing_ok=True)
         path = folder / "tokenizer_config.json"
-        if "chat_template" in (config := hub.read_json(path, is_optional=True)):
+        config = hub.read_json(path, is_optional=True)
+        if "chat_template" in config:
             _write_json(path, config | {"chat_template": encoder.template.sources["default"]})
+
+
+def _write_end_tokens(base: Pretrained, encoder: Encoder, folder: Path) -> None:
+    """Writes the generation config, with every token that ends a text or an answer in training."""
     _copy(base, (hub.GENERATION_CONFIG,), folder)
-    sampling = hub.read_json(path := folder / hub.GENERATION_CONFIG, is_optional=True)
-    stored = sampling.get("eos_token_id")
-    stored = [stored] if isinstance(stored, int) else stored or base.architecture.eos_token_ids
-    ends = list(dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)]))
+    path = folder / hub.GENERATION_CONFIG
+    config = hub.read_json(path, is_optional=True)
+    listed = config.get("eos_token_id")
+    if isinstance(listed, int):
+        listed = [listed]
+    elif not listed:
+        listed = base.architecture.eos_token_ids
+    ends = list(dict.fromkeys([*listed, *encoder.tokenizer.end, *generation.end_tokens(encoder)]))
     if ends:
-        _write_json(path, sampling | {"eos_token_id": ends})
-    for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
-        found = hub.read_json(path := folder / name, is_optional=True)
-        kept = _without_paths(found)
-        if kept != found:
-            _write_json(path, kept)
+        _write_json(path, config | {"eos_token_id": ends})
 
 
 def _without_paths(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Drops the entries in which transformers notes from where it has loaded a model."""
-    return {
-        key: _without_paths(value) if isinstance(value, dict) else value
-        for key, value in config.items()
-        if not (key.endswith(("name_or_path", "_file", "cache_dir")) and isinstance(value, str))
-    }
+    """Returns a config without the entries in which transformers notes where it loaded a model from."""
+    cleaned: dict[str, Any] = {}
+    for key, value in config.items():
+        if key.endswith(("name_or_path", "_file", "cache_dir")) and isinstance(value, str):
+            continue
+        cleaned[key] = _without_paths(value) if isinstance(value, dict) else value
+    return cleaned
 
 
 def _save(path: Path, tensors: Mapping[str, np.ndarray]) -> None:
@@ -196,6 +239,7 @@ def _stored_type(base: Pretrained, dtype: str) -> np.dtype:
 
 
 def _narrowed(name: str, tensor: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    """Converts a tensor to the stored type. Raises ValueError if it would overflow."""
     if np.abs(tensor).max() > float(jnp.finfo(dtype).max):
         raise ValueError(
             f"{name} has values beyond the range of {dtype.name}; use {flag('dtype', 'float32')}"
@@ -203,17 +247,20 @@ def _narrowed(name: str, tensor: np.ndarray, dtype: np.dtype) -> np.ndarray:
     return tensor.astype(dtype, copy=False)
 
 
-def _named(tree: Any) -> dict[str, np.ndarray]:
+def _named(tree: PyTree) -> dict[str, np.ndarray]:
+    """Returns the leaves of a collection as float32 arrays, by their Hugging Face names."""
     return weights.unstack(jax.tree.map(lambda leaf: np.asarray(leaf, np.float32), tree))
 
 
 def _copy(base: Pretrained, patterns: tuple[str, ...], folder: Path) -> None:
+    """Copies those of the base model's files that match the glob patterns."""
     base.download(*patterns)
     for pattern in patterns:
-        for file in filter(Path.is_file, base.folder.glob(pattern)):
-            copy = folder / file.relative_to(base.folder)
-            copy.parent.mkdir(exist_ok=True)
-            shutil.copyfile(file, copy)
+        for file in base.folder.glob(pattern):
+            if file.is_file():
+                copy = folder / file.relative_to(base.folder)
+                copy.parent.mkdir(exist_ok=True)
+                shutil.copyfile(file, copy)
 
 
 def _write_json(path: Path, content: Mapping[str, Any]) -> None:

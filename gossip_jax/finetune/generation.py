@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from jaxtyping import PyTree
 
 from gossip_jax.finetune.data.examples import Encoder
 from gossip_jax.finetune.models import llama, weights
@@ -15,39 +16,50 @@ from gossip_jax.runner.tasks.records.formats import Chat
 from gossip_jax.runner.tasks.records.turns import Message
 
 _CALL = {"id": "call00001", "type": "function", "function": {"name": "f", "arguments": {"x": 1}}}
-_ASKED: Message = {"role": "user", "content": "a"}
-_ANSWERED: Message = {"role": "assistant", "content": "b"}
-_TRIALS = [_ASKED, _ANSWERED] * 2, [_ASKED, _ANSWERED | {"content": "", "tool_calls": [_CALL]}]
-_ALIKE = 0.02  # the distance of two rows that cannot be told apart, relative to a typical row's norm
+_QUESTION: Message = {"role": "user", "content": "a"}
+_ANSWER: Message = {"role": "assistant", "content": "b"}
+_TRIAL_CHATS: tuple[list[Message], ...] = (
+    [_QUESTION, _ANSWER, _QUESTION, _ANSWER],
+    [_QUESTION, {"role": "assistant", "content": "", "tool_calls": [_CALL]}],
+)
+_ALIKE = 0.02  # two rows within this distance, relative to a typical row's norm, count as equal
 _TEMPERATURE = 0.7
 _ROWS = 4096  # converted to float32 at once
 
 
 def end_tokens(encoder: Encoder) -> list[int]:
-    """Returns the tokens with which the template ends answers and tool calls; none without one."""
-    found = []
-    for messages in _TRIALS:
-        with contextlib.suppress(ValueError):  # not every template takes these
+    """Returns the special tokens with which the chat template ends answers and tool calls.
+
+    The list is empty if the model has no template.
+    """
+    last_tokens: list[int] = []
+    for messages in _TRIAL_CHATS:
+        with contextlib.suppress(ValueError):  # not every template accepts these chats
             for answer in encoder.answers(Chat("", messages, {})):
-                found += encoder.tokenizer.encode(answer.rstrip())[-1:]
-    return [token for token in dict.fromkeys(found) if token in encoder.tokenizer.markers]
+                tokens = encoder.tokenizer.encode(answer.rstrip())
+                if tokens:
+                    last_tokens.append(tokens[-1])
+    return [token for token in dict.fromkeys(last_tokens) if token in encoder.tokenizer.markers]
 
 
 def indistinct(checkpoint: weights.Checkpoint, candidates: list[int]) -> list[int]:
-    """Returns the tokens whose row of the output layer is nearly that of another, as if untrained."""
+    """Returns the candidates whose output embedding nearly equals another token's, as if untrained."""
     head = checkpoint.read(weights.HEAD if weights.HEAD in checkpoint.tensors else weights.EMBEDDING)
-    own = head[candidates].astype(np.float32)
-    twins = np.zeros(len(candidates), int)
-    limit = _ALIKE**2 * np.median(np.square(head[:_ROWS].astype(np.float32)).sum(axis=1))
+    candidate_rows = head[candidates].astype(np.float32)
+    typical_squared_norm = np.median(np.square(head[:_ROWS].astype(np.float32)).sum(axis=1))
+    limit = _ALIKE**2 * typical_squared_norm
+    num_alike = np.zeros(len(candidates), int)  # each candidate also counts its own row
     for start in range(0, len(head), _ROWS):
         rows = head[start : start + _ROWS].astype(np.float32)
-        twins += np.array([(np.square(rows - row).sum(axis=1) <= limit).sum() for row in own], int)
-    return [token for token, count in zip(candidates, twins, strict=True) if count > 1]
+        for index, candidate_row in enumerate(candidate_rows):
+            squared_distances = np.square(rows - candidate_row).sum(axis=1)
+            num_alike[index] += (squared_distances <= limit).sum()
+    return [token for token, count in zip(candidates, num_alike, strict=True) if count > 1]
 
 
 @functools.partial(jax.jit, static_argnames=("model", "length", "top_k"))
 def generate(
-    model: llama.Llama, variables: Any, prompt: Array, key: Array, length: int, top_k: int = 40
+    model: llama.Llama, variables: PyTree, prompt: Array, key: Array, length: int, top_k: int = 40
 ) -> Array:
     """Continues a prompt by top-k sampling, with a key-value cache.
 
@@ -65,7 +77,7 @@ def generate(
     embedding = model.output_embedding(variables["params"])
     last = len(prompt) - 1
     cache: Any = model.empty_cache(1, len(prompt) + length)
-    if last:
+    if last:  # all tokens but the last fill the cache at once
         _, cache = model.apply(variables, prompt[None, :last], cache)
 
     def step(carry: tuple[Array, Any], position: Array) -> tuple[tuple[Array, Any], Array]:
@@ -78,4 +90,5 @@ def generate(
         token = candidates[drawn]
         return (token, cache), token
 
-    return lax.scan(step, (prompt[last], cache), last + jnp.arange(length))[1]
+    _, tokens = lax.scan(step, (prompt[last], cache), last + jnp.arange(length))
+    return tokens

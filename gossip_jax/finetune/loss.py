@@ -1,6 +1,7 @@
 """Next-token cross-entropy. Logits are computed once, in chunks, and only for tokens that count."""
 
 import functools
+import math
 
 import jax
 import jax.numpy as jnp
@@ -17,11 +18,11 @@ CHUNK = 256
 _IGNORED = -1  # the target of a position that does not count
 
 Gradients = tuple[Array | None, Array | None]
-"""Of the hidden states and of the output embedding; None for one that is not wanted."""
+"""The gradients of the hidden states and of the output embedding; None for one that is not needed."""
 
 
 def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> Array:
-    """The mean loss of the tokens that count, in nats; 0 if none does. In plain text all do.
+    """Returns the mean loss of the tokens that count, in nats; 0 if none does. In plain text all do.
 
     Args:
       model: the model.
@@ -29,24 +30,30 @@ def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> A
       batch: sequences [B, T + 1]; each of the last T tokens is predicted from those before it.
     """
     is_packed = isinstance(batch, Packed)
-    tokens, segments = (batch.tokens, batch.segments[:, :-1]) if is_packed else (batch, None)
+    if is_packed:
+        tokens = batch.tokens
+        segments = batch.segments[:, :-1]
+    else:
+        tokens = batch
+        segments = None
     hidden = jnp.asarray(model.apply(variables, tokens[:, :-1], segments=segments)[0])
     targets = jnp.where(batch.counts, tokens, _IGNORED)[:, 1:] if is_packed else tokens[:, 1:]
-    chunk = CHUNK
-    if not skipping_loop.is_partitioned():  # a batch that is sharded over devices stays so
+    chunk_size = CHUNK
+    if not skipping_loop.is_partitioned():  # a batch that is sharded over devices retains its rows
         hidden = hidden.reshape(1, targets.size, -1)
         targets = targets.reshape(1, -1)
         if is_packed:
             counted_first = jnp.argsort(targets[0] == _IGNORED)
             hidden = hidden[:, counted_first]
             targets = targets[:, counted_first]
-            chunk = min(chunk, targets.size // 4)  # only whole chunks are skipped
+            chunk_size = min(chunk_size, targets.size // 4)  # only whole chunks are skipped
     rows, length = targets.shape
-    count = -(-length // max(chunk // rows, 1))
+    num_chunks = math.ceil(length / max(chunk_size // rows, 1))
 
     def chunked(x: Array, fill: int) -> Array:
-        padding = [(0, 0), (0, -length % count)] + [(0, 0)] * (x.ndim - 2)
-        x = jnp.pad(x, padding, constant_values=fill).reshape(rows, count, -1, *x.shape[2:])
+        """Pads and reshapes [rows, length, ...] to [num_chunks, width, ...]."""
+        padding = [(0, 0), (0, -length % num_chunks)] + [(0, 0)] * (x.ndim - 2)
+        x = jnp.pad(x, padding, constant_values=fill).reshape(rows, num_chunks, -1, *x.shape[2:])
         return lax.collapse(x.swapaxes(0, 1), 1, 3)
 
     hidden = chunked(hidden, 0)
@@ -65,7 +72,10 @@ def num_counted(batch: Array | Packed) -> Array:
 def _sum_chunks(
     hidden: Array, embedding: Array, targets: Array, may_skip: bool, zeros: Gradients
 ) -> tuple[Array, Gradients]:
-    """Returns `_total`, and each gradient for which `zeros` holds an array."""
+    """Returns the summed loss, and each gradient for which `zeros` holds an array to accumulate in.
+
+    With `may_skip`, the chunks in which no token counts are skipped.
+    """
     counts = targets != _IGNORED
 
     def add(index: Array, carry: tuple[Array, Gradients]) -> tuple[Array, Gradients]:
@@ -97,19 +107,24 @@ def _total(hidden: Array, embedding: Array, targets: Array, may_skip: bool) -> A
 
     The gradient is formed in the forward pass, so the logits are neither stored nor recomputed.
     """
-    return _sum_chunks(hidden, embedding, targets, may_skip, (None, None))[0]
+    total, _ = _sum_chunks(hidden, embedding, targets, may_skip, (None, None))
+    return total
 
 
 def _forward(
     hidden: CustomVJPPrimal, embedding: CustomVJPPrimal, targets: CustomVJPPrimal, may_skip: bool
 ) -> tuple[Array, Gradients]:
     d_embedding = jnp.zeros_like(embedding.value) if embedding.perturbed else None
-    zeros = jnp.zeros_like(hidden.value), d_embedding
-    return _sum_chunks(hidden.value, embedding.value, targets.value, may_skip, zeros)
+    d_hidden = jnp.zeros_like(hidden.value)
+    return _sum_chunks(hidden.value, embedding.value, targets.value, may_skip, (d_hidden, d_embedding))
 
 
 def _backward(may_skip: bool, gradients: Gradients, d_total: Array) -> tuple[Array | None, ...]:
-    return *jax.tree.map(lambda x: (d_total * x.astype(jnp.float32)).astype(x.dtype), gradients), None
+    def scale(gradient: Array) -> Array:
+        return (d_total * gradient.astype(jnp.float32)).astype(gradient.dtype)
+
+    d_hidden, d_embedding = jax.tree.map(scale, gradients)
+    return d_hidden, d_embedding, None
 
 
 _total.defvjp(_forward, _backward, symbolic_zeros=True)

@@ -1,6 +1,5 @@
 """Turns a `Request` into the settings of a new or resumed run. It reads and shows the data."""
 
-import contextlib
 import dataclasses
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,9 +30,9 @@ from gossip_jax.runner.util.messages import announce
 
 _OPEN = "⟦"
 _CLOSE = "⟧"
-_MAX_NAMES = 3
+_MAX_NAMES = 3  # files or formats that are listed
 _MAX_SHOWN = 300  # characters of one counted or uncounted part
-_PLAIN_TOKENS = 64
+_PLAIN_TOKENS = 64  # tokens in the example of plain text
 
 
 def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> Config:
@@ -43,8 +42,8 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
       ValueError: a setting, the model or the data is invalid, or the machines do not meet.
       OSError: a file cannot be read or written.
     """
-    begun = _stored_settings(request.output)
-    request = _as_begun(request, begun) if begun else _as_its_source(request)
+    begun = _stored_settings(request.output)  # None unless this command continues a run
+    request = _as_begun(request, begun) if begun else _with_parent_settings(request)
     if not request.model or request.text.text_file is None:
         raise ValueError("give a model and a text: gossip-jax finetune MODEL --text-file FILE")
     text_file = request.text.text_file
@@ -52,36 +51,40 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
     for name, path in (("text_file", text_file), ("eval_file", eval_file)):
         if path and not (Path(path).exists() or datasets.parsed_name(Path(path))):
             raise ValueError(f"{flag(name)} {path} does not exist")
-    if None not in (request.training.steps, request.training.epochs):
+    if request.training.steps is not None and request.training.epochs is not None:
         raise ValueError("give --steps or --epochs, not both")
     # The owners of the Hub's datasets may change them before the run is resumed.
     request = request.changed("text", text_file=datasets.pinned(text_file))
     if eval_file:
         request = request.changed("finetuning", eval_file=str(datasets.pinned(Path(eval_file))))
-    finetuning, own = _read(request)
-    _fetch_weights(finetuning, request.text.dry_run, is_new=begun is None)  # before others wait for it
+    finetuning, reading = _read(request)
+    # The download comes first, so that the other machines need not wait for it.
+    _fetch_weights(finetuning, request.text.dry_run, is_new=begun is None)
     config = request.config(request.training.steps)
-    texts = [own.text] * config.training.workers
+    texts = [reading.text] * config.training.workers
     if machines and request.text.dry_run:
         announce("a dry run finds the context, steps and passes as if all machines had this data")
-    elif machines and not config.asynchrony.asynchronous:  # which training refuses
+    elif machines and not config.asynchrony.asynchronous:  # training refuses that combination later
         counts = machines.workers(config)
-        while (agreed := stream_sizes.agree(own, machines, counts)).context != own.context:
+        agreed = stream_sizes.agree(reading, machines, counts)
+        while agreed.context != reading.context:
             announce(f"reading the data again, since the machines agree on --context {agreed.context}")
-            finetuning, other = _read(
-                request.changed("finetuning", context=agreed.context), must_fit=True
-            )
-            own = other._replace(context_is=own.context_is)
+            in_context = request.changed("finetuning", context=agreed.context)
+            finetuning, new_reading = _read(in_context, must_fit=True)
+            reading = new_reading._replace(context_is=reading.context_is)
+            agreed = stream_sizes.agree(reading, machines, counts)
         texts = agreed.texts
         if begun is None and agreed.begun is not None and agreed.begun.get("task") == settings.TASK:
-            # The coordinator's settings lack the arguments that suit only one machine.
+            # This process joins a run. The coordinator's settings lack the arguments that suit only one
+            # machine.
             local = [f"{name}={getattr(request.finetuning, name)}" for name in settings.TRAITS.local]
             begun = {**agreed.begun, "task_args": [*agreed.begun["task_args"], *local]}
             is_auto = request.finetuning.context == "auto"
             request = _as_begun(request, begun)
             announce("reading the data again, with the settings of the run that has begun")
-            finetuning, own = _read(request, must_fit=is_auto)
-            texts = texts if len(set(texts)) > 1 else [own.text] * len(texts)
+            finetuning, reading = _read(request, must_fit=is_auto)
+            if len(set(texts)) <= 1:
+                texts = [reading.text] * len(texts)
     steps = request.training.steps
     epochs = request.training.epochs
     batch_size = config["batch_size"]
@@ -91,7 +94,7 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
         steps = stream_sizes.default_steps(texts, batch_size, settings.DEFAULT_STEPS)
         request = _with_warmup(request, min(settings.DEFAULT_WARMUP, steps // 10))
     config = request.config(steps)
-    stream_sizes.show(config, own.text, texts, epochs)
+    stream_sizes.show(config, reading.text, texts, epochs)
     if request.text.dry_run:
         return config
     settled = dataclasses.replace(
@@ -100,21 +103,21 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
         chat_date=finetuning.encoder.template.date if finetuning.has_chats else "",
         worker_texts=stream_sizes.encode(texts),
     )
-    arguments = settings.to_task_args(
-        finetuning.base.name, settled, begun["task_args"] if begun else ()
-    )
+    begun_arguments = begun["task_args"] if begun else ()
+    arguments = settings.to_task_args(finetuning.base.name, settled, begun_arguments)
     return config.replace(task=settings.TASK, task_args=arguments)
 
 
 def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_sizes.Reading]:
     """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
-    own = lora.pinned(request.finetuning)
+    pinned = lora.pinned(request.finetuning)
     config = request.config(request.training.steps)
-    finetuning = Finetuning(Pretrained(request.model, own.revision or None), own)
-    resolve(config.replace(task="finetune", task_object=finetuning.task()))
+    finetuning = Finetuning(Pretrained(request.model, pinned.revision or None), pinned)
+    resolve(config.replace(task="finetune", task_object=finetuning.task()))  # only to validate
     reading = _show_data(finetuning, config, request, must_fit)
-    is_auto = request.finetuning.context == "auto"
-    return finetuning, reading if is_auto else reading._replace(context_is="fixed")
+    if request.finetuning.context != "auto":
+        reading = reading._replace(context_is="fixed")
+    return finetuning, reading
 
 
 def _fetch_weights(finetuning: Finetuning, is_dry_run: bool, is_new: bool) -> None:
@@ -122,9 +125,12 @@ def _fetch_weights(finetuning: Finetuning, is_dry_run: bool, is_new: bool) -> No
     base = finetuning.base
     if not is_dry_run:
         base.download(*hub.WEIGHT_FILES)
-    tokens = list[str]()
-    with contextlib.suppress(*[ValueError] * is_dry_run):  # which needs no weights
+    try:
         tokens = finetuning.unlearnable()
+    except ValueError:
+        if not is_dry_run:
+            raise
+        tokens = []  # a dry run must work without the weights
     for token in tokens:
         problem = (
             f"answers end with {token!r}, which this model has not been trained on, and LoRA cannot "
@@ -142,17 +148,20 @@ def _fetch_weights(finetuning: Finetuning, is_dry_run: bool, is_new: bool) -> No
 
 
 def _stored_settings(output: OutputConfig) -> Mapping[str, Any] | None:
-    """Returns those of the fine-tuning run that `--if-exists resume` finds, if there is one."""
+    """Returns the settings of the fine-tuning run that `--if-exists resume` finds, if there is one."""
     path = resume.stored_run(output)
-    if path is None or (stored := resume.stored_config(path)).data.task != settings.TASK:
+    if path is None:
+        return None
+    stored = resume.stored_config(path)
+    if stored.data.task != settings.TASK:
         return None
     return stored.select(("task_args", "text_file", "steps", "eval_every", "warmup"))
 
 
 def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
-    """Takes what the flags leave open from the settings of a run that has begun."""
+    """Fills in what the flags leave open, from the settings of a run that has begun."""
     _, before = settings.from_task_args(begun["task_args"])
-    own = request.finetuning
+    requested = request.finetuning
     training = request.training
     if datasets.is_pinned_as(begun.get("text_file"), request.text.text_file):
         request = request.changed("text", text_file=begun["text_file"])
@@ -160,36 +169,47 @@ def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
         request = request.changed("training", steps=begun["steps"])
     if training.eval_every is None:
         request = request.changed("training", eval_every=begun["eval_every"])
-    unset = [name for name in ("revision", "chat_date", "drop") if not getattr(own, name)]
-    kept = {name: getattr(before, name) for name in (*unset, *settings.KEPT)} | _settled(own, before)
-    return _with_warmup(request, begun["warmup"]).changed("finetuning", **kept)
+    unset = [name for name in ("revision", "chat_date", "drop") if not getattr(requested, name)]
+    inherited = {name: getattr(before, name) for name in (*unset, *settings.KEPT)}
+    inherited.update(_settled(requested, before))
+    return _with_warmup(request, begun["warmup"]).changed("finetuning", **inherited)
 
 
-def _as_its_source(request: Request) -> Request:
+def _with_parent_settings(request: Request) -> Request:
     """Takes the date in the chats and the model's revision from the run that `--init-from` names.
 
     On a later day, the same command would otherwise give other tokens, or other frozen weights.
     """
-    directories = (RunDirectory(Path(one)) for one in split_step(request.training.init_from)[0])
-    source = next((one.read_config() for one in directories if one.has_config), None)
-    if source is None or source.data.task != settings.TASK:
+    parent = None
+    candidates, _ = split_step(request.training.init_from)
+    for candidate in candidates:
+        directory = RunDirectory(Path(candidate))
+        if directory.has_config:
+            parent = directory.read_config()
+            break
+    if parent is None or parent.data.task != settings.TASK:
         return request
-    model, before = settings.from_task_args(source.data.task_args)
-    names = ["chat_date"] + ["revision"] * (model == request.model)
-    unset = (name for name in names if not getattr(request.finetuning, name))
-    return request.changed("finetuning", **{name: getattr(before, name) for name in unset})
+    model, before = settings.from_task_args(parent.data.task_args)
+    inherited = {}
+    if not request.finetuning.chat_date:
+        inherited["chat_date"] = before.chat_date
+    if model == request.model and not request.finetuning.revision:
+        inherited["revision"] = before.revision
+    return request.changed("finetuning", **inherited)
 
 
-def _settled(given: FinetuneConfig, before: FinetuneConfig) -> dict[str, Any]:
-    """Returns what auto, and a Hub dataset without its commit, have meant at the start of a run."""
-    names = [name for name in ("context", "eval_sequences") if getattr(given, name) == "auto"]
-    names += ["eval_file"] * datasets.is_pinned_as(before.eval_file, given.eval_file)
+def _settled(requested: FinetuneConfig, before: FinetuneConfig) -> dict[str, Any]:
+    """Returns the values that a run chose at its start for "auto" and for an unpinned Hub dataset."""
+    names = [name for name in ("context", "eval_sequences") if getattr(requested, name) == "auto"]
+    if datasets.is_pinned_as(before.eval_file, requested.eval_file):
+        names.append("eval_file")
     return {name: getattr(before, name) for name in names}
 
 
 def _with_warmup(request: Request, default: int) -> Request:
-    is_given = request.optimization.warmup is not None
-    return request if is_given else request.changed("optimization", warmup=default)
+    if request.optimization.warmup is not None:
+        return request
+    return request.changed("optimization", warmup=default)
 
 
 def _show_data(
@@ -203,7 +223,7 @@ def _show_data(
         raise ValueError(f"--epochs must be above 0 and at most 1e6; got {epochs}")
     if config.output.cache:
         cache.use()
-    path = data.text_file and paths.locate(data.text_file, data.task_dir)
+    path = paths.locate(data.text_file, data.task_dir) if data.text_file else None
     texts = finetuning.read(path, data.text_encoding, data.text_field)
     context = finetuning.encoder.context
     if must_fit:
@@ -231,60 +251,66 @@ def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
       stored: the result of `stored_run`.
       request: `Request.of_run(stored)`, with the flags that were given.
     """
-    _, own = settings.from_task_args(stored.data.task_args)
-    given = vars(flags := _as_stored(request.finetuning)) | _settled(flags, own)
-    arguments = _with_moved_paths(stored.data.task_args, given | {"model": hub.absolute(request.model)})
-    model, own = settings.from_task_args(arguments)
-    if model != hub.absolute(request.model):
+    _, stored_finetuning = settings.from_task_args(stored.data.task_args)
+    flags = _as_stored(request.finetuning)
+    requested = vars(flags) | _settled(flags, stored_finetuning)
+    requested_model = hub.absolute(request.model)
+    arguments = _with_moved_paths(stored.data.task_args, requested | {"model": requested_model})
+    model, resumed = settings.from_task_args(arguments)
+    if model != requested_model:
         raise ValueError(f"the run in {path} fine-tunes {model}, not {request.model}")
-    for name, value in given.items():
-        if name == "chat_template_text" and value != own.chat_template_text:
+    for name, value in requested.items():
+        before = getattr(resumed, name)
+        if value == before:
+            continue
+        if name == "chat_template_text":
             raise ValueError(f"the run in {path} has another chat template: leave out --chat-template")
-        if value != (before := getattr(own, name)):
-            raise ValueError(
-                f"{flag(name)} is {value}, but {'not set' if before is None else before} in the run in "
-                f"{path}, and --resume cannot change it: leave it out"
-            )
+        raise ValueError(
+            f"{flag(name)} is {value}, but {'not set' if before is None else before} in the run in "
+            f"{path}, and --resume cannot change it: leave it out"
+        )
     config = stored.replace(**request.run_settings(), task_args=arguments)
     if datasets.is_pinned_as(stored.data.text_file, config.data.text_file):
         config = config.replace(text_file=stored.data.text_file)
     if request.training.epochs is not None and config["steps"] != stored["steps"]:
         raise ValueError("give --steps or --epochs, not both")
     if request.text.dry_run or request.training.epochs is not None:
-        finetuning = Finetuning(Pretrained(model, own.revision or None), own)
+        finetuning = Finetuning(Pretrained(model, resumed.revision or None), resumed)
         text = _show_data(finetuning, config, request).text
         epochs = request.training.epochs
         workers = stored.training.workers
         batch_size = stored.training.batch_size
-        texts = stream_sizes.decode(own.worker_texts) or stream_sizes.recorded_texts(
-            text, path, workers
-        )
-        # Without `worker_texts`, --epochs took all texts for one. Its first value keeps the length.
-        at_start = texts if own.worker_texts else [text] * workers
+        texts = stream_sizes.decode(resumed.worker_texts)
+        if not texts:
+            texts = stream_sizes.recorded_texts(text, path, workers)
+        # A run without `worker_texts` counted its steps as if all workers had the same text. Repeating
+        # its --epochs must not change its length.
+        initial_texts = texts if resumed.worker_texts else [text] * workers
         if (
             epochs is not None
-            and stream_sizes.steps_for(epochs, at_start, batch_size) != stored["steps"]
+            and stream_sizes.steps_for(epochs, initial_texts, batch_size) != stored["steps"]
         ):
             config = config.replace(steps=stream_sizes.steps_for(epochs, texts, batch_size))
         stream_sizes.show(stored.replace(steps=config["steps"]), text, texts, epochs)
     return config if request.text.dry_run else resume.checked(stored, config)
 
 
-def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[str, ...]:
-    """Returns a stored run's task arguments with the `given` paths and local arguments."""
-    stored = keywords.by_name(arguments) | {name: given[name] for name in settings.TRAITS.local}
+def _with_moved_paths(arguments: Sequence[str], requested: dict[str, Any]) -> tuple[str, ...]:
+    """Returns a stored run's task arguments with the requested paths and machine-specific arguments."""
+    stored = keywords.by_name(arguments) | {name: requested[name] for name in settings.TRAITS.local}
     for name in settings.TRAITS.paths:
-        if Path(stored.get(name, "")).is_absolute() and Path(given[name]).is_absolute():
-            stored[name] = given[name]
+        if Path(stored.get(name, "")).is_absolute() and Path(requested[name]).is_absolute():
+            stored[name] = requested[name]
     return tuple(f"{name}={text}" for name, text in stored.items())
 
 
-def _as_stored(own: FinetuneConfig) -> FinetuneConfig:
-    """Lets the run be resumed and exported from any directory."""
-    if own.eval_file and not datasets.parsed_name(Path(own.eval_file)):
-        own = dataclasses.replace(own, eval_file=str(Path(own.eval_file).absolute()))
-    adapter = own.adapter and hub.absolute(own.adapter)
-    return dataclasses.replace(with_template_text(own), adapter=adapter)
+def _as_stored(config: FinetuneConfig) -> FinetuneConfig:
+    """Returns the settings without relative paths, so that the run resumes from any directory."""
+    if config.eval_file and not datasets.parsed_name(Path(config.eval_file)):
+        config = dataclasses.replace(config, eval_file=str(Path(config.eval_file).absolute()))
+    if config.adapter:
+        config = dataclasses.replace(config, adapter=hub.absolute(config.adapter))
+    return with_template_text(config)
 
 
 def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
@@ -292,28 +318,35 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     tokens = texts.train.tokens
     context = encoder.context
     reading = tokens.reading
-    total = tokens.num_sequences(context)
     held_out = [name for text in texts.held_out for name in text.tokens.reading.files]
     sizes = f"{number_of(dataset.validation)} validation and {number_of(dataset.test)} test sequences"
-    kept = f", {tokens.tally.kept:,} used" if tokens.is_packed else ""
-    filled = f", {tokens.total / (total * (context + 1)):.0%} full" if tokens.is_packed else ""
+    records = f"{reading.records:,}"
     empty = reading.empty - reading.unwanted
-    scored = number_of(dataset.validation) + number_of(dataset.test)
-    available = sum(
-        {text.tokens.sha256: text.tokens.num_sequences(context) for text in texts.held_out}.values()
-    )
+    if empty:
+        records += f", {empty:,} empty"
+    sequences = f"{dataset.train.num_sequences:,} of {context:,} tokens to train on"
+    if tokens.is_packed:
+        capacity = tokens.num_sequences(context) * (context + 1)
+        records += f", {tokens.tally.kept:,} used"
+        sequences += f", {tokens.total / capacity:.0%} full"
     lines = {
         "files": _listed(reading.files),
         "left out": _listed([name for name in reading.unread() if name not in held_out]),
         "format": "; ".join(reading.formats[:_MAX_NAMES]),
         "date in the chat template": encoder.template.date if tokens.tally.chats else "",
-        "records": f"{reading.records:,}" + f", {empty:,} empty" * bool(empty) + kept,
+        "records": records,
         "tokens": f"{tokens.total:,}, of which {tokens.counted / tokens.total:.1%} count in the loss",
-        "sequences": f"{dataset.train.num_sequences:,} of {context:,} tokens to train on{filled}",
+        "sequences": sequences,
         "held out": f"{sizes}, from {_listed(held_out) or 'the same data'}",
-        f"example ({_OPEN}what counts{_CLOSE})": "\n" + _example(texts.train, encoder),
     }
-    warnings = [one for text in (texts.train, *texts.held_out) for one in _data_warnings(text, context)]
+    shown = [f"{name}: {value}" for name, value in lines.items() if value]
+    shown.append(f"example ({_OPEN}what counts{_CLOSE}):\n{_example(texts.train, encoder)}")
+    warnings: list[str] = []
+    for text in (texts.train, *texts.held_out):
+        warnings.extend(_data_warnings(text, context))
+    scored = number_of(dataset.validation) + number_of(dataset.test)
+    distinct = {text.tokens.sha256: text.tokens for text in texts.held_out}
+    available = sum(held_out_tokens.num_sequences(context) for held_out_tokens in distinct.values())
     if available > scored + 1:
         warnings.append(
             f"only {scored:,} of {available:,} held-out sequences are scored; give "
@@ -324,13 +357,19 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
             "the chat template ends answers with no special token of this model, which will not learn "
             f"to stop; give a {flag('chat_template')} that writes {{{{ eos_token }}}} after each answer"
         )
-    shown = [f"{name}: {value}".replace(": \n", ":\n", 1) for name, value in lines.items() if value]
-    text = "\n".join(shown + [f"warning: {one}" for one in warnings])
-    # Control characters are escaped, since a terminal would obey them.
-    return "".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in text)
+    shown.extend(f"warning: {warning}" for warning in warnings)
+    return "".join(_escaped(character) for character in "\n".join(shown))
+
+
+def _escaped(character: str) -> str:
+    """Escapes a control character, since a terminal would obey it."""
+    if character.isprintable() or character in "\n\t":
+        return character
+    return ascii(character)[1:-1]
 
 
 def _data_warnings(text: Text, context: int) -> Iterator[str]:
+    """Yields a line for each reason for which records, or parts of them, are left out."""
     tally = text.tokens.tally
     of_all = f"of the {text.tokens.reading.records:,} records of {text.name}"
     if tally.too_long:
@@ -348,20 +387,22 @@ def _data_warnings(text: Text, context: int) -> Iterator[str]:
 
 
 def _example(text: Text, encoder: Encoder) -> str:
+    """Returns the indented text of the first example, with brackets around what counts in the loss."""
     first = text.tokens.sequences(np.array(0), encoder.context)
     if isinstance(first, packing.Packed):
         example = packing.first_example(first)
     else:
-        example = Example(first[:_PLAIN_TOKENS], np.arange(len(first))[:_PLAIN_TOKENS] > 0)
+        tokens = first[:_PLAIN_TOKENS]
+        example = Example(tokens, np.arange(len(tokens)) > 0)
     shown = ""
-    done = ""
+    decoded = ""
     end = 0
-    for counts, group in itertools.groupby(example.counts.tolist()):
-        end += len(list(group))
-        # Decoded from the start each time, since a token's text may depend on those before it.
+    for counts, stretch in itertools.groupby(example.counts.tolist()):
+        end += len(list(stretch))
+        # The tokens are decoded from the start each time, since one's text may depend on earlier ones.
         whole = encoder.tokenizer.decode(example.tokens[:end].tolist(), keep_special=True)
-        part = whole[common_length(done, whole) :]
-        done = whole
+        part = whole[common_length(decoded, whole) :]
+        decoded = whole
         if len(part) > _MAX_SHOWN:
             part = f"{part[: _MAX_SHOWN // 2]} … {part[-_MAX_SHOWN // 2 :]}"
         shown += f"{_OPEN}{part}{_CLOSE}" if counts else part

@@ -1,4 +1,4 @@
-"""The flags of `gossip-jax finetune`, but for those of processes; and the `--task-args` of its task."""
+"""The flags of `gossip-jax finetune`, except those for processes, and its task's `--task-args`."""
 
 import dataclasses
 import datetime
@@ -36,7 +36,7 @@ DEFAULT_WARMUP = 10
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 
 KEPT = ("reader", "uninspected_weights")
-"""The settings that only a stored run sets, and that it keeps."""
+"""The settings that have no flag: only a stored run sets them, and it retains them when it resumes."""
 
 DROP_ALL = "all"
 """The value of `--drop` that lets any part of the records be left out."""
@@ -44,7 +44,7 @@ DROP_ALL = "all"
 ComputeType = Literal["auto", "bfloat16", "float32"]
 LossOn = Literal["answers", "all"]
 
-_ALLOWED = {  # the least integer, if any is allowed, and the words
+_ALLOWED = {  # by setting: the least integer that it takes (None for none), and the words that it takes
     "lora_rank": (0, ()),
     "context": (1, ("auto",)),
     "eval_sequences": (1, ("auto", "all")),
@@ -54,7 +54,8 @@ _ALLOWED = {  # the least integer, if any is allowed, and the words
 }
 _SEQUENCES_PER_WORKER = 4
 
-_OWN_FLAGS = ("dry_run", "epochs")  # a run's own epochs are its intervals between evaluations
+# These flags are no settings of `Config`, whose `epochs` are the intervals between evaluations.
+_FINETUNE_ONLY_FLAGS = ("dry_run", "epochs")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -108,7 +109,7 @@ class FinetuneConfig:
     """The `Reader` with which the run began, so that it resumes on the same tokens."""
 
     worker_texts: Suppress[str] = ""
-    """The text of each worker, if machines have their own; see `passes.encode`."""
+    """The text of each worker, if machines have different ones; see `stream_sizes.encode`."""
 
     dtype: ComputeType = "auto"
     """The compute type of training; auto is bfloat16, but float32 on CPUs and on GPUs older than
@@ -137,14 +138,16 @@ class FinetuneConfig:
     Default: as the model stores them."""
 
     uninspected_weights: Suppress[bool] = False
-    """Muon takes a weight's inputs for its outputs, and `base_bits` has no effect if the config has a
-    quantization_config, even beside weights that are not quantised."""
+    """Reproduces the behaviour of older runs: Muon takes a weight's inputs for its outputs, and
+    `base_bits` has no effect if the config has a quantization_config, even beside weights that are not
+    quantised."""
 
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
         for name, (least, words) in _ALLOWED.items():
             value = getattr(self, name)
-            if value not in words and (least is None or type(value) is not int or value < least):
+            is_valid_number = least is not None and type(value) is int and value >= least
+            if value not in words and not is_valid_number:
                 wanted = f"one of {', '.join(words)}" if least is None else f"{least} or more"
                 raise ValueError(f"{flag(name)} must be {wanted}; got {value}")
         if self.base_bits not in (None, 4):
@@ -158,29 +161,30 @@ class FinetuneConfig:
 def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) -> tuple[str, ...]:
     """Returns the `--task-args` of a run. They include the defaults, which a release may change.
 
-    If the run has `begun` with fewer, they keep that form, and differ only where settings do.
+    `begun` holds the arguments of a run that has begun. If those name other settings, as after an
+    upgrade, the result has their form, and differs from them only where a value has changed.
     """
     values = {"model": model, **vars(config)}
     if begun and keywords.by_name(begun).keys() != values.keys():
-        before = {"model": None, **vars(from_task_args(begun)[1])}
-        changed = {name: one for name, one in values.items() if one != before[name]}
+        _, begun_config = from_task_args(begun)
+        before = {"model": None, **vars(begun_config)}
+        changed = {name: value for name, value in values.items() if value != before[name]}
         values = keywords.by_name(begun) | changed
     return tuple(f"{name}={value}" for name, value in values.items())
 
 
 def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
     """Inverts `to_task_args`."""
-    given = keywords.by_name(arguments)
-    if "reader" in given:  # a stored run; up to 0.9.0 it had no `drop`, and could leave out anything
-        given.setdefault("drop", DROP_ALL)
-    values: dict[str, Any] = {
-        one.name: given[one.name]
-        if one.type in (str, Suppress[str])
-        else keywords.parse_value(given[one.name])
-        for one in dataclasses.fields(FinetuneConfig)
-        if one.name in given
-    }
-    return given.get("model", ""), FinetuneConfig(**values)
+    texts = keywords.by_name(arguments)
+    if "reader" in texts:  # a stored run; up to 0.9.0 it had no `drop`, and could leave out anything
+        texts.setdefault("drop", DROP_ALL)
+    values: dict[str, Any] = {}
+    for setting in dataclasses.fields(FinetuneConfig):
+        if setting.name in texts:
+            text = texts[setting.name]
+            is_text = setting.type in (str, Suppress[str])
+            values[setting.name] = text if is_text else keywords.parse_value(text)
+    return texts.get("model", ""), FinetuneConfig(**values)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -276,36 +280,44 @@ class Request:
     @classmethod
     def of_run(cls, stored: Config) -> Self:
         """Returns the request that gives the settings of a stored fine-tuning run."""
-        model, own = from_task_args(stored.data.task_args)
-        empty = {name: getattr(cls(), name) for name in _RUN_GROUPS}
-        groups = {name: type(one)(**stored.select(_settings_of(one))) for name, one in empty.items()}
-        return cls(model, finetuning=own, **groups)
+        model, finetuning = from_task_args(stored.data.task_args)
+        defaults = cls()
+        sections: dict[str, Any] = {}
+        for name in _RUN_SECTIONS:
+            section = getattr(defaults, name)
+            values = stored.select(_settings_of(section))
+            sections[name] = type(section)(**values)
+        return cls(model, finetuning=finetuning, **sections)
 
-    def changed(self, group: str, **values: object) -> Self:
-        """Returns it with other values in one of its groups."""
-        return dataclasses.replace(self, **{group: dataclasses.replace(getattr(self, group), **values)})
+    def changed(self, section: str, **values: object) -> Self:
+        """Returns a copy with other values in one section."""
+        replaced = dataclasses.replace(getattr(self, section), **values)
+        return dataclasses.replace(self, **{section: replaced})
 
     def run_settings(self) -> dict[str, Any]:
         """Returns those of its values that are settings of `Config`."""
-        groups = (_settings_of(getattr(self, group)) for group in _RUN_GROUPS)
-        return {name: value for group in groups for name, value in group.items()}
+        values: dict[str, Any] = {}
+        for name in _RUN_SECTIONS:
+            values.update(_settings_of(getattr(self, name)))
+        return values
 
     def config(self, steps: int | None) -> Config:
         """Returns the settings of a run of so many steps, without its task."""
-        steps = DEFAULT_STEPS if steps is None else steps
-        defaults = {
-            "batch_size": _SEQUENCES_PER_WORKER * self.training.workers,
-            "eval_every": min(steps, max(steps // 10, 10), 500),
-        }
-        given = self.run_settings() | {"steps": steps}
-        given |= {name: value for name, value in defaults.items() if given[name] is None}
-        # A setting that is named would replace the default with which a stored run has begun.
-        return Config(**{name: value for name, value in given.items() if value != DEFAULTS[name]})
+        if steps is None:
+            steps = DEFAULT_STEPS
+        values = self.run_settings()
+        values["steps"] = steps
+        if values["batch_size"] is None:
+            values["batch_size"] = _SEQUENCES_PER_WORKER * self.training.workers
+        if values["eval_every"] is None:
+            values["eval_every"] = min(steps, max(steps // 10, 10), 500)
+        # Defaults are left out, since naming one would replace the one that a stored run began with.
+        return Config(**{name: value for name, value in values.items() if value != DEFAULTS[name]})
 
 
-_RUN_GROUPS = [name for name in vars(Request()) if name not in ("model", "finetuning")]
-"""The groups of `Request` whose fields are settings of `Config`, but for `_OWN_FLAGS`."""
+_RUN_SECTIONS = [name for name in vars(Request()) if name not in ("model", "finetuning")]
+"""The sections of `Request` whose fields are settings of `Config`, except `_FINETUNE_ONLY_FLAGS`."""
 
 
-def _settings_of(group: object) -> dict[str, Any]:
-    return {name: value for name, value in vars(group).items() if name not in _OWN_FLAGS}
+def _settings_of(section: object) -> dict[str, Any]:
+    return {name: value for name, value in vars(section).items() if name not in _FINETUNE_ONLY_FLAGS}

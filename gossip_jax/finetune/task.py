@@ -2,8 +2,8 @@
 
 import dataclasses
 import functools
+import itertools
 from pathlib import Path
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -84,46 +84,52 @@ class Finetuning:
         self.config = with_template_text(config)
         self.lora = lora.configured(config, base.architecture)
         if self.lora is None and (config.base_bits or base.is_quantised):
-            remedy = (
-                f"leave out {flag('base_bits')}" if self._quantises else "give the unquantised model"
-            )
+            if self._quantises:
+                remedy = f"leave out {flag('base_bits')}"
+            else:
+                remedy = "give the unquantised model"
             raise ValueError(
                 f"{flag('lora_rank', 0)} cannot train weights in 4 bits: use LoRA, or {remedy}"
             )
-        self._held_out: np.ndarray | Packed | None = None  # a sequence, for the sample
+        self._held_out: np.ndarray | Packed | None = None  # one test sequence, to prompt the sample
         self.has_chats = False
 
     @functools.cached_property
     def encoder(self) -> Encoder:
         """The tokenizer and the chat template."""
-        config, tokenizer = self.config, self.base.tokenizer  # which downloads the template too
-        chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
+        config = self.config
+        tokenizer = self.base.tokenizer  # this downloads the chat template too
+        chat_template = template.ChatTemplate(
+            self.base.folder, config.chat_template_text, config.chat_date
+        )
         is_literal = config.reader <= Reader.UNREPAIRED
         if is_literal:
             tokenizer = Tokenizer(self.base.folder, self.base.architecture, is_literal=True)
         longest = min(self.base.architecture.max_position_embeddings, _MEASURING_CONTEXT)
         context = longest if config.context == "auto" else config.context
-        return Encoder(tokenizer, chat, context, config.loss_on == "all", is_literal)
+        return Encoder(tokenizer, chat_template, context, config.loss_on == "all", is_literal)
 
     @property
     def _quantises(self) -> bool:
         """Whether the projections are converted to 4 bits while they are loaded."""
-        described = self.base.architecture if self.config.uninspected_weights else self.base
-        return bool(self.config.base_bits) and not described.is_quantised
+        if self.config.uninspected_weights:
+            return bool(self.config.base_bits) and not self.base.architecture.is_quantised
+        return bool(self.config.base_bits) and not self.base.is_quantised
 
     def _eval_sequences(self, has_held_out: bool) -> int:
-        given = self.config.eval_sequences
-        if given == "auto":
+        """Returns the largest number of sequences in the validation set, and in the test set."""
+        setting = self.config.eval_sequences
+        if setting == "auto":
             return splits.ALL if has_held_out else _HELD_OUT_SEQUENCES
-        return splits.ALL if given == "all" else given
+        return splits.ALL if setting == "all" else setting
 
     def unlearnable(self) -> list[str]:
         """Returns the tokens that end answers, but that LoRA cannot learn. It reads the weights."""
         if self.lora is None or not self.has_chats:
             return []
         checkpoint = weights.Checkpoint(self.base.folder, self.base.architecture)
-        found = generation.indistinct(checkpoint, generation.end_tokens(self.encoder))
-        return [self.encoder.tokenizer.decode([token], keep_special=True) for token in found]
+        tokens = generation.indistinct(checkpoint, generation.end_tokens(self.encoder))
+        return [self.encoder.tokenizer.decode([token], keep_special=True) for token in tokens]
 
     def task(self) -> Task:
         """Returns the task, with AdamW at the usual learning rate for LoRA or for full fine-tuning."""
@@ -169,30 +175,28 @@ class Finetuning:
             Path(text_file), encoding, field, reader=config.reader, train_split=config.split
         )
         eval_file = Path(config.eval_file) if config.eval_file else None
-        hold_out = HoldOut(
-            self._eval_sequences(False), least=1 if config.reader <= Reader.PARTIAL else 2
-        )
+        least_records = 1 if config.reader <= Reader.PARTIAL else 2
+        hold_out = HoldOut(self._eval_sequences(has_held_out=False), least_records)
         if config.context != "auto":
             return splits.read(source, eval_file, self.encoder, hold_out)
         limit = self.base.architecture.max_position_embeddings
         if source.path.is_fifo() or (eval_file and eval_file.is_fifo()):
             context = _PIPED_CONTEXT
-            whose = f"the default {flag('context')} of a pipe"
+            context_name = f"the default {flag('context')} of a pipe"
         else:
             context = splits.suitable_context(source, eval_file, self.encoder, hold_out)
-            whose = "the model's context"
+            context_name = "the model's context"
         self.config = dataclasses.replace(config, context=min(context, limit))
-        vars(self).pop("encoder", None)
+        vars(self).pop("encoder", None)  # the cached encoder has the earlier context
         texts = splits.read(source, eval_file, self.encoder, hold_out)
-        splits.require_fit(texts, self.encoder.context, whose)
+        splits.require_fit(texts, self.encoder.context, context_name)
         return texts
 
     def split(self, texts: splits.Texts) -> Dataset:
         """Returns the training stream, the validation set and the test set."""
         omissions.require_named(texts, self.config.drop)
-        config = self.config
-        most = self._eval_sequences(bool(texts.held_out))
-        dataset = splits.split(texts, self.encoder.context, most, config.reader)
+        eval_sequences = self._eval_sequences(has_held_out=bool(texts.held_out))
+        dataset = splits.split(texts, self.encoder.context, eval_sequences, self.config.reader)
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
         stream = dataclasses.replace(dataset.train, texts=stream_sizes.decode(self.config.worker_texts))
@@ -204,14 +208,17 @@ class Finetuning:
         limit = memory_limit or memory.host_limit()
         needed = checkpoint.num_bytes(self._quantises)
         if needed > limit:
-            least = checkpoint.num_bytes(quantise=True)
-            is_shared = limit < memory.host_limit()
-            whom = " to this one of the machine's processes" * is_shared
+            quantised_bytes = checkpoint.num_bytes(quantise=True)
+            whom = ""
+            remedies = "use a smaller model"
+            if limit < memory.host_limit():
+                whom = " to this one of the machine's processes"
+                remedies += ", or fewer processes, since each holds a copy"
+            if quantised_bytes < limit:
+                remedies += f", or {TRAITS.quantised_by}, which needs {decimal(quantised_bytes)}"
             raise DoesNotFitError(
                 f"out of memory: the pretrained weights need {decimal(needed)} on the host, and "
-                f"{decimal(int(limit))} are available{whom}; use a smaller model"
-                + ", or fewer processes, since each holds a copy" * is_shared
-                + f", or {TRAITS.quantised_by}, which needs {decimal(least)}" * (least < limit)
+                f"{decimal(int(limit))} are available{whom}; {remedies}"
             )
         if self.config.base_bits and not (self._quantises or self.base.is_quantised):
             progress.warning(
@@ -219,44 +226,44 @@ class Finetuning:
             )
         return checkpoint.load(self._quantises)
 
-    def init(self, key: Array, frozen: Any) -> Any:
+    def init(self, key: Array, frozen: PyTree) -> PyTree:
         """Returns trained parameters with which the model equals the pretrained one."""
         if self.lora is None:
             return jax.tree.map(lambda weight: llama.cast(weight, jnp.float32), frozen)
         return self.lora.init(self.base.architecture, key)
 
-    def loss(self, params: Any, batch: Array | Packed, frozen: Any) -> Array:
+    def loss(self, params: PyTree, batch: Array | Packed, frozen: PyTree) -> Array:
         """The mean loss per counted token of sequences [B, context + 1], in the compute type."""
         dtype = numerics.compute_type(self.config.dtype)
-        recomputes = self.config.remat
-        if recomputes is None:
+        remat = self.config.remat
+        if remat is None:
             tokens = batch.tokens if isinstance(batch, Packed) else batch
-            stored = llama.activation_bytes(self.base.architecture, tokens.size, dtype)
-            recomputes = llama.needs_remat(stored, params, frozen)
-        return loss.mean_loss(self._model(dtype, recomputes), self._variables(params, frozen), batch)
+            activation_bytes = llama.activation_bytes(self.base.architecture, tokens.size, dtype)
+            remat = llama.needs_remat(activation_bytes, params, frozen)
+        return loss.mean_loss(self._model(dtype, remat), self._variables(params, frozen), batch)
 
-    def score(self, params: Any, batch: Array | Packed, frozen: Any) -> dict[str, Array]:
-        """The same in float32, so that it equals the loss of the exported model."""
+    def score(self, params: PyTree, batch: Array | Packed, frozen: PyTree) -> dict[str, Array]:
+        """The mean loss in float32, so that it equals the loss of the exported model."""
         with jax.default_matmul_precision("float32"):
             mean = loss.mean_loss(self._model("float32"), self._variables(params, frozen), batch)
         return {LOSS.name: mean}
 
-    def sample(self, params: Any, key: Array, frozen: Any) -> str:
+    def sample(self, params: PyTree, key: Array, frozen: PyTree) -> str:
         """The prompt and its continuation, up to an end-of-sequence token."""
         tokenizer = self.encoder.tokenizer
         prompt = self._prompt()
         model = self._model("float32")
         variables = self._variables(params, frozen)
         tokens = np.array(prompt, np.int32)
-        new = generation.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
+        generated = generation.generate(model, variables, tokens, key, self.config.sample_tokens)
         ends = {*tokenizer.end, *self.base.architecture.eos_token_ids}
         ends.update(generation.end_tokens(self.encoder))
-        length = next((index for index, token in enumerate(new) if token in ends), len(new))
-        return tokenizer.decode(prompt + new[:length])
+        continuation = itertools.takewhile(lambda token: token not in ends, generated.tolist())
+        return tokenizer.decode(prompt + list(continuation))
 
     def export(
         self,
-        params: Any,
+        params: PyTree,
         folder: Path,
         merge: bool = False,
         dtype: str = "float32",
@@ -296,7 +303,7 @@ class Finetuning:
         export.write_as_trained(self.base, self.encoder, self.config.chat_template_text, folder)
 
     def _prompt(self) -> list[int]:
-        """The user's prompt, in the form of the data; or else a held-out one."""
+        """Returns the tokens of the user's prompt, in the form of the data, or else held-out tokens."""
         tokenizer = self.encoder.tokenizer
         text = self.config.prompt
         held_out = self._held_out
@@ -305,19 +312,21 @@ class Finetuning:
                 [{"role": "user", "content": text}], {}, to_answer=True
             )
             return tokenizer.encode(asked)[-self.encoder.context :]
-        given = tokenizer.encode(text)[-self.encoder.context :]
-        if given or held_out is None:
-            return tokenizer.started(given)
+        prompt = tokenizer.encode(text)[-self.encoder.context :]
+        if prompt or held_out is None:
+            return tokenizer.started(prompt)
         if not isinstance(held_out, Packed):
             return held_out[:_PROMPT_TOKENS].tolist()
         tokens, counts = packing.first_example(held_out)
-        return tokens[: _PROMPT_TOKENS if self.encoder.counts_all else counts.argmax()].tolist()
+        # The prompt ends where the answer begins, which is at the first token that counts.
+        length = _PROMPT_TOKENS if self.encoder.counts_all else counts.argmax()
+        return tokens[:length].tolist()
 
-    def _model(self, dtype: str, recomputes: bool = False) -> llama.Llama:
+    def _model(self, dtype: str, remat: bool = False) -> llama.Llama:
         scale = 1.0 if self.lora is None else self.lora.scale
-        return llama.Llama(self.base.architecture, jnp.dtype(dtype), scale, recomputes)
+        return llama.Llama(self.base.architecture, jnp.dtype(dtype), scale, remat)
 
-    def _variables(self, params: Any, frozen: Any) -> dict[str, Any]:
+    def _variables(self, params: PyTree, frozen: PyTree) -> dict[str, PyTree]:
         return {"params": params} if self.lora is None else {"params": frozen, "lora": params}
 
 

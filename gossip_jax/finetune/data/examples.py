@@ -1,6 +1,7 @@
 """Turns chats and completions into tokens, and marks those that count in the loss.
 
-A rendered chat is compared with its record: what a template drops is repaired or named.
+A rendered chat is compared with its record. If the template has dropped a part, the chat is rewritten
+in a form that the template takes, or else that part is reported.
 """
 
 import bisect
@@ -33,29 +34,29 @@ TOOLS = "tools"
 """Parts of a chat that a template may lose. The others are named after their role or their key."""
 
 _NO_TEXT = ("role", "content", "id", "type", "tool_call_id")  # `content` is compared by itself
-_KINDS = {"tool_calls": TOOLS, **dict.fromkeys(REASONING, THOUGHTS)}  # by the key in a turn
+_PART_BY_KEY = {"tool_calls": TOOLS, **dict.fromkeys(REASONING, THOUGHTS)}  # for the keys of a turn
 _SWITCHES = re.compile(r"</?think>|/(?:no_)?think|/system_override")  # which templates consume
 _OTHER_ROLE = {"developer": "system", "system": "developer", "tool": "ipython", "ipython": "tool"}
 
 
 class Example(NamedTuple):
-    """One record. Nothing predicts its first token, so that one never counts."""
+    """The tokens of one record. Nothing predicts the first token, so it never counts in the loss."""
 
     tokens: np.ndarray  # int [n]
-    counts: np.ndarray  # bool [n]
+    counts: np.ndarray  # bool [n]: whether each token counts in the loss
 
 
 @dataclasses.dataclass
 class Tally:
     """What became of the records. It holds only JSON values."""
 
-    kept: int = 0
-    chats: int = 0  # of those that are kept
+    kept: int = 0  # records that became examples
+    chats: int = 0  # how many of those are chats
     too_long: int = 0
-    longest: int = 0  # of all records, in tokens, or at least that many
+    longest: int = 0  # the tokens of the longest record, or a lower bound on them
     longest_place: str = ""
     unanswered: int = 0
-    lost: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by what they lose
+    lost: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by the part they lose
 
 
 @dataclasses.dataclass(frozen=True)
@@ -65,7 +66,7 @@ class Encoder:
     Attributes:
       tokenizer: the model's tokenizer.
       template: renders chats.
-      context: an example has at most one token more, which is predicted but no input.
+      context: the number of input tokens. An example may have one more, which is only predicted.
       counts_all: whether all tokens count, and not only the answers.
       is_literal: repair nothing; see `Reader.UNREPAIRED`.
     """
@@ -82,14 +83,14 @@ class Encoder:
         return [self.template.identity, self.context, self.counts_all, self.is_literal]
 
     def encode(self, records: Iterable[Chat | Completion], tally: Tally) -> Iterator[Example]:
-        """Yields the examples, but for those that are too long or have no answer.
+        """Yields the examples of the records, except for those that are too long or have no answer.
 
         Raises:
           ValueError: the template fails; the message names the record.
         """
-        rendered = map(self._text, records)
         limit = _MAX_TOKEN_CHARACTERS * (self.context + 1) + 2**16
-        while batch := [(one[0], one[1][:limit], one[2]) for one in itertools.islice(rendered, _BATCH)]:
+        rendered = ((record, text[:limit], lost) for record, text, lost in map(self._text, records))
+        for batch in itertools.batched(rendered, _BATCH, strict=False):
             encoded = self.tokenizer.encode_all([text for _, text, _ in batch])
             for (record, text, lost), tokens in zip(batch, encoded, strict=True):
                 if isinstance(record, Completion):
@@ -106,8 +107,10 @@ class Encoder:
                     tally.unanswered += 1
                     continue
                 tally.kept += 1
-                tally.chats += isinstance(record, Chat)
-                tally.lost |= {kind: tally.lost.get(kind, 0) + 1 for kind in lost}
+                if isinstance(record, Chat):
+                    tally.chats += 1
+                for part in dict.fromkeys(lost):  # a record counts once for each part
+                    tally.lost[part] = tally.lost.get(part, 0) + 1
                 yield Example(np.array(tokens), counts)
 
     def answers(self, chat: Chat) -> list[str]:
@@ -116,22 +119,28 @@ class Encoder:
         return [text[start:end] for start, end in self._answers(chat, text)]
 
     def _text(self, record: Chat | Completion) -> tuple[Chat | Completion, str, list[str]]:
+        """Returns a record in the form in which it was rendered, its text, and the parts it lost."""
         if isinstance(record, Completion):
-            return record, (record.prompt + record.completion).encode(errors="replace").decode(), []
-        render = checked if self.is_literal else repaired
-        return render(record, self._render) if record.messages else (record, "", [])
+            text = record.prompt + record.completion
+            return record, text.encode(errors="replace").decode(), []  # JSON can hold lone surrogates
+        if not record.messages:
+            return record, "", []
+        if self.is_literal:
+            return checked(record, self._render)
+        return repaired(record, self._render)
 
     def _render(self, chat: Chat, to_answer: bool = False) -> str:
         with prefixed(chat.place):
             return self.template.render(chat.messages, chat.variables, to_answer)
 
     def _counted(self, record: Chat | Completion, text: str, tokens: list[int]) -> np.ndarray:
-        """Which tokens count, bool [n]. One that spans the end of the prompt does, as in TRL."""
+        """Returns which tokens count, bool [n]. One that spans the prompt's end counts, as in TRL."""
         if self.counts_all and (self.is_literal or isinstance(record, Completion)):
             return np.ones(len(tokens), bool)
         if isinstance(record, Completion):
             prompt = self.tokenizer.started(self.tokenizer.encode(text[: len(record.prompt)]))
             return np.arange(len(tokens)) >= common_length(prompt, tokens)
+        # Either only the wanted answers count, or everything counts except the unwanted answers.
         counts = np.full(len(tokens), self.counts_all)
         for start, end in self._answers(record, text, are_wanted=not self.counts_all):
             prompt, answered = self.tokenizer.encode_all([text[:start], text[:end]])
@@ -143,14 +152,15 @@ class Encoder:
 
         Templates may render a turn differently once others follow, so the text of the turns so far is
         no prefix of the whole. Instead the whole is rendered again with a marker for the answer.
+
+        An answer with the weight 0 is unwanted. `are_wanted=False` yields those in place of the others.
         """
-        indices = [
-            index
-            for index, turn in enumerate(chat.messages)
-            if index >= chat.first_answer
-            and turn["role"] == "assistant"
-            and (turn.get("weight") != 0) == are_wanted
-        ]
+        indices = []
+        for index, turn in enumerate(chat.messages):
+            if index >= chat.first_answer and turn["role"] == "assistant":
+                is_wanted = turn.get("weight") != 0
+                if is_wanted == are_wanted:
+                    indices.append(index)
         if not indices:
             return
         header = self._header(chat._replace(messages=chat.messages[: indices[0]]))
@@ -159,20 +169,24 @@ class Encoder:
         while marker in text:
             marker += "9"
         last = indices[-1]
-        has_others = sum(turn["role"] == "assistant" for turn in chat.messages) > len(indices)
+        num_answers = sum(turn["role"] == "assistant" for turn in chat.messages)
+        skips_answers = num_answers > len(indices)
         _, closing = self._around(chat._replace(messages=chat.messages[: last + 1]), last, marker)
         for index in indices:
             try:
                 before, after = self._around(chat, index, marker)
             except ValueError:  # a strict template takes no answer in place of a tool call
-                before = self._around(_answered_at_once(chat, index), index, marker)[0]
+                before, _ = self._around(_answered_at_once(chat, index), index, marker)
                 after = None
             start = common_length(before, text)
-            if has_others and index and not self.is_literal:  # whose prompts must not be found below
+            if skips_answers and index > 0 and not self.is_literal:
+                # The search below must not find the generation prompt of a skipped answer.
                 end = max(end, self._start_of_turn(chat, index - 1, marker, text[:start]))
             # The model also writes what follows the generation prompt, such as an empty <think> block.
-            if header and (found := text.rfind(header, end, start)) >= 0:
-                start = found + len(header)
+            if header:
+                header_start = text.rfind(header, end, start)
+                if header_start >= 0:
+                    start = header_start + len(header)
             if after is None:
                 rest = self._after_call(chat, index, marker, closing, text[start:])
             else:
@@ -195,38 +209,53 @@ class Encoder:
         return prompted[common_length(plain, prompted) :]
 
     def _around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
-        """The text before and after the answer at an index."""
+        """Returns the rendered chat's text before and after the answer at an index."""
         messages = list(chat.messages)
         messages[index] = {"role": "assistant", "content": marker}
-        before, found, after = self._render(chat._replace(messages=messages)).partition(marker)
-        if not found:
+        before, separator, after = self._render(chat._replace(messages=messages)).partition(marker)
+        if not separator:
             raise ValueError(
                 f"{chat.place}: the chat template leaves out the answer in turn {index + 1}"
             )
         return before, after
 
     def _start_of_turn(self, chat: Chat, index: int, marker: str, text: str) -> int:
-        """Where the content of a turn starts in the first part of a chat's text; 0 if it is unknown."""
+        """Returns where a turn's content starts in `text`, a prefix of the chat's; 0 if unknown."""
         messages = list(chat.messages)
         messages[index] = messages[index] | {"content": marker}
         with contextlib.suppress(ValueError):
-            before, found, _ = self._render(chat._replace(messages=messages)).partition(marker)
-            return len(before) if found and text.startswith(before) else 0
+            before, separator, _ = self._render(chat._replace(messages=messages)).partition(marker)
+            return len(before) if separator and text.startswith(before) else 0
         return 0
 
     def _after_call(self, chat: Chat, index: int, marker: str, closing: str, text: str) -> str:
-        """What follows the tool call that begins a text, if it ends like an answer; else the marker."""
+        """Returns what follows the tool call with which `text` begins.
+
+        The call is taken to end as an answer does. If it does not, this returns the marker, which no
+        text ends with.
+        """
         asked = [*chat.messages[: index + 1], {"role": "user", "content": "?"}]
         _, after = self._around(chat._replace(messages=asked), index, marker)
         ending = after[: self._end_of_turn(after, closing)].strip()
-        return text.partition(ending)[2] if ending and ending in text else marker
+        if not ending or ending not in text:
+            return marker
+        _, _, rest = text.partition(ending)
+        return rest
 
     def _end_of_turn(self, after: str, closing: str) -> int:
-        """How much of the text `after` an answer ends it. `closing` follows the last of a chat."""
-        last, token = map(self.tokenizer.special.search, (closing, after))
-        # A token that comes later than at the chat's end belongs to another turn.
-        if last and token and (len(after[: token.start()].strip()) <= last.start() or self.is_literal):
-            return token.end()
+        """Returns how many characters of the text after an answer belong to the end of its turn.
+
+        Args:
+          after: the text that follows the answer.
+          closing: the text that follows an answer which ends the chat.
+        """
+        closing_token = self.tokenizer.special.search(closing)
+        next_token = self.tokenizer.special.search(after)
+        if closing_token and next_token:
+            # A special token that comes later than at the chat's end belongs to another turn.
+            gap = after[: next_token.start()].strip()
+            if len(gap) <= closing_token.start() or self.is_literal:
+                return next_token.end()
         return common_length(after, closing)
 
 
@@ -237,7 +266,7 @@ def _answered_at_once(chat: Chat, index: int) -> Chat:
 
 
 class Rendered(NamedTuple):
-    """A chat in the form that its template takes, its text, and the kind of each text that is lost."""
+    """A chat in the form that its template takes, its text, and the part of each text that is lost."""
 
     chat: Chat
     text: str
@@ -245,84 +274,124 @@ class Rendered(NamedTuple):
 
 
 def checked(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
-    """Renders a chat as it is. Raises like `render`."""
+    """Renders a chat as it is, and finds what the template has lost. Raises like `render`."""
     text = render(chat)
-    lost = list[str]()
-    plain = "".join(text.split())
-    needed = collections.Counter[str]()
-    for kind, piece in _texts(chat):
+    compact_text = _without_spaces(text)
+    lost: list[str] = []
+    needed: collections.Counter[str] = collections.Counter()  # how often each piece must occur
+    for part, piece in _texts(chat):
         needed[piece] += 1
-        if not any(plain.count("".join(form.split())) >= needed[piece] for form in _forms(piece)):
-            lost.append(kind)
+        occurrences = (compact_text.count(_without_spaces(form)) for form in _forms(piece))
+        if all(count < needed[piece] for count in occurrences):
+            lost.append(part)
     # A template that prints its arguments gives Python's notation, which is not the record's JSON.
-    arguments = [one.get("arguments") for turn in chat.messages for one in _functions(turn)]
-    lost += [TOOLS for one in arguments if one and isinstance(one, dict) and repr(one) in text]
+    for turn in chat.messages:
+        for function in _functions(turn):
+            arguments = function.get("arguments")
+            if arguments and isinstance(arguments, dict) and repr(arguments) in text:
+                lost.append(TOOLS)
     return Rendered(chat, text, lost)
 
 
 def repaired(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
-    """Renders that spelling of a chat of which the template loses least. Raises like `render`."""
+    """Renders the spelling of a chat of which the template loses least. Raises like `render`."""
 
     def rewritten(chat: Chat, rewrite: Callable[[Message], Message]) -> Chat:
-        return chat._replace(messages=list(map(rewrite, chat.messages)))
+        return chat._replace(messages=[rewrite(turn) for turn in chat.messages])
 
     chat = rewritten(chat, functools.partial(_with_arguments, turns.parsed))
-    best = None
+    best: Rendered | None = None
     for rewrite in _REWRITES:
-        other = rewritten(best.chat if best else chat, rewrite)
-        if rewrite is dict or other != (best.chat if best else chat):
+        current = best.chat if best else chat
+        candidate = rewritten(current, rewrite)
+        if rewrite is _unchanged or candidate != current:
             with contextlib.suppress(ValueError):
-                found = checked(other, render)
-                best = found if best is None or len(found.lost) < len(best.lost) else best
+                rendered = checked(candidate, render)
+                if best is None or len(rendered.lost) < len(best.lost):
+                    best = rendered
         if best and not best.lost:
             break
-    return best or checked(chat, render)
+    if best is None:  # the template refuses every spelling, and this raises its error
+        return checked(chat, render)
+    return best
 
 
 def _texts(chat: Chat) -> Iterator[tuple[str, str]]:
-    """Yields the kind and the text of everything in a chat, but for short metadata."""
-    found = [(TOOLS, text) for tool in _listed(chat.variables.get("tools")) for text in _names(tool)]
+    """Yields every piece of text that must appear in a rendered chat, after the name of its part."""
+    texts: list[tuple[str, str]] = []
+    for tool in _dictionaries(chat.variables.get("tools")):
+        texts.extend((TOOLS, text) for text in _tool_texts(tool))
     for turn in chat.messages:
-        for text in turns.texts(turn["content"]):
-            thought, _, said = text.rpartition("</think>")
-            found += [(THOUGHTS, thought), (str(turn["role"]), said)]
-        for function in _functions(turn):
-            called = [function.get("name"), turns.parsed(function.get("arguments"))]
-            found += [(TOOLS, text) for text in turns.texts(called)]
-        for key, value in turn.items():
-            is_caller = key == "name" and turn["role"] in ("tool", "ipython")
-            if key not in _NO_TEXT and not is_caller and not (key == "tool_calls" and _functions(turn)):
-                kind = _KINDS.get(key, key)
-                texts = turns.texts(value)
-                found += [(kind, text) for text in texts if key in _KINDS or unused.is_prose(key, text)]
-    for kind, text in found:
-        yield from ((kind, piece.strip()) for piece in _SWITCHES.split(text) if piece.strip())
+        texts.extend(_turn_texts(turn))
+    for part, text in texts:
+        for piece in _SWITCHES.split(text):
+            if piece.strip():
+                yield part, piece.strip()
+
+
+def _turn_texts(turn: Message) -> Iterator[tuple[str, str]]:
+    """Yields every text of a turn, after the name of its part. Short metadata is left out."""
+    for text in turns.texts(turn["content"]):
+        thought, _, said = text.rpartition("</think>")
+        yield THOUGHTS, thought
+        yield str(turn["role"]), said
+    functions = _functions(turn)
+    for function in functions:
+        call = [function.get("name"), turns.parsed(function.get("arguments"))]
+        for text in turns.texts(call):
+            yield TOOLS, text
+    for key, value in turn.items():
+        is_tool_name = key == "name" and turn["role"] in ("tool", "ipython")
+        if key in _NO_TEXT or is_tool_name or (key == "tool_calls" and functions):
+            continue
+        for text in turns.texts(value):
+            if key in _PART_BY_KEY:
+                yield _PART_BY_KEY[key], text
+            elif unused.is_prose(key, text):
+                yield key, text
+
+
+def _without_spaces(text: str) -> str:
+    return "".join(text.split())
 
 
 def _forms(text: str) -> Iterator[str]:
-    """Yields a text as it is, and as it is within quotes."""
+    """Yields a text as it is, and as it is escaped within the quotes of JSON and of Python."""
     yield text
-    yield from (json.dumps(text, ensure_ascii=is_ascii)[1:-1] for is_ascii in (False, True))
+    yield json.dumps(text, ensure_ascii=False)[1:-1]
+    yield json.dumps(text, ensure_ascii=True)[1:-1]
     yield repr(text)[1:-1]
 
 
-def _listed(value: object) -> list[dict[str, object]]:
-    return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
+def _dictionaries(value: object) -> list[dict[str, object]]:
+    """Returns the dictionaries in a list; none if the value is not a list."""
+    if not isinstance(value, list):
+        return []
+    return [item for item in value if isinstance(item, dict)]
 
 
-def _names(tool: dict[str, object]) -> Iterator[str]:
-    for function in _listed([tool.get("function", tool)]):
+def _tool_texts(tool: dict[str, object]) -> Iterator[str]:
+    """Yields the name and the description of a tool."""
+    function = tool.get("function", tool)
+    if isinstance(function, dict):
         yield from turns.texts([function.get("name"), function.get("description")])
 
 
 def _functions(turn: Message) -> list[dict[str, object]]:
-    return _listed([call.get("function") for call in _listed(turn.get("tool_calls"))])
+    """Returns the name and the arguments of each function that a turn calls."""
+    calls = _dictionaries(turn.get("tool_calls"))
+    return _dictionaries([call.get("function") for call in calls])
+
+
+def _unchanged(turn: Message) -> Message:
+    return dict(turn)
 
 
 def _with_arguments(convert: Callable[[object], object], turn: Message) -> Message:
+    """Converts the arguments of each of a turn's tool calls."""
     if not _functions(turn):
         return turn
-    calls = [{**call} for call in _listed(turn["tool_calls"])]
+    calls = [dict(call) for call in _dictionaries(turn["tool_calls"])]
     for call in calls:
         function = call.get("function")
         if isinstance(function, dict) and "arguments" in function:
@@ -335,27 +404,32 @@ def _as_json(value: object) -> str:
 
 
 def _as_openai(turn: Message) -> Message:
-    """Some templates write calls only if the content is null."""
-    return _with_arguments(_as_json, turn) | (
-        {"content": turn["content"] or None} if _functions(turn) else {}
-    )
+    """Spells tool calls as OpenAI does. Some templates write calls only if the content is null."""
+    if not _functions(turn):
+        return turn
+    return _with_arguments(_as_json, turn) | {"content": turn["content"] or None}
 
 
 def _with_flat_calls(turn: Message) -> Message:
-    pairs = zip(_listed(turn.get("tool_calls")), _functions(turn), strict=False)
-    return turn | {"tool_calls": [call | one for call, one in pairs]} if _functions(turn) else turn
+    """Copies the name and the arguments of each called function into the call itself."""
+    functions = _functions(turn)
+    if not functions:
+        return turn
+    pairs = zip(_dictionaries(turn.get("tool_calls")), functions, strict=False)
+    return turn | {"tool_calls": [call | function for call, function in pairs]}
 
 
 def _with_reasoning_as(key: str, turn: Message) -> Message:
     """Moves an answer's reasoning, from another key or from its content, to a key."""
     if turn["role"] != "assistant" or key in turn:
         return turn
-    old = next((one for one in REASONING if turn.get(one)), None)
-    if old:
-        return {key if name == old else name: value for name, value in turn.items()}
+    for old_key in REASONING:
+        if turn.get(old_key):
+            return {key if name == old_key else name: value for name, value in turn.items()}
     thought, _, said = str(turn["content"]).rpartition("</think>")
-    moved = {key: thought.strip().removeprefix("<think>").strip(), "content": said.lstrip()}
-    return turn | moved if thought else turn
+    if not thought:
+        return turn
+    return turn | {key: thought.strip().removeprefix("<think>").strip(), "content": said.lstrip()}
 
 
 def _with_other_role(role: str, turn: Message) -> Message:
@@ -363,17 +437,18 @@ def _with_other_role(role: str, turn: Message) -> Message:
 
 
 _REWRITES: list[Callable[[Message], Message]] = [
-    dict,
+    _unchanged,
     functools.partial(_with_arguments, _as_json),
     _as_openai,
     _with_flat_calls,
     *(functools.partial(_with_reasoning_as, key) for key in REASONING),
     *(functools.partial(_with_other_role, role) for role in _OTHER_ROLE),
 ]
-"""Other spellings of a turn with the same meaning."""
+"""The spellings of a turn with the same meaning, in the order in which they are tried."""
 
 
 def common_length(first: str | list[int], second: str | list[int]) -> int:
     """Returns the length of the longest prefix of both texts, or of both lists of tokens."""
+    # Once two prefixes differ, all longer ones do, so a binary search finds the first that differs.
     ends = range(1, len(first) + 1)
     return bisect.bisect(ends, False, key=lambda end: first[:end] != second[:end])

@@ -19,12 +19,11 @@ _REMEDIES = {
 def require_named(texts: Texts, drop: str) -> None:
     """Raises ValueError if the data loses a part that is not in `drop`, the value of `--drop`."""
     named = [name.strip() for name in drop.split(",") if name.strip()]
-    problems = {
-        name: problem
-        for text in reversed((texts.train, *texts.held_out))
-        for name, problem in _losses(text)
-        if name not in named
-    }
+    problems: dict[str, str] = {}
+    for text in reversed((texts.train, *texts.held_out)):  # so the training data's message wins
+        for name, problem in _losses(text):
+            if name not in named:
+                problems[name] = problem
     if problems and drop != DROP_ALL:
         are_plain = all(re.fullmatch(r"[\w.-]{1,40}", name) for name in problems)
         value = ",".join([*named, *problems]) if are_plain else DROP_ALL
@@ -53,8 +52,12 @@ def _losses(text: Text) -> Iterator[tuple[str, str]]:
 
 
 def _of_template(text: Text, name: str, count: int) -> str:
-    what = f"text in {name} turns" if turns.is_role(name) else f"text in a turn's key {name!r:.40}"
-    what = _DESCRIPTIONS.get(name, what)
+    if name in _DESCRIPTIONS:
+        what = _DESCRIPTIONS[name]
+    elif turns.is_role(name):
+        what = f"text in {name} turns"
+    else:
+        what = f"text in a turn's key {name!r:.40}"
     return f"{_share(text, count)} have {what}, which the chat template leaves out"
 
 

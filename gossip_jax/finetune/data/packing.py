@@ -12,12 +12,14 @@ import numpy as np
 from gossip_jax.finetune.data.examples import Example
 
 DTYPE = np.dtype("<u4")
-"""Of a stored token, whose highest bits are flags."""
+"""The type of a stored token, whose three highest bits are flags."""
 
-_COUNTS, _STARTS, _PADS = (np.uint32(1 << bit) for bit in (31, 30, 29))
+_COUNTS = np.uint32(1 << 31)  # the token counts in the loss
+_STARTS = np.uint32(1 << 30)  # it is the first of an example
+_PADS = np.uint32(1 << 29)  # it is padding
+
 _WINDOW = 256  # sequences that are filled together
-
-_ONE_IN = 10
+_ONE_IN = 10  # at most one of so many examples is held out
 
 
 class Packed(NamedTuple):
@@ -30,11 +32,11 @@ class Packed(NamedTuple):
 
 def pack(examples: Iterable[Example], length: int) -> Iterator[np.ndarray]:
     """Yields sequences `DTYPE` [length], filled by best-fit decreasing within windows of examples."""
-    window = list[Example]()
+    window: list[Example] = []
     size = 0
     for example in examples:
         window.append(example)
-        size = size + len(example.tokens)
+        size += len(example.tokens)
         if size >= _WINDOW * length:
             yield from _best_fit(window, length)
             window = []
@@ -45,7 +47,8 @@ def pack(examples: Iterable[Example], length: int) -> Iterator[np.ndarray]:
 def unpack(stored: np.ndarray) -> Packed:
     """Decodes the sequences of `pack`, [..., length]."""
     stored = stored.astype(np.uint32)
-    segments = np.cumsum((stored & _STARTS) > 0, axis=-1) * ((stored & _PADS) == 0)
+    numbers = np.cumsum((stored & _STARTS) > 0, axis=-1)
+    segments = np.where((stored & _PADS) > 0, 0, numbers)
     tokens = stored & (_PADS - np.uint32(1))
     return Packed(tokens.astype(np.int32), segments.astype(np.int32), (stored & _COUNTS) > 0)
 
@@ -57,6 +60,7 @@ def first_example(sequence: Packed) -> Example:
 
 
 def _best_fit(examples: list[Example], length: int) -> Iterator[np.ndarray]:
+    """Puts each example, longest first, into the fullest sequence that has room for it."""
     sequences: list[list[Example]] = []
     spaces: list[tuple[int, int]] = []  # (free tokens, index of the sequence), ascending
     for example in sorted(examples, key=lambda example: -len(example.tokens)):
@@ -90,28 +94,39 @@ def pack_with_held_out(
       length: of a sequence.
       most: the largest number of sequences in each held-out set.
       least: the records to hold out of a few, if that leaves one to train on.
-      sizes: gets the number of sequences in both.
+      sizes: an output. The numbers of validation and test sequences are appended to it.
     """
-    held: list[tuple[int, int, Example]] = []  # a heap, in random order
+    # A heap of (pseudorandom rank, number of the batch, example).
+    held_out: list[tuple[int, int, Example]] = []
 
-    def for_training(rest: Iterator[Example]) -> Iterator[Example]:
-        tokens = 0
-        groups = iter(lambda: list(itertools.islice(rest, _ONE_IN)), [])
-        first = list(itertools.islice(groups, least))
-        is_short = least < len(few := list(itertools.chain(*first))) < least * _ONE_IN
-        if is_short:
-            first = [few[start::least] for start in range(least)]
-        for number, group in enumerate(itertools.chain(first, groups)):
-            if len(group) == _ONE_IN or is_short:
+    def for_training() -> Iterator[Example]:
+        """Moves one example of each batch to `held_out`, and yields the others."""
+        batches = (list(batch) for batch in itertools.batched(examples, _ONE_IN, strict=False))
+        first_batches = list(itertools.islice(batches, least))
+        first_examples = list(itertools.chain.from_iterable(first_batches))
+        is_short = least < len(first_examples) < least * _ONE_IN
+        if is_short:  # smaller batches still give `least` examples
+            first_batches = [first_examples[start::least] for start in range(least)]
+        held_out_tokens = 0
+        for number, batch in enumerate(itertools.chain(first_batches, batches)):
+            if len(batch) == _ONE_IN or is_short:
                 rank = zlib.crc32(str(number).encode())
-                heapq.heappush(held, (rank, number, chosen := group.pop(rank % len(group))))
-                tokens += len(chosen.tokens)
-            while tokens > 2 * most * length:
-                group.append(heapq.heappop(held)[2])
-                tokens -= len(group[-1].tokens)
-            yield from group
+                chosen = batch.pop(rank % len(batch))
+                heapq.heappush(held_out, (rank, number, chosen))
+                held_out_tokens += len(chosen.tokens)
+            while held_out_tokens > 2 * most * length:  # the excess returns to training
+                _, _, returned = heapq.heappop(held_out)
+                batch.append(returned)
+                held_out_tokens -= len(returned.tokens)
+            yield from batch
 
-    yield from pack(for_training(iter(examples)), length)
-    sets = [list(pack((one[2] for one in sorted(held)[half::2]), length)) for half in (0, 1)]
-    sizes += [min(len(sequences), most) for sequences in sets]
-    yield from itertools.chain(*(one[most:] for one in sets), *(one[:most] for one in sets))
+    yield from pack(for_training(), length)
+    shuffled = [example for _, _, example in sorted(held_out)]
+    validation = list(pack(shuffled[0::2], length))
+    test = list(pack(shuffled[1::2], length))
+    sizes.append(min(len(validation), most))
+    sizes.append(min(len(test), most))
+    yield from validation[most:]  # what exceeds the limit is trained on
+    yield from test[most:]
+    yield from validation[:most]
+    yield from test[:most]

@@ -6,6 +6,7 @@ Training batches are a pure function of the step, so that a checkpoint needs no 
 import contextlib
 import dataclasses
 import hashlib
+import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,9 +27,9 @@ from gossip_jax.runner.util.flag_names import flag
 ALL = 2**40
 """The `eval_sequences` that scores all held-out data."""
 
-_LENGTH_STEP = 64  # tokens; an automatic context is a multiple
-_PLAIN_CONTEXTS = (1024, 512, 256, 128, 64, 32)
-_PLAIN_SEQUENCES = 200
+_LENGTH_STEP = 64  # tokens; the automatic context of examples is a multiple of this
+_PLAIN_CONTEXTS = (1024, 512, 256, 128, 64, 32)  # the automatic contexts of plain text
+_PLAIN_SEQUENCES = 200  # the largest of them is chosen that gives so many sequences
 
 _FEISTEL_ROUNDS = 6
 
@@ -44,7 +45,7 @@ class Texts(NamedTuple):
     """The data of a run."""
 
     train: Text
-    held_out: tuple[Text, ...] = ()  # for validation and test; one for both; or none
+    held_out: tuple[Text, ...] = ()  # one each for validation and test, one for both, or none
 
 
 def read(
@@ -63,21 +64,23 @@ def read(
       OSError: it cannot be read.
     """
     name = str(source.path)
-    most = None if source.is_literal else hold_out
-    path = hub.locate(source.path, None if source.is_literal else source.train_split)
+    records_to_hold_out = None if source.is_literal else hold_out
+    path = _locate(source)
     source = dataclasses.replace(source, path=path)
     if eval_file is None:
-        may_have_splits = path.is_dir() or tokenise(source, encoder, most).reading.other_splits
-        own = _held_out_splits(name, source, encoder) if may_have_splits else ()
-        enough = [one for one in own if one.tokens.num_sequences(encoder.context) >= _least(one)]
-        held_out = own if keeps_short else tuple(enough)
-        train = Text(name, tokenise(source, encoder, None if held_out else most))
+        held_out: tuple[Text, ...] = ()
+        if path.is_dir() or tokenise(source, encoder, records_to_hold_out).reading.other_splits:
+            held_out = _held_out_splits(name, source, encoder)
+        if not keeps_short:
+            held_out = tuple(text for text in held_out if _is_long_enough(text, encoder.context))
+        train = Text(name, tokenise(source, encoder, None if held_out else records_to_hold_out))
     else:
-        other = dataclasses.replace(source, path=hub.locate(eval_file), train_split=ANY)
-        source, other = _apart(source, other)
+        eval_source = dataclasses.replace(source, path=hub.locate(eval_file), train_split=ANY)
+        source, eval_source = _without_shared_files(source, eval_source)
         train = Text(name, tokenise(source, encoder))
-        held_out = _held_out_splits(str(eval_file), other, encoder)
-        held_out = held_out or (Text(str(eval_file), tokenise(other, encoder)),)
+        held_out = _held_out_splits(str(eval_file), eval_source, encoder)
+        if not held_out:
+            held_out = (Text(str(eval_file), tokenise(eval_source, encoder)),)
     for text in held_out:
         if text.tokens.is_packed != train.tokens.is_packed:
             raise ValueError(
@@ -95,36 +98,46 @@ def suitable_context(
     It reads the data with any `encoder`, and raises like `read`. The result is cached.
     """
 
-    def measure() -> dict[str, np.ndarray]:
+    def measure() -> int:
         train, held_out = read(source, eval_file, encoder, hold_out, keeps_short=True)
         if train.tokens.is_packed:
             longest = max(text.tokens.tally.longest for text in (train, *held_out))
-            return {"context": np.array([max(-((1 - longest) // _LENGTH_STEP), 1) * _LENGTH_STEP])}
-        enough = (
-            context
-            for context in _PLAIN_CONTEXTS
-            if train.tokens.num_sequences(context) >= _PLAIN_SEQUENCES
-            and all(text.tokens.num_sequences(context) >= _least(text) for text in held_out)
-        )
-        return {"context": np.array([next(enough, _PLAIN_CONTEXTS[-1])])}
+            num_inputs = longest - 1  # the last token is only predicted
+            return max(math.ceil(num_inputs / _LENGTH_STEP), 1) * _LENGTH_STEP
+        for context in _PLAIN_CONTEXTS:
+            has_enough = train.tokens.num_sequences(context) >= _PLAIN_SEQUENCES
+            if has_enough and all(_is_long_enough(text, context) for text in held_out):
+                return context
+        return _PLAIN_CONTEXTS[-1]
 
-    places = [hub.locate(source.path, None if source.is_literal else source.train_split)]
-    places += [hub.locate(eval_file)] if eval_file else []
-    name = hashlib.sha256(repr([place.resolve() for place in places]).encode()).hexdigest()[:16]
+    paths = [_locate(source)]
+    if eval_file:
+        paths.append(hub.locate(eval_file))
+    name = hashlib.sha256(repr([path.resolve() for path in paths]).encode()).hexdigest()[:16]
     with errors_named():
-        key = [repr(source), list(map(version, places)), encoder.tokenizer.checksum, encoder.identity]
-    return int(cache.arrays(f"context-{name}", key, measure)["context"][0])
+        versions = [version(path) for path in paths]
+        key = [repr(source), versions, encoder.tokenizer.checksum, encoder.identity]
+    cached = cache.arrays(f"context-{name}", key, lambda: {"context": np.array([measure()])})
+    return int(cached["context"][0])
 
 
-def require_fit(texts: Texts, context: int, whose: str) -> None:
-    """Raises ValueError if a record is longer than a context that the user has not chosen."""
+def _locate(source: Source) -> Path:
+    """Returns the local path of the training data, which may be a dataset on the Hub."""
+    return hub.locate(source.path, None if source.is_literal else source.train_split)
+
+
+def require_fit(texts: Texts, context: int, context_name: str) -> None:
+    """Raises ValueError if a record is longer than a context that the user has not chosen.
+
+    `context_name` says in the message where that context comes from.
+    """
     for text in (texts.train, *texts.held_out):
         tally = text.tokens.tally
         if tally.too_long:
             raise ValueError(
-                f"{tally.too_long:,} record(s) of {text.name} exceed {whose}, {context:,} tokens; the "
-                f"longest, {tally.longest_place}, has at least {tally.longest:,}. Shorten them, or "
-                f"give {flag('context', context)} to leave them out"
+                f"{tally.too_long:,} record(s) of {text.name} exceed {context_name}, {context:,} "
+                f"tokens; the longest, {tally.longest_place}, has at least {tally.longest:,}. Shorten "
+                f"them, or give {flag('context', context)} to leave them out"
             )
 
 
@@ -143,21 +156,23 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
     Raises:
       ValueError: a text is too short, or the held-out data is a copy of the training data.
     """
-    text = texts.train
-    tokens = texts.train.tokens
+    train = texts.train
+    tokens = train.tokens
     may_share = reader <= Reader.PARTIAL
-    digests = " ".join(one.tokens.sha256 for one in (text, *texts.held_out))
-    about = {"file": Path(text.name).name, "tokens": tokens.total, "sha256": digests}
+    digests = " ".join(text.tokens.sha256 for text in (train, *texts.held_out))
+    about = {"file": Path(train.name).name, "tokens": tokens.total, "sha256": digests}
     held_out = texts.held_out
     if not may_share:
-        held_out = list({one.tokens.sha256: one for one in held_out}.values())
-        for copy in (one for one in held_out if one.tokens.sha256 == tokens.sha256):
+        distinct = {text.tokens.sha256: text for text in held_out}
+        if tokens.sha256 in distinct:
             raise ValueError(
-                f"{copy.name} is a copy of the training data; leave it out to have a part of the data "
-                f"held out"
+                f"{distinct[tokens.sha256].name} is a copy of the training data; leave it out to have "
+                f"a part of the data held out"
             )
+        held_out = tuple(distinct.values())
 
     def shuffled(numbers: np.ndarray) -> object:
+        """Reads sequences. Packed ones are stored by length, so they get a fixed random order."""
         if tokens.is_packed:
             flat = numbers.ravel()
             total = tokens.num_sequences(context)
@@ -166,15 +181,16 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
 
     if held_out:
         sequences = shuffled
-        num_train = _count(text, context, 1, "one batch")
+        num_train = _count(train, context, 1, "one batch")
         validation, test = _evaluation_sets(held_out, context, eval_sequences, may_share)
     elif reader <= Reader.UNREPAIRED:
         sequences = shuffled
-        total = _count(text, context, 3, "one batch and two held-out sequences")
+        total = _count(train, context, 3, "one batch and two held-out sequences")
         num_train = total - 2 * min(eval_sequences, max(total // 20, 1))
-        validation, test = (shuffled(np.arange(num_train + n, total, 2)) for n in (0, 1))
+        validation = shuffled(np.arange(num_train, total, 2))
+        test = shuffled(np.arange(num_train + 1, total, 2))
     else:
-        sequences, num_train, (validation, test) = _divided(text, context, eval_sequences, may_share)
+        sequences, num_train, (validation, test) = _divided(train, context, eval_sequences, may_share)
     stream = TokenStream(sequences, num_train, tokens.is_packed)
     return Dataset(stream, test=test, validation=validation, about=about)
 
@@ -182,45 +198,68 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
 def _divided(
     text: Text, context: int, most: int, may_share: bool
 ) -> tuple[Callable[[np.ndarray], Any], int, list[Any]]:
-    """Returns the reader and the number of a text's training sequences, and the two held-out sets."""
+    """Holds out a part of the training text.
+
+    Args:
+      text: the training text.
+      context: the tokens that are predicted in a sequence.
+      most: the largest size of each held-out set.
+      may_share: whether validation and test may use the same sequence.
+
+    Returns:
+      A function that reads training sequences by number, how many of those there are, and the
+      validation and the test set.
+    """
     least = 1 if may_share else 2
     tokens = text.tokens
     total = _count(text, context, 1 + least, "one batch and held-out sequences")
-    if tokens.is_packed:
+    if tokens.is_packed:  # the held-out sequences are stored last
         held_out = np.arange(total - sum(tokens.held_out), total)
         halves = np.split(held_out, tokens.held_out[:1])
-    else:
-        size = 2 * min(most, total // 20) or least
+    else:  # they are evenly spaced
+        size = max(2 * min(most, total // 20), least)
         held_out = (2 * np.arange(size) + 1) * total // (2 * size)
         halves = [held_out[0::2], held_out[1::2]]
-    trained_before = held_out - np.arange(len(held_out))
+    trained_before = held_out - np.arange(len(held_out))  # training sequences before each held-out one
 
     def sequences(numbers: np.ndarray) -> object:
-        return tokens.sequences(numbers + np.searchsorted(trained_before, numbers, "right"), context)
+        num_skipped = np.searchsorted(trained_before, numbers, "right")
+        return tokens.sequences(numbers + num_skipped, context)
 
-    sets = [tokens.sequences(one if one.size else held_out, context) for one in halves]
+    sets = [tokens.sequences(half if half.size else held_out, context) for half in halves]
     return sequences, total - len(held_out), sets
 
 
 def _evaluation_sets(texts: Sequence[Text], context: int, most: int, may_share: bool) -> list[Any]:
-    """Returns the validation and the test set, from all over a held-out text for each or for both."""
-    found = []
-    num_sets = 2 // len(texts)
+    """Returns the validation and the test set, whose sequences are evenly spaced in held-out texts.
+
+    There is a text for each set, or one text for both.
+    """
+    sets: list[Any] = []
+    sets_per_text = 2 // len(texts)
     for text in texts:
         total = _count(text, context, _least(text), "two held-out sequences")
-        size = max(total, num_sets) if most == ALL else num_sets * min(most, max(total // num_sets, 1))
+        if most == ALL:
+            size = max(total, sets_per_text)
+        else:
+            size = sets_per_text * min(most, max(total // sets_per_text, 1))
         numbers = np.arange(size) * total // size
-        found += [text.tokens.sequences(numbers[n::num_sets], context) for n in range(num_sets)]
-        if total < num_sets and not may_share:  # both have the one sequence, and divide its examples
-            both = found[0]
-            if both.segments.max() < 2:
+        for first in range(sets_per_text):
+            sets.append(text.tokens.sequences(numbers[first::sets_per_text], context))
+        if total < sets_per_text and not may_share:
+            # Both sets have the only sequence, and each scores every other example in it.
+            shared = sets[0]
+            if shared.segments.max() < 2:
                 raise ValueError(f"{text.name} has a single record; validation and test need two")
-            return [both._replace(counts=both.counts & (both.segments % 2 == n)) for n in (0, 1)]
-    return found
+            is_even = shared.segments % 2 == 0
+            validation = shared._replace(counts=shared.counts & is_even)
+            test = shared._replace(counts=shared.counts & ~is_even)
+            return [validation, test]
+    return sets
 
 
-def _apart(train: Source, held_out: Source) -> tuple[Source, Source]:
-    """Returns the sources so that they share no file."""
+def _without_shared_files(train: Source, held_out: Source) -> tuple[Source, Source]:
+    """Returns both, with the files of one left out of the other if that contains them."""
     if train.is_json_or_text:
         return train, held_out
     with errors_named():
@@ -235,22 +274,30 @@ def _apart(train: Source, held_out: Source) -> tuple[Source, Source]:
 
 
 def _held_out_splits(name: str, source: Source, encoder: Encoder) -> tuple[Text, ...]:
-    found = []
+    """Tokenises the validation and the test split of a dataset, as far as it has them."""
+    texts = []
     if source.path.is_file() or source.path.is_dir():  # a pipe can be read only once
         for split in (VALIDATION, TEST):
             with contextlib.suppress(EmptySplitError):
                 tokens = tokenise(dataclasses.replace(source, split=split), encoder)
-                found.append(Text(f"the {split} split of {name}", tokens))
-    return tuple(found)
+                texts.append(Text(f"the {split} split of {name}", tokens))
+    return tuple(texts)
 
 
 def _least(held_out: Text) -> int:
-    """The sequences that held-out data needs. The examples of a packed one can be divided."""
+    """Returns how many sequences held-out data needs. One packed sequence can be divided."""
     return 1 if held_out.tokens.is_packed else 2
 
 
+def _is_long_enough(held_out: Text, context: int) -> bool:
+    return held_out.tokens.num_sequences(context) >= _least(held_out)
+
+
 def _count(text: Text, context: int, least: int, needed: str) -> int:
-    """The number of sequences; raises ValueError if there are fewer than `least`."""
+    """Returns the number of sequences; raises ValueError if there are fewer than `least`.
+
+    `needed` says in the message what they are needed for.
+    """
     tally = text.tokens.tally
     count = text.tokens.num_sequences(context)
     if count < least and tally.too_long > tally.kept:
@@ -280,14 +327,14 @@ class TokenStream:
 
     Every worker cycles through all sequences, in an order that is shared and changes with each pass.
     The workers that have the same text start at equal distances in that order. They therefore
-    see disjoint sequences until they have covered it together, and a worker with its own text sees
-    all of it.
+    see disjoint sequences until they have covered it together, and a worker that is alone with its
+    text sees all of it.
 
     Attributes:
       read: maps sequence numbers int [...] to a pytree of arrays [..., context + 1].
       num_sequences: how many there are.
       may_repeat: whether a batch may hold a sequence twice. Packing leaves few of a small file.
-      texts: that of each worker. Default: all have this one.
+      texts: the text of each worker. Default: all workers have this text.
     """
 
     read: Callable[[np.ndarray], Any]
@@ -305,16 +352,18 @@ class TokenStream:
         self.require_batch(batch_size)
         size = self.num_sequences
         drawn = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
-        start = worker * size // num_workers
         if len(self.texts) == num_workers:
             start = stream_sizes.start(self.texts, worker, size)
-        places = (drawn + start) % size
-        return self.read(shuffle(places, size, seed, drawn // size).reshape(num_steps, batch_size))
+        else:
+            start = worker * size // num_workers
+        numbers = shuffle((drawn + start) % size, size, seed, passes=drawn // size)
+        return self.read(numbers.reshape(num_steps, batch_size))
 
     def num_examples(self, worker: int, num_workers: int) -> float:
         """The worker's part of the sequences, which it divides with the others that have this text."""
-        has_own = len(self.texts) == num_workers
-        return self.num_sequences / (self.texts.count(self.texts[worker]) if has_own else num_workers)
+        if len(self.texts) == num_workers:
+            return self.num_sequences / self.texts.count(self.texts[worker])
+        return self.num_sequences / num_workers
 
     def require_batch(self, batch_size: int) -> None:
         """Raises ValueError if there are fewer sequences than one worker's batch takes."""
@@ -338,17 +387,17 @@ def shuffle(indices: np.ndarray, size: int, seed: int, passes: np.ndarray) -> np
       seed: selects the permutations.
       passes: int [n]; each value has its own permutation.
     """
-    half = ((size - 1).bit_length() + 1) // 2
-    mask = 2**half - 1
+    half_bits = ((size - 1).bit_length() + 1) // 2
+    mask = 2**half_bits - 1
     keys = _mix(_mix(np.full(len(indices), seed % 2**64, np.uint64)) + passes.astype(np.uint64))
     values = indices.astype(np.uint64)
     pending = np.arange(len(values))
     while pending.size:
-        left = values[pending] >> half
+        left = values[pending] >> half_bits
         right = values[pending] & mask
         for number in range(_FEISTEL_ROUNDS):
             left, right = right, left ^ (_mix(_mix(keys[pending] + number) + right) & mask)
-        values[pending] = left << half | right
+        values[pending] = (left << half_bits) | right
         pending = pending[values[pending] >= size]
     return values.astype(np.int64)
 
@@ -356,6 +405,6 @@ def shuffle(indices: np.ndarray, size: int, seed: int, passes: np.ndarray) -> np
 def _mix(x: np.ndarray) -> np.ndarray:
     """The SplitMix64 hash of uint64 values."""
     x = x + 0x9E3779B97F4A7C15
-    x = (x ^ x >> 30) * 0xBF58476D1CE4E5B9
-    x = (x ^ x >> 27) * 0x94D049BB133111EB
-    return x ^ x >> 31
+    x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9
+    x = (x ^ (x >> 27)) * 0x94D049BB133111EB
+    return x ^ (x >> 31)

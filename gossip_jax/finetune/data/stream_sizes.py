@@ -1,4 +1,4 @@
-"""The context and the passes over the data, where each machine may have its own text."""
+"""Chooses the context and counts the passes over the data, if machines may have different texts."""
 
 import math
 import re
@@ -13,7 +13,8 @@ from gossip_jax.runner.util.messages import announce
 
 _RETRY_INTERVAL = 0.5  # seconds
 _NAME_LENGTH = 12  # hexadecimal digits
-_PASSES, _MOST_PASSES = 3, 10  # by default: over the longest text, and over any
+_PASSES = 3  # that a run of the default length makes over the longest text
+_MOST_PASSES = 10  # that it makes over any text
 
 
 class Text(NamedTuple):
@@ -30,7 +31,9 @@ class Text(NamedTuple):
 
 def encode(texts: Sequence[Text]) -> str:
     """Returns the text of each worker as a setting, which is empty if all have the same."""
-    return ",".join(f"{name}:{size}" for name, size in texts) if len(set(texts)) > 1 else ""
+    if len(set(texts)) <= 1:
+        return ""
+    return ",".join(f"{name}:{size}" for name, size in texts)
 
 
 def decode(setting: str) -> list[Text]:
@@ -46,36 +49,44 @@ def start(texts: Sequence[Text], worker: int, size: int) -> int:
     The readers of a text are evenly spaced. Those of different texts are interleaved, since a process
     that was absent may turn out to have the same text.
     """
-    own = texts[worker]
+    text = texts[worker]
     distinct = list(dict.fromkeys(texts))
-    place = texts[:worker].count(own) * len(distinct) + distinct.index(own)
-    return place * size // (texts.count(own) * len(distinct))
+    earlier_readers = texts[:worker].count(text)
+    slot = earlier_readers * len(distinct) + distinct.index(text)
+    num_slots = texts.count(text) * len(distinct)
+    return slot * size // num_slots
 
 
 def steps_for(passes: float, texts: Sequence[Text], batch_size: int) -> int:
-    """Returns the fewest steps that make these passes over every text. The batch is of all workers."""
-    longest = max(text.sequences / texts.count(text) for text in set(texts))
-    return math.ceil(round(passes * longest * len(texts) / batch_size, 9)) or 1
+    """Returns the fewest steps that make these passes over every text, given the global batch size."""
+    longest = max(text.sequences / texts.count(text) for text in set(texts))  # per worker
+    steps = passes * longest * len(texts) / batch_size
+    return max(math.ceil(round(steps, 9)), 1)  # a floating-point error must not add a step
 
 
 def default_steps(texts: Sequence[Text], batch_size: int, most: int) -> int:
     """Returns the steps of about three passes over every text, unless they repeat one too often.
 
-    More than ten are a multiple of ten. The run then ends on an evaluation, and can be extended.
+    The result is at most `most`. Above ten it is a multiple of ten, so that the run ends on an
+    evaluation and can be extended.
     """
     shortest = min(text.sequences / texts.count(text) for text in set(texts) if text.sequences)
-    most = min(most, max(int(_MOST_PASSES * shortest * len(texts) / batch_size), 1))
-    steps = min(steps_for(_PASSES, texts, batch_size), most)
-    return min(round(steps, -1), most // 10 * 10) if steps > 10 else steps
+    steps_of_most_passes = int(_MOST_PASSES * shortest * len(texts) / batch_size)
+    limit = min(most, max(steps_of_most_passes, 1))
+    steps = min(steps_for(_PASSES, texts, batch_size), limit)
+    if steps <= 10:
+        return steps
+    return min(round(steps, -1), limit // 10 * 10)
 
 
 def passes_over(
-    own: Text, texts: Sequence[Text], steps: int, batch_size: int, shares: Sequence[int] = ()
+    text: Text, texts: Sequence[Text], steps: int, batch_size: int, shares: Sequence[int] = ()
 ) -> float:
     """Returns the passes that the readers of a text make together, with their --shares of the steps."""
     shares = shares or [1] * len(texts)
-    taken = sum(share for text, share in zip(texts, shares, strict=True) if text == own) / max(shares)
-    return steps * taken * batch_size / len(texts) / own.sequences
+    reader_shares = [share for other, share in zip(texts, shares, strict=True) if other == text]
+    num_readers = sum(reader_shares) / max(shares)  # a worker with the largest share counts as one
+    return steps * num_readers * batch_size / len(texts) / text.sequences
 
 
 class Reading(NamedTuple):
@@ -83,7 +94,8 @@ class Reading(NamedTuple):
 
     text: Text
     context: int
-    context_is: Literal["fixed", "least", "most"]  # records need so much; plain text may take less
+    # "fixed": the user gave it. "least": the records need so much. "most": plain text may take less.
+    context_is: Literal["fixed", "least", "most"]
 
 
 class Agreement(NamedTuple):
@@ -106,65 +118,78 @@ class Machines(Protocol):
         ...
 
 
-def agree(own: Reading, machines: Machines, counts: Sequence[int]) -> Agreement:
-    """Waits for the processes, which have `counts` workers, to read their texts in one context."""
-    text = own.text
+def agree(reading: Reading, machines: Machines, counts: Sequence[int]) -> Agreement:
+    """Waits until all processes have read their texts with the same context.
+
+    Args:
+      reading: what this process has read.
+      machines: the processes.
+      counts: the number of workers of each process.
+    """
     while True:
-        reports, begun = machines.survey(own)
+        reports, begun = machines.survey(reading)
         if begun is not None:  # if it is another run, the coordinator will name the difference
-            texts = decode(keywords.by_name(begun.get("task_args", ())).get("worker_texts", ""))
-            return Agreement(
-                own.context, texts if len(texts) == sum(counts) else [text] * sum(counts), begun
-            )
+            arguments = keywords.by_name(begun.get("task_args", ()))
+            texts = decode(arguments.get("worker_texts", ""))
+            if len(texts) != sum(counts):
+                texts = [reading.text] * sum(counts)
+            return Agreement(reading.context, texts, begun)
         context = _common_context(reports.values())
-        if own.context_is != "fixed" and own.context != context:
+        if reading.context_is != "fixed" and reading.context != context:
             return Agreement(context, [])
-        if all(one.context == context or one.context_is == "fixed" for one in reports.values()):
+        if all(
+            report.context == context or report.context_is == "fixed" for report in reports.values()
+        ):
             break
         time.sleep(_RETRY_INTERVAL)
-    known = {process: one.text for process, one in reports.items()}
-    texts = [
-        known.get(process, Text(f"process{process}", 0))
-        for process, count in enumerate(counts)
-        for _ in range(count)
-    ]
-    return Agreement(own.context, texts)
+    texts = []
+    for process, count in enumerate(counts):
+        text = reports[process].text if process in reports else Text(f"process{process}", 0)
+        texts.extend([text] * count)
+    return Agreement(reading.context, texts)
 
 
 def _common_context(reports: Iterable[Reading]) -> int:
-    """The context that a user gave; or else that of the longest record, or of the shortest text."""
-    contexts = {"fixed": list[int](), "least": list[int](), "most": list[int]()}
-    for one in reports:
-        contexts[one.context_is].append(one.context)
-    return max(contexts["fixed"] or contexts["least"] or [min(contexts["most"])])
+    """Returns the context that a user gave, or else that of the longest record or the shortest text."""
+    contexts: dict[str, list[int]] = {"fixed": [], "least": [], "most": []}
+    for report in reports:
+        contexts[report.context_is].append(report.context)
+    if contexts["fixed"]:
+        return max(contexts["fixed"])
+    if contexts["least"]:
+        return max(contexts["least"])
+    return min(contexts["most"])
 
 
-def recorded_texts(own: Text, run: Path, num_workers: int) -> list[Text]:
+def recorded_texts(local_text: Text, run: Path, num_workers: int) -> list[Text]:
     """Returns the texts of a run without `worker_texts`, from the checksums that it recorded."""
     match strict_json.read(run / "config.json"):
         case {"data": {"by_worker": dict(checksums)}}:
-            names = (checksums.get(str(worker), own.name) for worker in range(num_workers))
-            return [Text.of(str(name), own.sequences) for name in names]
+            names = (checksums.get(str(worker), local_text.name) for worker in range(num_workers))
+            return [Text.of(str(name), local_text.sequences) for name in names]
         case _:
-            return [own] * num_workers
+            return [local_text] * num_workers
 
 
-def show(config: Config, own: Text, texts: Sequence[Text], epochs: float | None) -> None:
+def show(config: Config, local_text: Text, texts: Sequence[Text], epochs: float | None) -> None:
     """Prints the steps of a run, and the passes that they make over this machine's text."""
     steps = config["steps"]
     batch_size = config["batch_size"]
     shares = config["shares"]
-    if own not in texts:  # its process was absent at the start
+    if local_text not in texts:  # its process was absent at the start
         absent = min(texts, key=lambda text: text.sequences)
-        texts = [own if text == absent else text for text in texts]
-    passes = passes_over(own, texts, steps, batch_size, shares)
-    bound = "at most " * (config["balance"] and not shares)
-    part = f", which is that of {texts.count(own)} of {len(texts)} workers" * (len(set(texts)) > 1)
+        texts = [local_text if text == absent else text for text in texts]
+    passes = passes_over(local_text, texts, steps, batch_size, shares)
+    bound = "at most " if config["balance"] and not shares else ""
+    texts_differ = len(set(texts)) > 1
+    part = (
+        f", which is that of {texts.count(local_text)} of {len(texts)} workers" if texts_differ else ""
+    )
     announce(
         f"steps: {steps:,} of {batch_size} sequences, {bound}{passes:,.2f} passes over this data{part}"
     )
     warning = "warning: in so many passes, the model may learn the data by heart"
     if round(passes) > _MOST_PASSES and steps > 1 and epochs is None:
         announce(f"{warning}; leave out --steps, or give --epochs")
-    elif part and epochs and passes > max(_MOST_PASSES, 2 * epochs):
+    elif texts_differ and epochs and passes > max(_MOST_PASSES, 2 * epochs):
         announce(f"{warning}; --epochs counts the passes over another machine's longer text")

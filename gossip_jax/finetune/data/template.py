@@ -25,7 +25,7 @@ FILE = "chat_template.jinja"
 NAMED_FOLDER = "additional_chat_templates"
 
 MAX_STEPS = 10**6
-"""Calls and iterations over a range in one rendering. It ends a template that would never end."""
+"""The limit on calls and iterations over a range in one rendering, which ends an endless template."""
 
 _MAX_BYTES = 2**20
 _MAX_RENDERED = 2 * MAX_RECORD_CHARACTERS
@@ -36,7 +36,7 @@ class ChatTemplate:
 
     Args:
       folder: the model's folder.
-      given: the text of a template that replaces the model's.
+      replacement: the text of a template that replaces the model's.
       date: what a template gets as today, as YYYY-MM-DD. Default: today.
 
     Attributes:
@@ -44,14 +44,17 @@ class ChatTemplate:
       date: as given, or "" if no template asks for it.
     """
 
-    def __init__(self, folder: Path, given: str = "", date: str = ""):
+    def __init__(self, folder: Path, replacement: str = "", date: str = ""):
         config = hub.read_json(folder / "special_tokens_map.json", is_optional=True)
         config |= hub.read_json(folder / "tokenizer_config.json", is_optional=True)
-        self.sources = {"default": given} if given else _sources(folder, config)
+        self.sources = {"default": replacement} if replacement else _sources(folder, config)
         uses_date = any("strftime_now" in source for source in self.sources.values())
         self.date = (date or datetime.date.today().isoformat()) if uses_date else ""
-        named = {key: one for key, one in config.items() if key.endswith("_token")}
-        self._tokens = {key: text for key in named if (text := token_text(named[key])) is not None}
+        self._tokens: dict[str, str] = {}  # variables such as `eos_token`
+        for key, entry in config.items():
+            text = token_text(entry)
+            if key.endswith("_token") and text is not None:
+                self._tokens[key] = text
         self._sandbox = _Sandbox(self.date)
         self._compile = functools.cache(self._sandbox.from_string)
 
@@ -73,17 +76,18 @@ class ChatTemplate:
             raise ValueError(
                 f"the model has no chat template; give one with {flag('chat_template')} FILE"
             )
-        source = self.sources[name]
-        pieces = list[str]()
+        pieces: list[str] = []
         length = 0
-        given = {"tools": None, "documents": None, **self._tokens, **variables}
+        all_variables = {"tools": None, "documents": None, **self._tokens, **variables}
         self._sandbox.steps = 0
         try:
-            for piece in self._compile(source).generate(
-                given, messages=list(messages), add_generation_prompt=to_answer
+            template = self._compile(self.sources[name])
+            for piece in template.generate(
+                all_variables, messages=list(messages), add_generation_prompt=to_answer
             ):
                 pieces.append(piece)
-                _require(length := length + len(piece), _MAX_RENDERED, "characters")
+                length += len(piece)
+                _require(length, _MAX_RENDERED, "characters")
         except jinja2.TemplateSyntaxError as error:
             raise ValueError(
                 f"the chat template is invalid in its line {error.lineno}: {brief(error)}"
@@ -98,8 +102,8 @@ def read_file(path: Path) -> str:
     try:
         with path.expanduser().open("rb") as file:
             content = file.read(_MAX_BYTES + 1)
-        is_wide = content.startswith((b"\xff\xfe", b"\xfe\xff"))
-        text = content.decode("utf-16" if is_wide else "utf-8-sig").replace("\r\n", "\n")
+        is_utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
+        text = content.decode("utf-16" if is_utf16 else "utf-8-sig").replace("\r\n", "\n")
     except OSError as error:
         raise ValueError(f"the chat template cannot be read: {reason(error)}") from error
     except UnicodeError as error:
@@ -114,19 +118,20 @@ def read_file(path: Path) -> str:
 
 
 def _sources(folder: Path, config: Mapping[str, object]) -> dict[str, str]:
-    """Template files take precedence over the configuration, as in transformers."""
+    """Returns a model's templates by name. Files take precedence over configs, as in transformers."""
     files = {"default": folder / FILE, "tool_use": folder / NAMED_FOLDER / "tool_use.jinja"}
-    found = {
+    from_files = {
         name: path.read_text("utf-8", errors="replace")
         for name, path in files.items()
         if path.is_file()
     }
     if not config.get("chat_template"):
         config = hub.read_json(folder / "chat_template.json", is_optional=True)
-    return found or _named(config.get("chat_template"))
+    return from_files or _named(config.get("chat_template"))
 
 
 def _named(stored: object) -> dict[str, str]:
+    """Returns the templates in a config's `chat_template`: one text, or a list of named ones."""
     entries = stored if isinstance(stored, list) else [{"name": "default", "template": stored}]
     return {
         str(entry.get("name")): entry["template"]
@@ -152,7 +157,7 @@ class _Generation(jinja2.ext.Extension):
 
 
 class _Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
-    """The functions that chat templates expect, and limits on the work of one."""
+    """A sandbox with the functions that chat templates expect, and with limits on their work."""
 
     intercepted_binops = frozenset(("*", "**"))
 
@@ -184,12 +189,18 @@ class _Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         **kwargs: Any,
     ) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         result = super().call(context, function, *args, **kwargs)
-        self.steps += 1 + (len(result) if isinstance(result, range) else 0)
+        self.steps += 1
+        if isinstance(result, range):
+            self.steps += len(result)
         _require(self.steps, MAX_STEPS, "steps")
         return result
 
     def call_binop(self, context: jinja2.runtime.Context, operator: str, left: Any, right: Any) -> Any:
-        sizes = [abs(one) if isinstance(one, int | float) else len(one) for one in (left, right)]
-        if operator == "**" or not all(isinstance(one, int | float) for one in (left, right)):
-            _require(sizes[0] * sizes[1], MAX_STEPS, "steps")
+        """Refuses a power or a repetition whose result would be huge."""
+        left_is_number = isinstance(left, int | float)
+        right_is_number = isinstance(right, int | float)
+        left_size = abs(left) if left_is_number else len(left)
+        right_size = abs(right) if right_is_number else len(right)
+        if operator == "**" or not (left_is_number and right_is_number):
+            _require(left_size * right_size, MAX_STEPS, "steps")
         return super().call_binop(context, operator, left, right)

@@ -25,7 +25,7 @@ from gossip_jax.runner.util.files import locked
 from gossip_jax.runner.util.messages import Reporter
 
 _FORMAT = 7  # part of the cache key: raise it when the same data would give other tokens
-_DIGEST = hashlib.sha256().digest_size
+_DIGEST = hashlib.sha256().digest_size  # bytes of the checksum at the end of a file
 _QUIET_TOKENS = 10**5  # fewer need no report of progress
 _LENGTH = 8  # bytes that say where the tokens end
 
@@ -74,24 +74,24 @@ class Tokens:
 
     def num_sequences(self, context: int) -> int:
         """How many sequences of `context` + 1 tokens there are; in plain text neighbours share one."""
-        return (
-            len(self._tokens) // (context + 1) if self.is_packed else max(self.total - 1, 0) // context
-        )
+        if self.is_packed:
+            return len(self._tokens) // (context + 1)
+        return max(self.total - 1, 0) // context
 
     def sequences(self, numbers: np.ndarray, context: int) -> np.ndarray | packing.Packed:
-        """From sequence numbers, int [...], to int32 [..., context + 1], or to packed sequences."""
-        read = np.empty((numbers.size, context + 1), np.uint32)
-        stride = context + self.is_packed
-        for row, number in zip(read, numbers.ravel().tolist(), strict=True):
+        """Reads the sequences with the numbers int [...], as int32 [..., context + 1] or packed."""
+        rows = np.empty((numbers.size, context + 1), np.uint32)
+        stride = context + 1 if self.is_packed else context
+        for row, number in zip(rows, numbers.ravel().tolist(), strict=True):
             row[:] = self._tokens[number * stride : number * stride + context + 1]
             # Mapped pages count as resident memory, which would grow to the size of the file.
             self._map.madvise(mmap.MADV_DONTNEED)
-        read = read.reshape(*numbers.shape, context + 1)
-        return packing.unpack(read) if self.is_packed else read.view(np.int32)
+        rows = rows.reshape(*numbers.shape, context + 1)
+        return packing.unpack(rows) if self.is_packed else rows.view(np.int32)
 
 
 class HoldOut(NamedTuple):
-    """How much of examples is set apart for validation and test."""
+    """How many of the examples are held out for validation and test."""
 
     most: int  # sequences for each
     least: int  # records for both
@@ -111,11 +111,13 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
         name = _key(
             [os.fsdecode(path.resolve()), repr(source), encoder.tokenizer.checksum, bool(hold_out)]
         )
-        state = _key([version(path), source.without and version(source.without)])
-    packed_by = None, _key([encoder.identity, hold_out])
+        excluded_version = version(source.without) if source.without else None
+        state = _key([version(path), excluded_version])
+    # Plain text, whose `packed_by` is None, does not depend on the encoder.
+    usable = (None, _key([encoder.identity, hold_out]))
     if directory is None or not (path.is_file() or path.is_dir()):
         key = _key([name, state])
-        if key not in _uncached or _uncached[key].packed_by not in packed_by:
+        if key not in _uncached or _uncached[key].packed_by not in usable:
             with tempfile.TemporaryFile() as file:
                 _uncached[key] = _write(source, encoder, hold_out, file)
         return _uncached[key]
@@ -123,7 +125,7 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
     with locked(directory / f"{name}.lock"):  # other processes wait while the first tokenises
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
             tokens = Tokens(file)
-            if tokens.packed_by in packed_by:
+            if tokens.packed_by in usable:
                 return tokens
         for stale in directory.glob(f"{name}-*"):
             stale.unlink(missing_ok=True)
@@ -138,20 +140,28 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
 
 
 def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: BinaryIO) -> Tokens:
+    """Tokenises data into an empty file, and opens the result."""
     reading = Reading()
     tally = Tally()
-    held_out = list[int]()
+    held_out: list[int] = []
     rest = reader.read(source, reading)
-    records = itertools.chain([first := next(rest)], rest)
+    first = next(rest)
+    records = itertools.chain([first], rest)
     is_plain = isinstance(first, Document)
     if is_plain:
         documents = (record.pieces for record in records if isinstance(record, Document))
         pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_json_or_text)
     else:
-        examples = encoder.encode((one for one in records if not isinstance(one, Document)), tally)
-        pieces = packing.pack(examples, encoder.context + 1)
+        examples = encoder.encode(
+            (record for record in records if not isinstance(record, Document)), tally
+        )
+        length = encoder.context + 1
         if hold_out:
-            pieces = packing.pack_with_held_out(examples, encoder.context + 1, *hold_out, held_out)
+            pieces = packing.pack_with_held_out(
+                examples, length, hold_out.most, hold_out.least, held_out
+            )
+        else:
+            pieces = packing.pack(examples, length)
     digest = hashlib.sha256()
     total = 0
     counted = 0
@@ -159,9 +169,13 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
     for piece in pieces:
         digest.update(piece.data)
         _append(file, piece.tobytes())
-        packed = None if is_plain else packing.unpack(piece)
-        total += len(piece) if packed is None else int(np.count_nonzero(packed.segments))
-        counted += len(piece) if packed is None else int(packed.counts.sum())
+        if is_plain:
+            total += len(piece)
+            counted += len(piece)
+        else:
+            packed = packing.unpack(piece)
+            total += int(np.count_nonzero(packed.segments))
+            counted += int(packed.counts.sum())
         if total > _QUIET_TOKENS:
             report(f"tokenising: {reading.records:,} records, {total:,} tokens")
     about = {
@@ -174,7 +188,8 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         "reading": dataclasses.asdict(reading),
         "tally": dataclasses.asdict(tally),
     }
-    digest.update(trailer := json.dumps(about).encode() + file.tell().to_bytes(_LENGTH))
+    trailer = json.dumps(about).encode() + file.tell().to_bytes(_LENGTH)
+    digest.update(trailer)
     _append(file, trailer + digest.digest())
     return Tokens(file)
 
@@ -199,7 +214,7 @@ def _digest(file: BinaryIO, size: int) -> bytes:
 
 
 def version(path: Path) -> list[object]:
-    """What changes when a file of the text is edited or replaced, or is read in another way."""
+    """Returns JSON values that change if a file is edited or replaced, or is read in another way."""
     if not (path.is_file() or path.is_dir()):  # the times of a pipe change as it is written to
         return [path.stat().st_ino]
     return [_FORMAT, paths.fingerprint(paths.files(path) if path.is_dir() else [path])]

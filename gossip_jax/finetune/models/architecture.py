@@ -93,24 +93,25 @@ class Rope:
         """Returns cosines and sines for positions int [B, T], each float32 [B, T, 1, head_dim / 2]."""
         frequencies = jnp.asarray(self._frequencies(head_dim), jnp.float32)
         angles = positions.astype(jnp.float32)[:, :, None, None] * frequencies[None, None, None]
-        of_yarn = self.attention_factor or 1 + 0.1 * math.log(max(self.factor, 1))
-        amplitude = of_yarn if self.rope_type == "yarn" else 1.0
+        amplitude = 1.0
+        if self.rope_type == "yarn":
+            amplitude = self.attention_factor or 1 + 0.1 * math.log(max(self.factor, 1))
         return amplitude * jnp.cos(angles), amplitude * jnp.sin(angles)
 
     def _frequencies(self, head_dim: int) -> np.ndarray:
+        """Returns the angle per position of each pair of features, [head_dim / 2]."""
         pairs = np.arange(head_dim // 2)
         plain = self.rope_theta ** (-2.0 * pairs / head_dim)
-        turns = plain * self.original_max_position_embeddings / (2 * math.pi)
+        rotations = plain * self.original_max_position_embeddings / (2 * math.pi)
         # The share of each frequency that is divided by `factor`.
         if self.rope_type == "linear":
             scaled = 1.0
         elif self.rope_type == "llama3":
-            scaled = 1 - _ramp(turns, self.low_freq_factor, self.high_freq_factor)
+            scaled = 1 - _ramp(rotations, self.low_freq_factor, self.high_freq_factor)
         elif self.rope_type == "yarn":
-            fast, slow = (
-                head_dim / 2 * math.log(turns[0] / beta, self.rope_theta)
-                for beta in (self.beta_fast, self.beta_slow)
-            )
+            # The indices of the pairs that rotate `beta_fast` and `beta_slow` times.
+            fast = head_dim / 2 * math.log(rotations[0] / self.beta_fast, self.rope_theta)
+            slow = head_dim / 2 * math.log(rotations[0] / self.beta_slow, self.rope_theta)
             scaled = _ramp(pairs, max(math.floor(fast), 0), min(math.ceil(slow), head_dim - 1))
         else:  # "dynamic" scales only beyond max_position_embeddings, which a context cannot exceed
             scaled = 0.0
@@ -178,11 +179,13 @@ def read(folder: Path) -> Architecture:
 def parse(config: Mapping[str, Any]) -> Architecture:
     """Converts the content of config.json, with the defaults of transformers."""
     nulls = {name for name, value in config.items() if value is None}
-    config = {name: value for name, value in config.items() if name not in nulls}
+    config = {name: value for name, value in config.items() if value is not None}
     _check_supported(config)
     family = config["model_type"]
-    defaults = _DEFAULTS[family]
-    config = {name: defaults[name] for name in defaults.keys() - nulls.intersection(_NULLABLE)} | config
+    for name, default in _DEFAULTS[family].items():
+        is_switched_off = name in nulls and name in _NULLABLE
+        if not is_switched_off:
+            config.setdefault(name, default)
     is_gemma = family == "gemma3_text"
     hidden_size = _count(config, "hidden_size")
     heads = _count(config, "num_attention_heads")
@@ -214,12 +217,17 @@ def parse(config: Mapping[str, Any]) -> Architecture:
         mlp_bias=family in ("llama", "smollm3") and _flag(config, "mlp_bias"),
         qk_norm=is_gemma or family == "qwen3",
         is_gemma=is_gemma,
-        attention_scale=1
-        / math.sqrt(_positive(config, "query_pre_attn_scalar") if is_gemma else head_dim),
+        attention_scale=_attention_scale(config, head_dim),
         layer_types=layer_types,
         eos_token_ids=_eos_token_ids(config, vocab_size),
         is_quantised="quantization_config" in config,
     )
+
+
+def _attention_scale(config: Mapping[str, Any], head_dim: int) -> float:
+    if config["model_type"] == "gemma3_text":
+        return 1 / math.sqrt(_positive(config, "query_pre_attn_scalar"))
+    return 1 / math.sqrt(head_dim)
 
 
 def _check_supported(config: Mapping[str, Any]) -> None:
@@ -228,13 +236,15 @@ def _check_supported(config: Mapping[str, Any]) -> None:
         raise _unsupported("model_type", model_type, ", ".join(_CLASSES))
     if config.get("architectures") not in (None, [], [_CLASSES[model_type]]):
         raise _unsupported("architectures", config["architectures"], _CLASSES[model_type])
-    is_gemma = model_type == "gemma3_text"
-    own: dict[str, Any] = (
-        {"hidden_activation": "gelu_pytorch_tanh"} if is_gemma else {"hidden_act": "silu"}
-    )
+    fixed = dict(_FIXED)
+    if model_type == "gemma3_text":
+        fixed["hidden_activation"] = "gelu_pytorch_tanh"
+    else:
+        fixed["hidden_act"] = "silu"
     if model_type == "llama":
-        own |= {"sliding_window": None, "use_sliding_window": False}
-    for name, value in (_FIXED | own).items():
+        fixed["sliding_window"] = None
+        fixed["use_sliding_window"] = False
+    for name, value in fixed.items():
         if config.get(name, value) != value:
             raise _unsupported(name, config[name], json.dumps(value))
     if "quantization_config" in config:
@@ -244,6 +254,7 @@ def _check_supported(config: Mapping[str, Any]) -> None:
 
 
 def _layer_types(config: Mapping[str, Any], max_positions: int) -> tuple[LayerType, ...]:
+    """Returns each layer's position embedding and window, by the rules of the model's family."""
     family = config["model_type"]
     count = _count(config, "num_hidden_layers")
     if count > MAX_LAYERS:
@@ -253,30 +264,36 @@ def _layer_types(config: Mapping[str, Any], max_positions: int) -> tuple[LayerTy
     has_rope = [True] * count
     slides = [window is not None] * count
     if family == "gemma3_text":
-        slides = [number % _count(config, "sliding_window_pattern", 6) != 0 for number in numbers]
+        period = _count(config, "sliding_window_pattern", 6)
+        slides = [number % period != 0 for number in numbers]
     elif family == "smollm3":
-        has_rope = [number % _count(config, "no_rope_layer_interval", 4) != 0 for number in numbers]
+        period = _count(config, "no_rope_layer_interval", 4)
+        has_rope = [number % period != 0 for number in numbers]
         has_rope = _per_layer(config, "no_rope_layers", (0, 1), has_rope)  # 1 means that it has RoPE
-        is_used = window is not None and _flag(config, "use_sliding_window")
-        slides = [is_used and not one for one in has_rope]
+        uses_window = window is not None and _flag(config, "use_sliding_window")
+        slides = [uses_window and not rotates for rotates in has_rope]
     elif family in ("qwen2", "qwen3"):
-        window = window if _flag(config, "use_sliding_window") else None
-        full = config.get("max_window_layers", 28) if window else count
-        if type(full) is not int:
-            raise ValueError(f"max_window_layers must be an integer; got {json.dumps(full)}")
-        slides = [number > full for number in numbers]
+        if not _flag(config, "use_sliding_window"):
+            window = None
+        num_full = config.get("max_window_layers", 28) if window else count
+        if type(num_full) is not int:
+            raise ValueError(f"max_window_layers must be an integer; got {json.dumps(num_full)}")
+        slides = [number > num_full for number in numbers]
     allowed = (_FULL, _SLIDING) if window else (_FULL,)
-    kinds = _per_layer(config, "layer_types", allowed, [_SLIDING if one else _FULL for one in slides])
+    default_kinds = [_SLIDING if is_sliding else _FULL for is_sliding in slides]
+    kinds = _per_layer(config, "layer_types", allowed, default_kinds)
     ropes = {kind: _rope(_for_layers(config, kind), max_positions) for kind in allowed}
-    return tuple(
-        LayerType(ropes[kind] if rotates else None, window if kind == _SLIDING else None)
-        for kind, rotates in zip(kinds, has_rope, strict=True)
-    )
+    layer_types = []
+    for kind, rotates in zip(kinds, has_rope, strict=True):
+        rope = ropes[kind] if rotates else None
+        layer_types.append(LayerType(rope, window if kind == _SLIDING else None))
+    return tuple(layer_types)
 
 
 def _per_layer(
     config: Mapping[str, Any], name: str, allowed: tuple[object, ...], default: list[Any]
 ) -> list[Any]:
+    """Returns a field with an entry for each layer, or `default` if it is absent or empty."""
     values = config.get(name) or default
     if not isinstance(values, list) or len(values) < len(default):
         raise ValueError(f"{name} must be a list with an entry for each of {len(default)} layers")
@@ -291,49 +308,57 @@ def _for_layers(config: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
     by_kind = config.get("rope_parameters", {})
     if config["model_type"] != "gemma3_text" or not isinstance(by_kind, dict):
         return config
-    for name in sorted(by_kind.keys() - {_FULL, _SLIDING}):
+    unknown = by_kind.keys() - {_FULL, _SLIDING}
+    if unknown:
+        name = min(unknown)
         raise _unsupported(f"rope_parameters.{name}", by_kind[name], f"{_FULL} and {_SLIDING} only")
-    own = {"rope_parameters": by_kind.get(kind) or {}}
+    parameters = by_kind.get(kind) or {}
     if kind == _SLIDING:
-        return own | {"rope_theta": _positive(config, "rope_local_base_freq", 10_000.0)}
-    if isinstance(own["rope_parameters"], dict) and isinstance(config.get("rope_scaling"), dict):
-        own["rope_scaling"] = own["rope_parameters"] | config["rope_scaling"]
-    return {**config, **own}
+        theta = _positive(config, "rope_local_base_freq", 10_000.0)
+        return {"rope_parameters": parameters, "rope_theta": theta}
+    layer_config: dict[str, Any] = {**config, "rope_parameters": parameters}
+    if isinstance(parameters, dict) and isinstance(config.get("rope_scaling"), dict):
+        layer_config["rope_scaling"] = parameters | config["rope_scaling"]
+    return layer_config
 
 
 def _rope(config: Mapping[str, Any], max_positions: int) -> Rope:
     # transformers 5 writes rope_parameters; earlier versions write rope_scaling and rope_theta.
     section = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
-    given = config.get(section, {})
-    if not isinstance(given, dict):
-        raise ValueError(f"{section} must be an object; got {json.dumps(given)}")
-    given = {name: value for name, value in given.items() if value is not None}
-    kind = given.pop("rope_type", given.pop("type", "default"))
-    if kind not in ROPE_TYPES:
-        raise _unsupported(f"{section}.rope_type", kind, ", ".join(ROPE_TYPES))
+    parameters = config.get(section, {})
+    if not isinstance(parameters, dict):
+        raise ValueError(f"{section} must be an object; got {json.dumps(parameters)}")
+    parameters = {name: value for name, value in parameters.items() if value is not None}
+    older_type = parameters.pop("type", "default")
+    rope_type = parameters.pop("rope_type", older_type)
+    if rope_type not in ROPE_TYPES:
+        raise _unsupported(f"{section}.rope_type", rope_type, ", ".join(ROPE_TYPES))
     for name, neutral in (("partial_rotary_factor", 1.0), ("truncate", True)):
-        if given.get(name) == neutral:
-            del given[name]
-    for name in sorted(given.keys() - {field.name for field in dataclasses.fields(Rope)}):
-        raise _unsupported(f"{section}.{name}", given[name], "null")
-    if kind != "default" and "factor" not in given:
-        raise ValueError(f"{section} of type {kind} has no factor")
+        if parameters.get(name) == neutral:
+            del parameters[name]
+    unknown = parameters.keys() - {field.name for field in dataclasses.fields(Rope)}
+    if unknown:
+        name = min(unknown)
+        raise _unsupported(f"{section}.{name}", parameters[name], "null")
+    if rope_type != "default" and "factor" not in parameters:
+        raise ValueError(f"{section} of type {rope_type} has no factor")
     original = "original_max_position_embeddings"
-    given.setdefault("rope_theta", config.get("rope_theta", 10_000.0))
-    given[original] = config.get(original, given.get(original, max_positions))
-    numbers: dict[str, Any] = {name: _positive(given, name) for name in given}
-    return Rope(rope_type=kind, **numbers)
+    parameters.setdefault("rope_theta", config.get("rope_theta", 10_000.0))
+    parameters[original] = config.get(original, parameters.get(original, max_positions))
+    numbers: dict[str, Any] = {name: _positive(parameters, name) for name in parameters}
+    return Rope(rope_type=rope_type, **numbers)
 
 
 def _eos_token_ids(config: Mapping[str, Any], vocab_size: int) -> tuple[int, ...]:
-    given = config.get("eos_token_id", [])
-    ids = given if isinstance(given, list) else [given]
-    return tuple(one for one in ids if isinstance(one, int) and 0 <= one < vocab_size)
+    value = config.get("eos_token_id", [])
+    tokens = value if isinstance(value, list) else [value]
+    return tuple(token for token in tokens if isinstance(token, int) and 0 <= token < vocab_size)
 
 
 def _unsupported(name: str, value: Any, supported: str) -> ValueError:
     shown = json.dumps(value)
-    shown = shown if len(shown) <= 80 else shown[:77] + "..."
+    if len(shown) > 80:
+        shown = shown[:77] + "..."
     return ValueError(
         f"{name} {shown} is not supported (supported: {supported}); to train such a model, define "
         f"it yourself and use `gossip-jax train --task FILE.py:NAME`"
@@ -362,4 +387,6 @@ def _flag(config: Mapping[str, Any], name: str) -> bool:
 
 
 def _ramp(x: np.ndarray, low: float, high: float) -> np.ndarray:
-    return np.clip((x - low) / (high - low or 1e-3), 0, 1)
+    """Rises linearly from 0 at `low` to 1 at `high`."""
+    width = 1e-3 if high == low else high - low
+    return np.clip((x - low) / width, 0, 1)

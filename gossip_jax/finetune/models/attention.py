@@ -8,6 +8,7 @@ References:
 
 import concurrent.futures
 import functools
+import math
 from collections.abc import Callable
 
 import jax
@@ -51,8 +52,10 @@ def attend(
       An array like `query`.
     """
     length = query.shape[1]
-    window = None if window is None or window >= length else window
-    if length <= (block := _block_for(length)):
+    if window is not None and window >= length:
+        window = None
+    block = _block_for(length)
+    if length <= block:
         return dense(query, key, value, scale, window, positions)
     if positions is None and _can_use_cudnn(query, key, scale, window):
         return _cudnn(query, key, value, scale, window)
@@ -84,9 +87,14 @@ def rotate(x: Array, cos: Array, sin: Array) -> Array:
 
 
 def _block_for(length: int) -> int:
-    """On CPU, smaller blocks pay: they stay in the cache, and leave out more of the masked scores."""
+    """Returns the block size for a sequence.
+
+    On a CPU, smaller blocks are faster: they stay in the cache, and leave out more masked scores.
+    """
     # A supervisor traces one token for the shapes of the weights, and must create no backend.
-    return min(max(length // 8, 128), BLOCK) if length > 1 and is_on_cpu() else BLOCK
+    if length > 1 and is_on_cpu():
+        return min(max(length // 8, 128), BLOCK)
+    return BLOCK
 
 
 def _reach(positions: Array, window: int | None) -> Array:
@@ -103,13 +111,16 @@ def _blockwise(
     positions: Array | None,
     block: int,
 ) -> Array:
-    """Cuts the sequence into equal blocks, and lists the pairs of them that the mask leaves."""
+    """Computes attention in equal blocks, for only those pairs of blocks that the mask leaves."""
     batch_size, length, heads, head_dim = query.shape
     key_heads = key.shape[2]
-    count = -(-length // block)
-    width = -(-length // count)
-    back = count if window is None else -(-(window - 1) // width)
-    pairs = tuple((i, j) for i in range(count) for j in range(max(i - back, 0), i + 1))
+    count = math.ceil(length / block)
+    width = math.ceil(length / count)
+    blocks_back = count if window is None else math.ceil((window - 1) / width)
+    pairs: list[tuple[int, int]] = []
+    for query_block in range(count):
+        for key_block in range(max(query_block - blocks_back, 0), query_block + 1):
+            pairs.append((query_block, key_block))
 
     def blocks(x: Array) -> Array:
         """From [B, T, groups · group size, F] to [count, B, groups, width · group size, F]."""
@@ -120,11 +131,14 @@ def _blockwise(
     reach = _reach(jnp.arange(length)[None] if positions is None else positions, window)
     reach = blocks(jnp.broadcast_to(reach[:, :, None, None], (*query.shape[:3], 1)))
     is_needed = None
-    if positions is not None:  # no query of a block reaches further back than its first
-        later, earlier = np.array(pairs, np.int32).T
-        is_needed = positions[:, ::width].max(axis=0)[later] > (later - earlier - 1) * width
+    if positions is not None:
+        # No query of a block reaches further back than its first one, so a pair is needed only if that
+        # query reaches across the blocks in between.
+        query_blocks, key_blocks = np.array(pairs, np.int32).T
+        first_reach = positions[:, ::width].max(axis=0)
+        is_needed = first_reach[query_blocks] > (query_blocks - key_blocks - 1) * width
     output = jnp.asarray(
-        _flash(blocks(query), blocks(key), blocks(value), reach, is_needed, scale, pairs)
+        _flash(blocks(query), blocks(key), blocks(value), reach, is_needed, scale, tuple(pairs))
     )
     output = output.reshape(count, batch_size, key_heads, width, -1).transpose(1, 0, 3, 2, 4)
     return output.reshape(batch_size, count * width, heads, head_dim)[:, :length]
@@ -135,6 +149,7 @@ Pairs = tuple[tuple[int, int], ...]
 
 Triple = tuple[Array, Array, Array]
 Saved = tuple[tuple[Array, ...], Array | None]
+"""The residuals of the forward pass, and `is_needed`."""
 
 
 def _forward(
@@ -152,15 +167,19 @@ def _forward(
     query, indices = lax.optimization_barrier((query, jnp.array(pairs)))
 
     def step(pair: Array, carry: Triple) -> Triple:
+        """Adds one pair of blocks to the online softmax."""
         i, j = indices[pair]
-        peak, total, weighted = (running[i] for running in carry)
+        peaks, totals, weighted_sums = carry
+        peak = peaks[i]
+        total = totals[i]
+        weighted = weighted_sums[i]
         scores = _scores(query[i], key[j], reach[i], i - j, scale)
         new_peak = jnp.maximum(peak, scores.max(axis=-1, keepdims=True))
         weights = jnp.exp(scores - new_peak)
         decay = jnp.exp(peak - new_peak)
         total = decay * total + weights.sum(axis=-1, keepdims=True)
         weighted = decay * weighted + _product("qk,kf->qf", weights.astype(value.dtype), value[j])
-        return (_put(carry[0], i, new_peak), _put(carry[1], i, total), _put(carry[2], i, weighted))
+        return _put(peaks, i, new_peak), _put(totals, i, total), _put(weighted_sums, i, weighted)
 
     zeros = jnp.zeros_like(query, jnp.float32)
     start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
@@ -175,6 +194,7 @@ def _backward(
 ) -> tuple[Array, Array, Array, None, None]:
     (query, key, value, reach, output, log_total), is_needed = saved
     indices = jnp.array(pairs)
+    # For each query, the mean of the weights' gradients under those weights.
     mean = jnp.sum(d_output.astype(jnp.float32) * output.astype(jnp.float32), axis=-1, keepdims=True)
     # On CPU, a product that sums over the rows of both matrices takes three times as long.
     query_t = query.mT
@@ -212,7 +232,8 @@ def _scores(query: Array, key: Array, reach: Array, blocks_back: Array, scale: f
     """The masked scores of one pair of blocks, float32 [B, groups, width · group size, width]."""
     rows = query.shape[2]
     width = key.shape[2]
-    within = jnp.arange(rows)[:, None] // (rows // width) - jnp.arange(width)[None]
+    group_size = rows // width
+    within = jnp.arange(rows)[:, None] // group_size - jnp.arange(width)[None]
     distance = (blocks_back * width + within)[None, None]
     scores = scale * _product("qf,kf->qk", query, key)
     return jnp.where((distance >= 0) & (distance <= reach), scores, _MASKED)
@@ -239,7 +260,7 @@ def _can_use_cudnn(query: Array, key: Array, scale: float, window: int | None) -
     # With FSDP, XLA would have to partition the kernel, which the trial does not cover.
     if not is_on_gpu() or query.dtype != jnp.bfloat16 or skipping_loop.is_partitioned():
         return False
-    # In another thread, the trial is not part of the program that this one traces.
+    # The trial runs in another thread, so that it is not part of the program that this one traces.
     with concurrent.futures.ThreadPoolExecutor(1) as thread:
         return thread.submit(agrees, _cudnn, query.shape, key.shape, scale, window).result()
 
@@ -267,8 +288,13 @@ def agrees(
             return [x.astype(jnp.float32).ravel() for x in (output, *backward(d_output))]
 
         reference = functools.partial(_blockwise, positions=None, block=BLOCK)
-        both = zip(results(kernel), results(reference), strict=True)
-        return jnp.stack([jnp.linalg.norm(a - b) / jnp.linalg.norm(b) for a, b in both])
+        compared = zip(results(kernel), results(reference), strict=True)
+        return jnp.stack(
+            [
+                jnp.linalg.norm(actual - expected) / jnp.linalg.norm(expected)
+                for actual, expected in compared
+            ]
+        )
 
     try:
         return bool(np.all(np.asarray(relative_errors(jax.random.key(0))) < 0.02))

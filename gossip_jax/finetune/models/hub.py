@@ -33,7 +33,7 @@ def is_local(model: str) -> bool:
 
 
 def absolute(model: str) -> str:
-    """The absolute path of a folder, or a Hub name as it is."""
+    """Returns the absolute path of a folder, or a Hub name as it is."""
     return str(Path(model).expanduser().absolute()) if is_local(model) else model
 
 

@@ -48,11 +48,11 @@ _SHARE = 0.5  # of the remaining memory; the rest is for one layer's temporaries
 
 
 class Places(NamedTuple):
-    """Where the tokens of a call are.
+    """The positions of the tokens that the model is called with.
 
     Attributes:
-      start: the index of the first one in the cache, or None if nothing precedes it.
-      packed: int [B, T], the position of each in its packed example, or None without packing.
+      start: the index of the first token in the cache, or None if nothing precedes it.
+      packed: int [B, T], each token's position in its packed example, or None without packing.
     """
 
     start: Array | int | None
@@ -95,38 +95,46 @@ class Llama(nn.Module):
         Returns:
           Hidden states [B, T, hidden_size], and the updated cache.
         """
-        shape = self.architecture
-        table = Embedding(shape.vocab_size, shape.hidden_size, name="embed_tokens")()
-        if not shape.tie_word_embeddings:
-            Embedding(shape.vocab_size, shape.hidden_size, name="lm_head")()  # for `logits`
+        architecture = self.architecture
+        table = Embedding(architecture.vocab_size, architecture.hidden_size, name="embed_tokens")()
+        if not architecture.tie_word_embeddings:
+            Embedding(
+                architecture.vocab_size, architecture.hidden_size, name="lm_head"
+            )()  # for `logits`
         packed = None
         if segments is not None:
             indices = jnp.arange(tokens.shape[1])[None]
             is_first = segments != jnp.roll(segments, 1, axis=1)
             packed = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
         layer = Layer
-        if not self.is_initializing():  # within `remat`, so that the backward pass widens again
-            others = self.get_variable("params", UNQUANTISED)
+        if not self.is_initializing():
+            # The weights are widened within `remat`, so that the backward pass does not store them.
+            unquantised = self.get_variable("params", UNQUANTISED)
             layer = nn.map_variables(
-                Layer, "params", lambda one: _widened(one, others, shape, self.dtype)
+                Layer,
+                "params",
+                lambda variables: _widened(variables, unquantised, architecture, self.dtype),
             )
         layers = nn.scan(
             nn.remat(layer, prevent_cse=False, policy=None if self.remat else _STORE_PRODUCTS),
             variable_axes={"params": 0, "lora": 0},
             split_rngs={"params": True},
             in_axes=(0, 0, nn.broadcast),  # pyright: ignore[reportArgumentType]
-            length=shape.num_hidden_layers,
+            length=architecture.num_hidden_layers,
             check_constancy_invariants=False,  # the check would trace the layer twice
-        )(shape, self.lora_scale, name="layers")
+        )(architecture, self.lora_scale, name="layers")
         x = cast(table[tokens], self.dtype)
-        if shape.is_gemma:
-            x *= math.sqrt(shape.hidden_size)
-        kinds = jnp.array([_distinct(shape).index(one) for one in shape.layer_types])
-        x, cache = layers(x, cache, kinds, Places(start, packed))
-        return RMSNorm(shape, name="norm")(x), cache
+        if architecture.is_gemma:
+            x *= math.sqrt(architecture.hidden_size)
+        distinct = _distinct_layer_types(architecture)
+        type_indices = jnp.array(
+            [distinct.index(layer_type) for layer_type in architecture.layer_types]
+        )
+        x, cache = layers(x, cache, type_indices, Places(start, packed))
+        return RMSNorm(architecture, name="norm")(x), cache
 
     @nn.nowrap
-    def output_embedding(self, weights: Any) -> Array:
+    def output_embedding(self, weights: PyTree) -> Array:
         """The matrix [vocab_size, hidden_size] for `logits`.
 
         It has the compute type, unless it is so large that its blocks are converted one at a time.
@@ -137,8 +145,14 @@ class Llama(nn.Module):
     @nn.nowrap
     def empty_cache(self, batch_size: int, length: int) -> Cache:
         """A key-value cache for `length` positions."""
-        shape = self.architecture
-        size = (shape.num_hidden_layers, batch_size, length, shape.num_key_value_heads, shape.head_dim)
+        architecture = self.architecture
+        size = (
+            architecture.num_hidden_layers,
+            batch_size,
+            length,
+            architecture.num_key_value_heads,
+            architecture.head_dim,
+        )
         return jnp.zeros(size, self.dtype), jnp.zeros(size, self.dtype)
 
 
@@ -158,7 +172,8 @@ def _widened(
 ) -> PyTree:
     """The variables of one layer, with its 4-bit projections in the compute type."""
     flat: Any = traverse_util.flatten_dict(layer["params"])
-    for block, name, _ in [path for path in flat if path[-1] == "codes"]:
+    quantised = [path for path in flat if path[-1] == "codes"]
+    for block, name, _ in quantised:
         codes = flat.pop((block, name, "codes"))
         scales = flat.pop((block, name, "scales"))
         if skipping_loop.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
@@ -204,7 +219,7 @@ def _is_used_in_blocks(embedding: Array) -> bool:
     """Whether products with the output embedding take one block of its rows at a time.
 
     A product on a CPU may copy its whole matrix into a buffer that the compiler's figure for the memory
-    omits. Blocks keep that copy small, and spare the matrix in the compute type too.
+    omits. Blocks make that copy small, and also avoid a copy of the matrix in the compute type.
     """
     return embedding.size > BLOCK and is_on_cpu() and not skipping_loop.is_partitioned()
 
@@ -213,18 +228,20 @@ def _fold_blocks(
     body: Callable[[Array, Array | int, Array], Array], start: Array, embedding: Array, dtype: DTypeLike
 ) -> Array:
     """Applies `body(carry, first_row, rows)` to each block of an embedding, converted to `dtype`."""
-    size = max(BLOCK // embedding.shape[1], 1)
-    count, rest = divmod(len(embedding), size)
+    block_rows = max(BLOCK // embedding.shape[1], 1)
+    num_blocks, remaining_rows = divmod(len(embedding), block_rows)
 
     def step(carry: Array, first: Array | int, length: int) -> Array:
         return body(carry, first, cast(lax.dynamic_slice_in_dim(embedding, first, length), dtype))
 
-    result = lax.fori_loop(0, count, lambda index, carry: step(carry, index * size, size), start)
-    return step(result, count * size, rest) if rest else result
+    result = lax.fori_loop(
+        0, num_blocks, lambda index, carry: step(carry, index * block_rows, block_rows), start
+    )
+    return step(result, num_blocks * block_rows, remaining_rows) if remaining_rows else result
 
 
 @functools.cache
-def weight_shapes(architecture: Architecture) -> Any:
+def weight_shapes(architecture: Architecture) -> PyTree:
     """The "params" collection of a model, as `jax.ShapeDtypeStruct`s."""
     tokens = jax.ShapeDtypeStruct((1, 1), jnp.int32)
     return jax.eval_shape(lambda x: Llama(architecture).init(jax.random.key(0), x), tokens)["params"]
@@ -238,18 +255,18 @@ class Layer(nn.Module):
 
     @nn.compact
     def __call__(
-        self, x: Array, cache: Cache | None, kind: Array, places: Places
+        self, x: Array, cache: Cache | None, type_index: Array, places: Places
     ) -> tuple[Array, Cache | None]:
-        """From [B, T, hidden_size] to the same shape; `kind` is an index among the layer types."""
-        shape = self.architecture
+        """From [B, T, hidden_size] to the same shape. `type_index` selects a distinct layer type."""
+        architecture = self.architecture
 
         def norm(name: str, y: Array) -> Array:
-            return RMSNorm(shape, name=f"{name}_layernorm")(y)
+            return RMSNorm(architecture, name=f"{name}_layernorm")(y)
 
-        attend = Attention(shape, self.lora_scale, name="self_attn")
-        perceptron = Perceptron(shape, self.lora_scale, name="mlp")
-        attended, cache = attend(norm("input", x), cache, kind, places)
-        if shape.is_gemma:
+        attend = Attention(architecture, self.lora_scale, name="self_attn")
+        perceptron = Perceptron(architecture, self.lora_scale, name="mlp")
+        attended, cache = attend(norm("input", x), cache, type_index, places)
+        if architecture.is_gemma:
             x = x + norm("post_attention", attended)
             return x + norm("post_feedforward", perceptron(norm("pre_feedforward", x))), cache
         x = x + attended
@@ -264,29 +281,36 @@ class Attention(nn.Module):
 
     @nn.compact
     def __call__(
-        self, x: Array, cache: Cache | None, kind: Array, places: Places
+        self, x: Array, cache: Cache | None, type_index: Array, places: Places
     ) -> tuple[Array, Cache | None]:
         """From [B, T, hidden_size] to the same shape; `cache` is that of this layer."""
-        shape = self.architecture
+        architecture = self.architecture
 
         def project(name: str, heads: int) -> Array:
-            y = Linear(heads * shape.head_dim, shape.qkv_bias, self.lora_scale, name=name)(x)
-            return y.reshape(*x.shape[:2], heads, shape.head_dim)
+            y = Linear(
+                heads * architecture.head_dim, architecture.qkv_bias, self.lora_scale, name=name
+            )(x)
+            return y.reshape(*x.shape[:2], heads, architecture.head_dim)
 
-        query = project("q_proj", shape.num_attention_heads)
-        key = project("k_proj", shape.num_key_value_heads)
-        value = project("v_proj", shape.num_key_value_heads)
-        if shape.qk_norm:
-            query = RMSNorm(shape, name="q_norm")(query)
-            key = RMSNorm(shape, name="k_norm")(key)
+        query = project("q_proj", architecture.num_attention_heads)
+        key = project("k_proj", architecture.num_key_value_heads)
+        value = project("v_proj", architecture.num_key_value_heads)
+        if architecture.qk_norm:
+            query = RMSNorm(architecture, name="q_norm")(query)
+            key = RMSNorm(architecture, name="k_norm")(key)
         # Layers share one scanned body, and a window must be static for its blocks to be skipped.
-        branches = [functools.partial(_attend, one, shape.attention_scale) for one in _distinct(shape)]
-        y, cache = lax.switch(kind, branches, query, key, value, cache, places)
-        output = Linear(shape.hidden_size, shape.output_bias, self.lora_scale, name="o_proj")
+        branches = [
+            functools.partial(_attend, layer_type, architecture.attention_scale)
+            for layer_type in _distinct_layer_types(architecture)
+        ]
+        y, cache = lax.switch(type_index, branches, query, key, value, cache, places)
+        output = Linear(
+            architecture.hidden_size, architecture.output_bias, self.lora_scale, name="o_proj"
+        )
         return output(y.reshape(*x.shape[:2], -1)), cache
 
 
-def _distinct(architecture: Architecture) -> list[LayerType]:
+def _distinct_layer_types(architecture: Architecture) -> list[LayerType]:
     return list(dict.fromkeys(architecture.layer_types))
 
 
@@ -299,9 +323,12 @@ def _attend(
     cache: Cache | None,
     places: Places,
 ) -> tuple[Array, Cache | None]:
+    """Applies the RoPE and the attention of one type of layer, and updates the layer's cache."""
     start = 0 if places.start is None else places.start
     if layer.rope is not None:
-        positions = start + jnp.arange(query.shape[1])[None] if places.packed is None else places.packed
+        positions = places.packed
+        if positions is None:
+            positions = start + jnp.arange(query.shape[1])[None]
         angles = layer.rope.angles(positions, query.shape[-1])
         query = attention.rotate(query, *angles)
         key = attention.rotate(key, *angles)
@@ -324,12 +351,12 @@ class Perceptron(nn.Module):
     @nn.compact
     def __call__(self, x: Array) -> Array:
         """From [B, T, hidden_size] to the same shape."""
-        shape = self.architecture
-        linear = functools.partial(Linear, use_bias=shape.mlp_bias, lora_scale=self.lora_scale)
-        gate = linear(shape.intermediate_size, name="gate_proj")(x)
-        up = linear(shape.intermediate_size, name="up_proj")(x)
-        activation = nn.gelu if shape.is_gemma else nn.silu
-        return linear(shape.hidden_size, name="down_proj")(activation(gate) * up)
+        architecture = self.architecture
+        linear = functools.partial(Linear, use_bias=architecture.mlp_bias, lora_scale=self.lora_scale)
+        gate = linear(architecture.intermediate_size, name="gate_proj")(x)
+        up = linear(architecture.intermediate_size, name="up_proj")(x)
+        activation = nn.gelu if architecture.is_gemma else nn.silu
+        return linear(architecture.hidden_size, name="down_proj")(activation(gate) * up)
 
 
 class Linear(nn.Module):
@@ -348,7 +375,8 @@ class Linear(nn.Module):
         if self.use_bias:
             y += cast(self.param("bias", nn.initializers.zeros, (self.features,)), x.dtype)[None]
         if self.has_variable("lora", "lora_A"):
-            down, up = (cast(self.get_variable("lora", name), x.dtype) for name in ("lora_A", "lora_B"))
+            down = cast(self.get_variable("lora", "lora_A"), x.dtype)
+            up = cast(self.get_variable("lora", "lora_B"), x.dtype)
             low_rank = checkpoint_name(self.lora_scale * times_transpose(rows, down), _PRODUCT)
             y += times_transpose(low_rank, up)
         return checkpoint_name(y, _PRODUCT).reshape(*x.shape[:-1], -1)
@@ -362,15 +390,15 @@ class RMSNorm(nn.Module):
     @nn.compact
     def __call__(self, x: Array) -> Array:
         """Normalises the last axis."""
-        shape = self.architecture
+        architecture = self.architecture
         weight = cast(self.param("weight", nn.initializers.ones, x.shape[-1:]), jnp.float32)
         wide = x.astype(jnp.float32)
         # An untrained token's zero embedding stays zero at the start of a sequence. Each norm would
         # multiply its gradient by 1 / sqrt(eps), until it overflows.
-        is_zero = jnp.mean(wide**2, axis=-1, keepdims=True) < 1e-6 * shape.rms_norm_eps
+        is_zero = jnp.mean(wide**2, axis=-1, keepdims=True) < 1e-6 * architecture.rms_norm_eps
         wide = jnp.where(is_zero, lax.stop_gradient(wide), wide)
-        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + shape.rms_norm_eps)
-        gain = 1 + weight if shape.is_gemma else weight
+        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + architecture.rms_norm_eps)
+        gain = 1 + weight if architecture.is_gemma else weight
         return (wide * lax.broadcast_to_rank(gain, x.ndim)).astype(x.dtype)
 
 
@@ -386,11 +414,13 @@ class Embedding(nn.Module):
         return jnp.asarray(self.param("weight", _NORMAL, (self.vocab_size, self.features)))
 
 
-def activation_bytes(shape: Architecture, tokens: int, dtype: DTypeLike) -> int:
-    """What all layers store without rematerialisation: their inputs and their matrix products."""
-    heads = 2 * (shape.num_attention_heads + shape.num_key_value_heads) * shape.head_dim
-    features = heads + (3 if shape.is_gemma else 2) * shape.hidden_size + 2 * shape.intermediate_size
-    return shape.num_hidden_layers * tokens * features * jnp.dtype(dtype).itemsize
+def activation_bytes(architecture: Architecture, tokens: int, dtype: DTypeLike) -> int:
+    """Returns what all layers store without rematerialisation: their inputs and matrix products."""
+    heads = architecture.num_attention_heads + architecture.num_key_value_heads
+    attention_features = 2 * heads * architecture.head_dim
+    hidden_features = (3 if architecture.is_gemma else 2) * architecture.hidden_size
+    features = attention_features + hidden_features + 2 * architecture.intermediate_size
+    return architecture.num_hidden_layers * tokens * features * jnp.dtype(dtype).itemsize
 
 
 def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
@@ -404,20 +434,25 @@ def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
         workers = axis.Axis(None, None, jax.local_device_count(), 1)
     if jax.default_backend() == "cpu":  # the other processes may be on this host too
         limit = memory.host_limit()
-        sharing = workers.size
-        copies = jax.process_count()
+        num_workers = workers.size
+        frozen_copies = jax.process_count()
     else:
-        limit = min((one.memory_stats() or {}).get("bytes_limit", 0) for one in jax.local_devices())
-        sharing = workers.num_replicas
-        copies = 1
-    held = copies * traffic.num_bytes(frozen) + sharing * _STATE_COPIES * traffic.num_bytes(params)
-    return sharing * activations > _SHARE * (limit - held)
+        statistics = [device.memory_stats() or {} for device in jax.local_devices()]
+        limit = min(entry.get("bytes_limit", 0) for entry in statistics)
+        num_workers = workers.num_replicas
+        frozen_copies = 1
+    held = frozen_copies * traffic.num_bytes(frozen) + num_workers * _STATE_COPIES * traffic.num_bytes(
+        params
+    )
+    return num_workers * activations > _SHARE * (limit - held)
 
 
 def times_transpose(x: Array, weight: Array) -> Array:
     """From [N, in] and [out, in] to [N, out], with a faster gradient of the weight on CPU."""
     # A supervisor traces one token for the shapes of the weights, and must create no backend.
-    return (_product_on_cpu if len(x) > 1 and is_on_cpu() else _product)(x, weight)
+    if len(x) > 1 and is_on_cpu():
+        return _product_on_cpu(x, weight)
+    return _product(x, weight)
 
 
 def _product(x: Array, weight: Array) -> Array:
@@ -436,5 +471,4 @@ def _product_backward(inputs: tuple[Array, Array], d_output: Array) -> tuple[Arr
 
 
 _product_on_cpu = jax.custom_vjp(_product)
-
 _product_on_cpu.defvjp(lambda *inputs: (_product(*inputs), inputs), _product_backward)

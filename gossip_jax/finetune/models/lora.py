@@ -37,7 +37,7 @@ _VARIANTS = (
     "use_dora",
     "use_qalora",
 )
-# The others, such as PiSSA, also change the pretrained weights.
+# The initialisations that are supported. The others, such as PiSSA, also change the pretrained weights.
 _INITIALISATIONS = (True, False, "gaussian", "eva", "orthogonal")
 
 
@@ -71,7 +71,7 @@ class Lora:
         """The factor of B A."""
         return self.alpha / self.rank
 
-    def init(self, architecture: Architecture, key: Array) -> Any:
+    def init(self, architecture: Architecture, key: Array) -> PyTree:
         """The "lora" collection of `llama.Llama`, float32: `start`, or initialised as PEFT does.
 
         Then A is uniform within ±1 / √fan_in and B is zero, so training starts at the pretrained model.
@@ -82,8 +82,8 @@ class Lora:
         for (*module, name), weight in weights.flat_shapes(architecture).items():
             if name == "weight" and module[-1] in self.targets:
                 layers, fan_out, fan_in = weight.shape
-                own_key = jax.random.fold_in(key, LORA_TARGETS.index(module[-1]))
-                unit = jax.random.uniform(own_key, (layers, self.rank, fan_in), jnp.float32, -1, 1)
+                target_key = jax.random.fold_in(key, LORA_TARGETS.index(module[-1]))
+                unit = jax.random.uniform(target_key, (layers, self.rank, fan_in), jnp.float32, -1, 1)
                 adapters[*module, "lora_A"] = unit / math.sqrt(fan_in)
                 adapters[*module, "lora_B"] = jnp.zeros((layers, fan_out, self.rank), jnp.float32)
         return traverse_util.unflatten_dict(adapters)
@@ -118,20 +118,21 @@ def pinned(config: FinetuneConfig) -> FinetuneConfig:
     adapter = Adapter(config.adapter)
     default = FinetuneConfig()
     targets = ",".join(adapter.targets)
-    for setting, own, is_compatible in (
-        (flag("lora_rank"), adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
-        (flag("lora_alpha"), adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
-        (
-            flag("lora_targets"),
-            targets,
-            set(_targets(config)) in (set(LORA_TARGETS), set(adapter.targets)),
-        ),
-    ):
+    # The default targets are all linear layers.
+    compatible_targets = (set(LORA_TARGETS), set(adapter.targets))
+    checks = (
+        ("lora_rank", adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
+        ("lora_alpha", adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
+        ("lora_targets", targets, set(_targets(config)) in compatible_targets),
+    )
+    for name, adapter_value, is_compatible in checks:
         if not is_compatible:
             raise ValueError(
-                f"{flag('adapter', config.adapter)} has {setting} {own}: leave that flag out"
+                f"{flag('adapter', config.adapter)} has {flag(name)} {adapter_value}: "
+                "leave that flag out"
             )
-    if config.adapter_checksum not in ("", checksum := f"sha256:{files.checksum(adapter.file)}"):
+    checksum = f"sha256:{files.checksum(adapter.file)}"
+    if config.adapter_checksum not in ("", checksum):
         raise ValueError(
             f"the weights of {flag('adapter', config.adapter)} are not those that the run started from"
         )
@@ -166,25 +167,21 @@ class Adapter:
             if not needed.is_file():
                 raise ValueError(f"{flag('adapter', name)} has no {needed.name}")
         config = hub.read_json(path)
-        unsupported = [field for field in _VARIANTS if config.get(field)]
-        if config.get("init_lora_weights", True) not in _INITIALISATIONS:
-            unsupported = ["init_lora_weights"]
-        if config.get("peft_type") != "LORA":
-            unsupported = ["peft_type"]
-        for field in unsupported:
+        unsupported = _unsupported_field(config)
+        if unsupported:
             raise ValueError(
-                f"{path}: {field} {json.dumps(config.get(field))} is not supported; merge the adapter "
-                f"into its model with PEFT, and fine-tune that"
+                f"{path}: {unsupported} {json.dumps(config.get(unsupported))} is not supported; merge "
+                f"the adapter into its model with PEFT, and fine-tune that"
             )
         rank = config.get("r", 8)
         alpha = config.get("lora_alpha", 8)
         are_numbers = type(rank) is int and type(alpha) in (int, float)
-        if not (are_numbers and rank > 0 < alpha < math.inf):
+        if not (are_numbers and rank > 0 and 0 < alpha < math.inf):
             raise ValueError(f"{path}: r and lora_alpha must be positive; got {rank!r} and {alpha!r}")
         self.rank: int = rank
         self.alpha: float = alpha * math.sqrt(rank) if config.get("use_rslora") else float(alpha)
         self._tensors = weights.header(self.file)
-        # From the tensors, since target_modules may be a regular expression.
+        # The targets come from the tensors' names, since target_modules may be a regular expression.
         parts = {part for tensor in self._tensors for part in tensor.split(".")}
         self.targets = tuple(target for target in LORA_TARGETS if target in parts)
         if not self.targets:
@@ -205,6 +202,18 @@ class Adapter:
         if unused:
             raise ValueError(f"{problem}: {min(unused)} is not part of LoRA on its linear layers")
         return traverse_util.unflatten_dict(loaded)
+
+
+def _unsupported_field(config: dict[str, Any]) -> str | None:
+    """Returns a field of an adapter's config that asks for more than plain LoRA, if there is one."""
+    if config.get("peft_type") != "LORA":
+        return "peft_type"
+    if config.get("init_lora_weights", True) not in _INITIALISATIONS:
+        return "init_lora_weights"
+    for field in _VARIANTS:
+        if config.get(field):
+            return field
+    return None
 
 
 def _targets(config: FinetuneConfig) -> tuple[str, ...]:

@@ -1,7 +1,7 @@
 """4-bit NormalFloat (NF4), with the values and the layout of bitsandbytes.
 
-A flattened weight is cut into blocks. Each keeps its largest magnitude as a scale, and each entry the
-index of the nearest of 16 levels. Quantising uses NumPy, so that all machines get the same codes.
+A flattened weight is cut into blocks. Each block stores its largest magnitude as a scale, and each
+entry the index of the nearest of 16 levels. Quantising uses NumPy, so all machines get the same codes.
 qwix has these levels too, but its blocks follow an axis and its codes are not packed in this way.
 
 In a file of bitsandbytes, beside the packed tensor NAME are NAME.absmax (the scales), NAME.quant_map
@@ -58,7 +58,11 @@ class Quantised(NamedTuple):
 
 def num_blocks(shape: tuple[int, ...]) -> int:
     """The number of scales of a weight."""
-    return -(-math.prod(shape) // BLOCK)
+    return _ceil_divide(math.prod(shape), BLOCK)
+
+
+def _ceil_divide(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
 
 
 def quantise(weight: np.ndarray) -> Quantised:
@@ -69,8 +73,9 @@ def quantise(weight: np.ndarray) -> Quantised:
     for start in range(0, flat.size, _CACHED * BLOCK):
         piece = flat[start : start + _CACHED * BLOCK].astype(np.float32)
         blocks = np.pad(piece, (0, -piece.size % BLOCK)).reshape(-1, BLOCK)
-        scales.append(np.abs(blocks).max(axis=1))
-        blocks *= 1 / np.maximum(scales[-1][:, None], 1e-38)
+        block_scales = np.abs(blocks).max(axis=1)
+        scales.append(block_scales)
+        blocks *= 1 / np.maximum(block_scales[:, None], 1e-38)
         indices = np.zeros(blocks.size, np.uint8)
         for middle in (LEVELS[:-1] + LEVELS[1:]) / 2:  # unlike a search, this is vectorised
             indices += (blocks.ravel() > middle).view(np.uint8)
@@ -79,7 +84,7 @@ def quantise(weight: np.ndarray) -> Quantised:
 
 
 def widen(codes: Array, scales: Array, shape: tuple[int, ...]) -> Array:
-    """The float32 weight of the fields of a `Quantised`."""
+    """Dequantises the fields of a `Quantised` to a float32 weight of this shape."""
     indices = (codes.astype(jnp.uint32)[:, None] >> np.array([[4, 0]], np.uint32)) & 15
     levels = jnp.asarray(LEVELS).at[indices.reshape(-1, BLOCK)].get(mode="promise_in_bounds")
     blocks = levels * scales[:, None]
@@ -95,14 +100,16 @@ class _State(msgspec.Struct):
 
 def require_nf4(config: object) -> None:
     """Raises ValueError, naming the format, if a `quantization_config` describes another one."""
-    given = config if isinstance(config, Mapping) else {}
-    kind = given.get("quant_method", "bitsandbytes" if "load_in_8bit" in given else "an unnamed format")
-    if kind == "bitsandbytes":
-        is_4_bit = given.get("load_in_4bit", given.get("_load_in_4bit"))
-        kind = f"bitsandbytes {given.get('bnb_4bit_quant_type', 'fp4') if is_4_bit else 'int8'}"
-    if kind != "bitsandbytes nf4":
+    fields = config if isinstance(config, Mapping) else {}
+    default_method = "bitsandbytes" if "load_in_8bit" in fields else "an unnamed format"
+    method = fields.get("quant_method", default_method)
+    if method == "bitsandbytes":
+        is_4_bit = fields.get("load_in_4bit", fields.get("_load_in_4bit"))
+        number_type = fields.get("bnb_4bit_quant_type", "fp4") if is_4_bit else "int8"
+        method = f"bitsandbytes {number_type}"
+    if method != "bitsandbytes nf4":
         raise ValueError(
-            f"quantization_config: {str(kind)[:80]} is not supported (supported: bitsandbytes nf4); "
+            f"quantization_config: {str(method)[:80]} is not supported (supported: bitsandbytes nf4); "
             f"give the unquantised model, with {flag('base_bits', 4)}"
         )
 
@@ -116,20 +123,20 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
         raise ValueError(f"its blocksize {state.blocksize} is not a multiple of {BLOCK}")
 
     def vector(suffix: str, length: int) -> np.ndarray:
-        found = tensor(suffix)
-        if found.shape != (length,):
-            raise ValueError(f"its {suffix[1:]} has shape {found.shape}, not {(length,)}")
-        return found
+        array = tensor(suffix)
+        if array.shape != (length,):
+            raise ValueError(f"its {suffix[1:]} has shape {array.shape}, not {(length,)}")
+        return array
 
     # The levels may have been saved in 16 bits. bitsandbytes computes with the exact ones.
     if not np.allclose(vector(".quant_map", 16).astype(np.float32), LEVELS, rtol=2**-8):
         raise ValueError("its quant_map is not that of NF4")
-    scales = vector(".absmax", -(-size // state.blocksize))
-    if (scales.dtype == np.uint8) != bool(state.nested_blocksize):
+    scales = vector(".absmax", _ceil_divide(size, state.blocksize))
+    nested = state.nested_blocksize  # only with double quantisation
+    if (scales.dtype == np.uint8) != bool(nested):
         raise ValueError(f"its absmax has type {scales.dtype}")
-    nested = state.nested_blocksize
     if nested:
-        outer = vector(".nested_absmax", -(-len(scales) // nested)).astype(np.float32)
+        outer = vector(".nested_absmax", _ceil_divide(len(scales), nested)).astype(np.float32)
         levels = vector(".nested_quant_map", 256).astype(np.float32)
         scales = levels[scales] * outer[np.arange(len(scales)) // nested] + state.nested_offset
     if not np.isfinite(scales).all():

@@ -42,9 +42,10 @@ class Pretrained:
                 "applies",
                 stacklevel=2,
             )
+        # A folder's revision is WEIGHTS-DESCRIPTION, two checksums. Older runs lack the second.
         self._expected = revision if revision and self.is_local else ""
-        described = self._expected.partition("-")[2]  # older runs lack this part
-        if described and described != self._description_checksum():
+        _, _, description = self._expected.partition("-")
+        if description and description != self._description_checksum():
             raise ValueError(
                 f"the config or the tokenizer in {self.folder} is not that which the run started from"
             )
@@ -54,7 +55,7 @@ class Pretrained:
         """The commit of a Hub model, or the checksums of a folder's weights and other files."""
         if not self.is_local:
             return self.folder.name
-        checksum = self.checkpoint.checksum
+        checksum = self.checkpoint.checksum  # opening the checkpoint verifies the expected checksum
         return self._expected or f"{checksum}-{self._description_checksum()}"
 
     @functools.cached_property
@@ -68,7 +69,7 @@ class Pretrained:
         """The model's weight files, verified."""
         self.download(*hub.WEIGHT_FILES)
         checkpoint = weights.Checkpoint(self.folder, self.architecture)
-        expected = self._expected.partition("-")[0]
+        expected, _, _ = self._expected.partition("-")
         if expected not in ("", checkpoint.checksum):
             raise ValueError(
                 f"the weights in {self.folder} are damaged or are not those that the run started "
@@ -87,8 +88,12 @@ class Pretrained:
             hub.fetch(self.name, self.revision, patterns)
 
     def _description_checksum(self) -> str:
-        """Of the config and the tokenizer's files. The weights themselves say if they are quantised."""
+        """Returns a checksum of the config and the tokenizer's files."""
+        # The weights themselves say whether they are quantised.
         config = hub.read_json(self.folder / hub.CONFIG) | {"quantization_config": None}
-        found = (file for pattern in hub.TOKENIZER_FILES for file in self.folder.glob(pattern))
-        checksums = {file.name: files.checksum(file) for file in found if file.is_file()}
+        checksums = {}
+        for pattern in hub.TOKENIZER_FILES:
+            for file in self.folder.glob(pattern):
+                if file.is_file():
+                    checksums[file.name] = files.checksum(file)
         return hashlib.sha256(json.dumps([config, checksums], sort_keys=True).encode()).hexdigest()[:16]

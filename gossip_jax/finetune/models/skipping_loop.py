@@ -23,8 +23,8 @@ def sparse_loop[Carry](
     if is_needed is None or count == 1 or is_partitioned():
         return lax.fori_loop(0, count, body, start)
     is_needed = jnp.asarray(_in_any_replica(is_needed))
-    order = jnp.argsort(~is_needed)
-    return lax.fori_loop(0, is_needed.sum(), lambda turn, carry: body(order[turn], carry), start)
+    order = jnp.argsort(~is_needed)  # the needed iterations come first
+    return lax.fori_loop(0, is_needed.sum(), lambda index, carry: body(order[index], carry), start)
 
 
 def is_partitioned() -> bool:
@@ -34,7 +34,7 @@ def is_partitioned() -> bool:
 
 @jax.custom_batching.custom_vmap
 def _in_any_replica(flags: Array) -> Array:
-    """The identity, but under `vmap` the union.
+    """Returns the flags as they are or, under `vmap`, their union over the replicas.
 
     A loop whose length differed between replicas would copy its whole carry in every iteration.
     """

@@ -21,15 +21,17 @@ _FLAGS = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "specia
 _PIECE = 8192  # characters encoded in one call
 _LAST_TOKENS = 8  # white space may follow the end-of-sequence token of a text
 _BATCH = 32  # pieces encoded in parallel
-# Greedy, so they find the last place: a single space between two words, or else a line break.
+# These patterns are greedy, so they find the last single space between words, or the last line break.
 _BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
 _BETWEEN_LINES = re.compile(r".*\S\n(?=\S)", re.DOTALL)
-# Put before a piece that starts at a space, and then dropped. SentencePiece tokenizers would
-# otherwise take the piece for the start of a text and add a second space.
+# This is put before a piece that starts at a space, and its tokens are then dropped. SentencePiece
+# tokenizers would otherwise take the piece for the start of a text and add a second space.
 _LEAD = "a"
 
 
 class _Piece(NamedTuple):
+    """A part of a document that is encoded by itself."""
+
     text: str
     is_first: bool
     is_last: bool
@@ -65,12 +67,14 @@ class Tokenizer:
         stored = hub.read_json(path)
         config = hub.read_json(folder / _CONFIG, is_optional=True)
         try:
-            self.changes = {path.name: {} if is_literal else _as_configured(stored, config)}
+            replaced = {} if is_literal else _as_configured(stored, config)
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"{path} or its {_CONFIG} is damaged: {brief(error)}") from error
-        stored |= self.changes[path.name]
+        stored.update(replaced)
+        self.changes: dict[str, dict[str, Any]] = {path.name: replaced}
         if _is_llama(config) and "Metaspace" not in str(stored.get("pre_tokenizer")):
-            self.changes[_CONFIG] = {"tokenizer_class": "PreTrainedTokenizerFast"}  # it edits nothing
+            # Unlike Llama's class, this one uses tokenizer.json as it is.
+            self.changes[_CONFIG] = {"tokenizer_class": "PreTrainedTokenizerFast"}
         # Some files were saved with truncation or padding switched on.
         content = json.dumps(stored | {"truncation": None, "padding": None})
         try:
@@ -82,7 +86,7 @@ class Tokenizer:
         marked = self._tokenizer.encode(_LEAD).ids
         plain = self.encode(_LEAD)
         self.start: list[int] = marked[: marked.index(plain[0])] if plain else []
-        # The tokenizer's own comes first, since the config of a chat model lists several.
+        # The tokenizer's end token takes precedence, since the config of a chat model lists several.
         eos = token_text(config.get("eos_token"))
         end = None if eos is None else self._tokenizer.token_to_id(eos)
         self.end: list[int] = list(architecture.eos_token_ids[:1]) if end is None else [end]
@@ -106,24 +110,29 @@ class Tokenizer:
         return self._tokenizer.decode(list(tokens), skip_special_tokens=not keep_special)
 
     def started(self, tokens: list[int]) -> list[int]:
-        """The tokens of a text after `start`, unless they begin with it already."""
+        """Returns the tokens of a text with `start` in front, unless they begin with it already."""
         return tokens if tokens[: len(self.start)] == self.start else self.start + tokens
 
     def ending(self, text: str, tokens: list[int]) -> list[int]:
-        """What must follow the tokens of a text: `end`, unless the text ends with it already."""
-        has_end = any(
-            token in tokens[-_LAST_TOKENS:]
-            and text.rstrip().endswith(self._tokenizer.id_to_token(token) or "")
-            for token in self.end
-        )
-        return [] if has_end else self.end
+        """Returns what must follow a text's tokens: `end`, unless the text ends with it already."""
+        for token in self.end:
+            if token in tokens[-_LAST_TOKENS:]:
+                spelling = self._tokenizer.id_to_token(token) or ""
+                if text.rstrip().endswith(spelling):
+                    return []
+        return self.end
 
     @functools.cached_property
     def special(self) -> re.Pattern[str]:
         """Matches the text of any special token."""
-        texts = {one.content for one in self._added.values() if one.special}
-        texts |= set(filter(None, map(self._tokenizer.id_to_token, self.end)))
-        return re.compile("|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)")
+        texts = {token.content for token in self._added.values() if token.special}
+        for token in self.end:
+            spelling = self._tokenizer.id_to_token(token)
+            if spelling:
+                texts.add(spelling)
+        longest_first = sorted(texts, key=len, reverse=True)
+        pattern = "|".join(re.escape(text) for text in longest_first)
+        return re.compile(pattern or "(?!)")  # the latter matches nothing
 
     def encode_documents(
         self, documents: Iterable[Iterable[str]], always_enclose: bool = False
@@ -135,17 +144,18 @@ class Tokenizer:
           always_enclose: add `start` and `end` even to a document that has them.
         """
         pieces = itertools.chain.from_iterable(map(_pieces, documents))
-        lead = len(self.encode(_LEAD))
-        while batch := list(itertools.islice(pieces, _BATCH)):
-            texts = [_LEAD * piece.needs_lead + piece.text for piece in batch]
+        num_lead_tokens = len(self.encode(_LEAD))
+        for batch in itertools.batched(pieces, _BATCH, strict=False):
+            texts = [_LEAD + piece.text if piece.needs_lead else piece.text for piece in batch]
             tokens = []
             for piece, encoded in zip(batch, self.encode_all(texts), strict=True):
-                own = encoded[lead * piece.needs_lead :]
+                if piece.needs_lead:
+                    encoded = encoded[num_lead_tokens:]
                 if piece.is_first:
-                    own = self.start + own if always_enclose else self.started(own)
+                    encoded = self.start + encoded if always_enclose else self.started(encoded)
+                tokens += encoded
                 if piece.is_last:
-                    own += self.end if always_enclose else self.ending(piece.text, own)
-                tokens += own
+                    tokens += self.end if always_enclose else self.ending(piece.text, encoded)
             yield np.array(self._checked(tokens), self.dtype)
 
     def _checked(self, tokens: list[int]) -> list[int]:
@@ -170,16 +180,22 @@ def _is_llama(config: dict[str, Any]) -> bool:
 
 def _as_configured(stored: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
     """Returns the entries of tokenizer.json that transformers replaces, given tokenizer_config.json."""
-    added = {one["id"]: one for one in stored.get("added_tokens", [])}
-    for number, one in (config.get("added_tokens_decoder") or {}).items():
-        added[int(number)] = _FLAGS | added.get(int(number), {}) | one | {"id": int(number)}
-    found: dict[str, Any] = {"added_tokens": [added[number] for number in sorted(added)]}
+    added = {token["id"]: token for token in stored.get("added_tokens", [])}
+    for key, token in (config.get("added_tokens_decoder") or {}).items():
+        number = int(key)
+        added[number] = _FLAGS | added.get(number, {}) | token | {"id": number}
+    entries: dict[str, Any] = {"added_tokens": [added[number] for number in sorted(added)]}
     if _is_llama(config) and "▁" in f"{stored.get('normalizer')}{stored.get('pre_tokenizer')}":
-        scheme = "always" if config.get("legacy") else "first"
-        scheme = "never" if config.get("add_prefix_space") is False else scheme
+        if config.get("add_prefix_space") is False:
+            scheme = "never"
+        elif config.get("legacy"):
+            scheme = "always"
+        else:
+            scheme = "first"
         spaces = {"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": False}
-        found |= {"normalizer": None, "pre_tokenizer": spaces}
-    return {key: value for key, value in found.items() if value != stored.get(key)}
+        entries["normalizer"] = None
+        entries["pre_tokenizer"] = spaces
+    return {key: value for key, value in entries.items() if value != stored.get(key)}
 
 
 def _pieces(parts: Iterable[str]) -> Iterator[_Piece]:
@@ -187,15 +203,15 @@ def _pieces(parts: Iterable[str]) -> Iterator[_Piece]:
     text = ""
     is_first = True
     for part in parts:
-        text = text + part
+        text += part
         start = 0
         while len(text) - start > _PIECE:
             limit = start + _PIECE
-            found = _BETWEEN_WORDS.match(text, start, limit) or _BETWEEN_LINES.match(text, start, limit)
-            end = found.end() if found else limit
-            yield _Piece(text[start:end], is_first, False)
+            match = _BETWEEN_WORDS.match(text, start, limit) or _BETWEEN_LINES.match(text, start, limit)
+            end = match.end() if match else limit
+            yield _Piece(text[start:end], is_first, is_last=False)
             start = end
             is_first = False
         text = text[start:]
     if text:
-        yield _Piece(text, is_first, True)
+        yield _Piece(text, is_first, is_last=True)

@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import safetensors
 from flax import traverse_util
+from jaxtyping import PyTree
 
 from gossip_jax.finetune.models import hub, llama, nf4
 from gossip_jax.finetune.models.architecture import Architecture
@@ -59,23 +60,23 @@ class Checkpoint:
         self._folder = folder
         self._architecture = architecture
         self._files = _weight_files(folder)
-        self._stored = {name: tensor for file in self._files for name, tensor in header(file).items()}
-        self._packed = {
-            name
-            for name in self._stored
-            if architecture.is_quantised and name + nf4.STATE in self._stored
-        }
-        parts = {name + suffix for name in self._packed for suffix in nf4.SUFFIXES}
-        found = {name: tensor for name, tensor in self._stored.items() if name not in parts}
+        self._stored: dict[str, Tensor] = {}
+        for file in self._files:
+            self._stored.update(header(file))
+        self._packed: set[str] = set()  # the names of the weights that are stored in NF4
+        if architecture.is_quantised:
+            self._packed = {name for name in self._stored if name + nf4.STATE in self._stored}
+        nf4_parts = {name + suffix for name in self._packed for suffix in nf4.SUFFIXES}
+        available = {name: tensor for name, tensor in self._stored.items() if name not in nf4_parts}
         for name in sorted(self._packed):
             with self._reading(name):
                 shape = nf4.parse_state(self._raw(name + nf4.STATE)).shape
-            found[name] = Tensor(found[name].file, shape, "F32")
-        self.tensors = self._matching(found)
-        if HEAD in found and HEAD not in self.tensors:
+            available[name] = Tensor(available[name].file, shape, "F32")
+        self.tensors = self._matching(available)
+        if HEAD in available and HEAD not in self.tensors:  # the config ties it, but the files hold it
             self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
             tied = self.tensors
-            self.tensors = self._matching(found)
+            self.tensors = self._matching(available)
             if np.array_equal(self.read(HEAD), self.read(EMBEDDING)):
                 self._architecture = architecture
                 self.tensors = tied
@@ -102,14 +103,16 @@ class Checkpoint:
 
     def num_bytes(self, quantise: bool = False) -> int:
         """The least memory that the result of `load` takes."""
-        return sum(
-            nf4.num_blocks(one.shape) * (nf4.BLOCK // 2 + 4)
-            if self._in_4_bits(name, quantise)
-            else math.prod(one.shape) * _DTYPES[one.dtype].itemsize
-            for name, one in self.tensors.items()
-        )
+        total = 0
+        for name, tensor in self.tensors.items():
+            if self._in_4_bits(name, quantise):
+                block_bytes = nf4.BLOCK // 2 + 4  # the codes, and a float32 scale
+                total += nf4.num_blocks(tensor.shape) * block_bytes
+            else:
+                total += math.prod(tensor.shape) * _DTYPES[tensor.dtype].itemsize
+        return total
 
-    def load(self, quantise: bool = False) -> Any:
+    def load(self, quantise: bool = False) -> PyTree:
         """The "params" collection of `llama.Llama`: host arrays in their stored types.
 
         bfloat16 arrays are viewed as uint16; `llama.cast` says why. `quantise` converts the projections
@@ -118,40 +121,41 @@ class Checkpoint:
         loaded = {}
         report = Reporter()
         counter = itertools.count(1)
-        note = ", quantising to 4 bits" * quantise
+        note = ", quantising to 4 bits" if quantise else ""
 
-        def count() -> None:
+        def report_tensor() -> None:
             report(f"loaded {next(counter):,} of {len(self.tensors):,} tensors{note}")
 
         def stacked(names: list[str]) -> np.ndarray:
+            """Reads tensors into one array: in their type if they share one, and else in float32."""
             dtypes = {_DTYPES[self.tensors[name].dtype] for name in names}
-            shape = len(names), *self.tensors[names[0]].shape
-            array = _aligned_zeros(shape, dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"])
+            dtype = dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"]
+            array = _aligned_zeros((len(names), *self.tensors[names[0]].shape), dtype)
             for row, name in enumerate(names):
                 self._fill(array[row], name)
-                count()
+                report_tensor()
             return array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
 
         for path, leaf in flat_shapes(self._architecture).items():
             names = names_of(path, leaf.shape)
             module = path[:-1]
-            wide = [name for name in names if not self._in_4_bits(name, quantise)]
-            if wide == names or leaf.ndim < 3:  # a quantised output layer is widened once
+            unquantised = [name for name in names if not self._in_4_bits(name, quantise)]
+            if unquantised == names or leaf.ndim < 3:  # a quantised output layer is widened once
                 loaded[path] = stacked(names).reshape(leaf.shape)
                 continue
             blocks = nf4.num_blocks(leaf.shape[1:])
             codes = _aligned_zeros((len(names), blocks * nf4.BLOCK // 2), np.dtype(np.uint8))
             scales = _aligned_zeros((len(names), blocks), _DTYPES["F32"])
             for layer, name in enumerate(names):
-                if name not in wide:
+                if name not in unquantised:
                     codes[layer], scales[layer] = self._quantised(name)
-                    count()
+                    report_tensor()
             loaded[*module, "codes"] = codes
             loaded[*module, "scales"] = scales
-            if wide:
-                rows = [wide.index(name) if name in wide else -1 for name in names]
+            if unquantised:
+                rows = [unquantised.index(name) if name in unquantised else -1 for name in names]
                 loaded[*module, "row"] = np.array(rows, np.int32)
-                loaded[llama.UNQUANTISED, module[-1]] = stacked(wide)
+                loaded[llama.UNQUANTISED, module[-1]] = stacked(unquantised)
         return traverse_util.unflatten_dict(loaded)
 
     @functools.cached_property
@@ -161,17 +165,17 @@ class Checkpoint:
         return str(cache.arrays(name, paths.fingerprint(self._files), self._checksum)["sha256"][0])
 
     def _checksum(self) -> cache.Arrays:
-        """Files from the Hub's cache are verified on the way."""
+        """Computes the checksum, and verifies files from the Hub's cache on the way."""
         combined = hashlib.sha256()
         report = Reporter()
         for file in self._files:
-            own = hashlib.sha256()
+            file_hash = hashlib.sha256()
             size = file.stat().st_size
             with file.open("rb") as opened:
                 while piece := opened.read(2**20):
-                    own.update(piece)
+                    file_hash.update(piece)
                     report(f"checksum of {file.name}: {opened.tell() / size:.0%}")
-            digest = own.hexdigest()
+            digest = file_hash.hexdigest()
             # The cache links each large file to a blob that is named after its SHA-256.
             blob = file.readlink() if file.is_symlink() else file
             is_cached = blob.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", blob.name)
@@ -192,7 +196,10 @@ class Checkpoint:
         return array
 
     def _in_4_bits(self, name: str, quantise: bool) -> bool:
-        return name in self._packed if self._packed else quantise and name.endswith("_proj.weight")
+        """Returns whether a tensor is loaded in NF4. A model stored in NF4 ignores `quantise`."""
+        if self._packed:
+            return name in self._packed
+        return quantise and name.endswith("_proj.weight")
 
     def _quantised(self, name: str) -> nf4.Quantised:
         if name not in self._packed:
@@ -208,16 +215,17 @@ class Checkpoint:
     def _reading(self, name: str) -> contextlib.AbstractContextManager[None]:
         return prefixed(f"{self._stored[name].file}: {name} cannot be read")
 
-    def _matching(self, found: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _matching(self, available: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Returns the tensors that the architecture uses. Raises ValueError if they do not match it."""
         problem = f"the weights in {self._folder} do not match {hub.CONFIG}"
-        if self._architecture.num_hidden_layers > len(found):
+        if self._architecture.num_hidden_layers > len(available):
             raise ValueError(f"{problem}: there are fewer tensors than layers")
         used = {}
         for path, leaf in flat_shapes(self._architecture).items():
             shape = leaf.shape[1:] if path[0] == "layers" else leaf.shape
             for name in names_of(path, leaf.shape):
-                used[name] = require(found, name, shape, problem)
-        for name in sorted(found.keys() - used.keys()):
+                used[name] = require(available, name, shape, problem)
+        for name in sorted(available.keys() - used.keys()):
             # Some checkpoints store a copy of a tied embedding, or the RoPE frequencies.
             if name != HEAD and not name.endswith("rotary_emb.inv_freq"):
                 raise ValueError(f"{problem}: {name} is not part of such a model")
@@ -238,11 +246,11 @@ def _unchecked(file: Path, name: str, rows: slice | None = None) -> np.ndarray:
         return opened.get_tensor(name) if rows is None else opened.get_slice(name)[rows]
 
 
-def require(found: Mapping[str, Tensor], name: str, shape: tuple[int, ...], problem: str) -> Tensor:
+def require(tensors: Mapping[str, Tensor], name: str, shape: tuple[int, ...], problem: str) -> Tensor:
     """Returns the float tensor of this name and shape, or raises ValueError with `problem`."""
-    if name not in found:
+    if name not in tensors:
         raise ValueError(f"{problem}: {name} is missing")
-    tensor = found[name]
+    tensor = tensors[name]
     if tensor.dtype not in _DTYPES:
         raise ValueError(f"{tensor.file}: {name} has type {tensor.dtype}, not {' or '.join(_DTYPES)}")
     if tensor.shape != shape:
@@ -250,7 +258,7 @@ def require(found: Mapping[str, Tensor], name: str, shape: tuple[int, ...], prob
     return tensor
 
 
-def unstack(tree: Any) -> dict[str, np.ndarray]:
+def unstack(tree: PyTree) -> dict[str, np.ndarray]:
     """The leaves of a collection of `llama.Llama` by their Hugging Face names, layer by layer."""
     flat: Any = traverse_util.flatten_dict(tree)
     tensors = {}
@@ -280,12 +288,14 @@ def _weight_files(folder: Path) -> list[Path]:
             f"the model in {folder} has neither {SINGLE} nor {INDEX}; convert other formats with "
             f"`save_pretrained` of transformers"
         )
-    names = hub.read_json(folder / INDEX).get("weight_map")
-    if not isinstance(names, dict) or not all(
-        isinstance(name, str) and name == Path(name).name for name in names.values()
-    ):
+    weight_map = hub.read_json(folder / INDEX).get("weight_map")
+    if not isinstance(weight_map, dict) or not all(map(_is_file_name, weight_map.values())):
         raise ValueError(f"{folder / INDEX} is damaged: weight_map must name files in its folder")
-    return [folder / name for name in sorted(set(names.values()))]
+    return [folder / name for name in sorted(set(weight_map.values()))]
+
+
+def _is_file_name(name: object) -> bool:
+    return isinstance(name, str) and name == Path(name).name
 
 
 def header(file: Path) -> dict[str, Tensor]:
