@@ -31,15 +31,17 @@ from gossip_jax.runner.util.files import past_stale_handles, reason
 from gossip_jax.runner.util.messages import progress
 
 _HEARTBEAT = 5.0  # seconds
-_TIMEOUT = 60.0  # seconds without a heartbeat, by the observer's clock, since those of hosts differ
+_TIMEOUT = 60.0
+"""Seconds without a heartbeat that end a claim. The observer measures them, since clocks differ."""
 POLL_INTERVAL = 0.25  # seconds between attempts to take a claim
-_ATTEMPTS = 8  # in a row that may fail, as while another host deletes the folder
-_OUTAGES = {errno.ESTALE, errno.EIO, errno.ETIMEDOUT, errno.EAGAIN, errno.EBUSY, errno.EHOSTDOWN}
-"""The errors of a server that may come back. They may last for `_TIMEOUT`."""
+_ATTEMPTS = 8
+"""The attempts in a row that may fail, for example while another host deletes the folder."""
+_OUTAGE_ERRORS = {errno.ESTALE, errno.EIO, errno.ETIMEDOUT, errno.EAGAIN, errno.EBUSY, errno.EHOSTDOWN}
+"""The errors of a file server that may come back. They are tolerated for `_TIMEOUT`."""
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """The content of a claim's file, as JSON. It only grows, so it is overwritten in place."""
+    """The content of a claim's file. Its JSON never gets shorter, so it is overwritten in place."""
 
     machine: str
     pid: int
@@ -59,22 +61,25 @@ class Claim:
     def __init__(self, file: Path, holder: Holder):
         self._file = file
         self._holder = holder
-        self._beaten_at = awake_clock.seconds()
+        self._last_beat_time = awake_clock.seconds()
         self._lock = threading.Lock()
         self._has_ended = threading.Event()
         threading.Thread(target=self._beat, name="claim", daemon=True).start()
 
     @property
     def is_held(self) -> bool:
-        """Whether no other process has taken the work over, or can have if the folder does not say."""
+        """Whether no other process has taken the work over.
+
+        If the folder cannot be read, the claim counts as held until its last heartbeat has timed out.
+        """
         try:
             with self._lock:
-                return _insist(self._is_last)
+                return _with_retries(self._is_last)
         except OSError:
-            return awake_clock.seconds() - self._beaten_at < _TIMEOUT
+            return awake_clock.seconds() - self._last_beat_time < _TIMEOUT
 
     def require_held(self) -> None:
-        """Raises ClaimLost unless it `is_held`."""
+        """Raises ClaimLost unless the claim `is_held`."""
         if not self.is_held:
             raise ClaimLost(f"{self._file} is no longer the last claim")
 
@@ -83,7 +88,7 @@ class Claim:
         self._end(state="released")
 
     def fail(self, cause: str) -> None:
-        """Leaves the work to other commands: no process of this one tries it again."""
+        """Leaves the work to other commands. No process of this command tries it again."""
         self._end(state="failed", cause=cause)
 
     def finish(self) -> None:
@@ -93,10 +98,11 @@ class Claim:
             remove(self._file.parent)
 
     def _end(self, **changes: str) -> None:
-        with self._lock, contextlib.suppress(OSError):  # the claim also ends with its heartbeat
+        # If the write fails, the claim still ends, since its heartbeats stop.
+        with self._lock, contextlib.suppress(OSError):
             if not self._has_ended.is_set():
                 self._has_ended.set()
-                _insist(lambda: self._write(**changes))
+                _with_retries(lambda: self._write(**changes))
 
     def _beat(self) -> None:
         has_warned = False
@@ -105,31 +111,36 @@ class Claim:
                 with self._lock:
                     if not self._has_ended.is_set():
                         self._write(heartbeats=self._holder.heartbeats + 1)
-                self._beaten_at = awake_clock.seconds()
+                self._last_beat_time = awake_clock.seconds()
             except OSError as error:
-                if not has_warned and awake_clock.seconds() - self._beaten_at > _TIMEOUT / 2:
+                if not has_warned and awake_clock.seconds() - self._last_beat_time > _TIMEOUT / 2:
                     has_warned = True
                     progress.warning(f"another process may take this one's work over: {reason(error)}")
 
     def _write(self, **changes: str | int) -> None:
-        if self._is_own():
+        if self._names_this_process():
             self._holder = msgspec.structs.replace(self._holder, **changes)
             with self._file.open("r+b") as file:
                 file.write(msgspec.json.encode(self._holder))
 
-    def _is_own(self) -> bool:
-        """Someone may have deleted the folder, after which the numbers begin again."""
+    def _names_this_process(self) -> bool:
+        """Returns whether the claim's file still belongs to this process.
+
+        Someone may have deleted the folder, after which the numbers begin again.
+        """
         try:
-            found, _ = _read(self._file)
+            holder, _ = _read(self._file)
         except FileNotFoundError:
             return False
         process_of = operator.attrgetter("machine", "pid", "command")
-        return found is None or process_of(found) == process_of(self._holder)
+        return holder is None or process_of(holder) == process_of(self._holder)
 
     def _is_last(self) -> bool:
         number = int(self._file.name)
-        is_followed = os.path.lexists(self._file.with_name(str(number + 1)))  # a listing may be cached
-        return not is_followed and _last_number(self._file.parent) <= number and self._is_own()
+        # The next file is looked up by name, since the folder's listing may be cached.
+        if os.path.lexists(self._file.with_name(str(number + 1))):
+            return False
+        return _last_number(self._file.parent) <= number and self._names_this_process()
 
 
 class Claims:
@@ -141,9 +152,10 @@ class Claims:
 
     def __init__(self, command: str):
         self.command = command
-        self._heartbeats: dict[Path, tuple[object, float]] = {}  # the last, and when it was first seen
-        self._errors = collections.Counter[Path]()  # in a row
-        self._taken = weakref.WeakSet[Claim]()  # a claim's thread keeps it while it is held
+        # The last heartbeat in each folder, with the time at which this process first saw it.
+        self._heartbeats: dict[Path, tuple[object, float]] = {}
+        self._errors = collections.Counter[Path]()  # consecutive errors, by folder
+        self._taken = weakref.WeakSet[Claim]()  # A claim's thread references it while it is held.
 
     def close(self) -> None:
         """Releases any claim that an interrupt has left held. In a notebook, it would beat for ever."""
@@ -151,7 +163,11 @@ class Claims:
             claim.release()
 
     def take(self, folder: Path) -> Claim | None:
-        """Claims the work; None if it is taken, has a `failure`, or the folder does not say just now.
+        """Claims the work that a folder stands for.
+
+        Returns:
+          None if another process holds the work, if it has a `failure`, or if the folder cannot be read
+          at the moment.
 
         Raises:
           OSError: the folder has kept failing.
@@ -161,7 +177,7 @@ class Claims:
         except OSError as error:
             self._heartbeats.pop(folder, None)  # the holder may have been cut off too
             self._errors[folder] += 1
-            allowed = _TIMEOUT / POLL_INTERVAL if error.errno in _OUTAGES else _ATTEMPTS
+            allowed = _TIMEOUT / POLL_INTERVAL if error.errno in _OUTAGE_ERRORS else _ATTEMPTS
             if self._errors[folder] < allowed:
                 return None
             raise OSError(f"it cannot be claimed: {reason(error)}") from error
@@ -186,8 +202,10 @@ class Claims:
     def _take(self, folder: Path) -> Claim | None:
         number = _last_number(folder)
         if number:
-            last, heartbeat = _read(folder / str(number))
-            if self._is_alive(folder, last, heartbeat) or (last and self._has_failed(last)):
+            last_holder, heartbeat = _read(folder / str(number))
+            if self._is_alive(folder, last_holder, heartbeat):
+                return None
+            if last_holder is not None and self._has_failed(last_holder):
                 return None
         file = folder / str(number + 1)
         holder = Holder(_machine(), os.getpid(), self.command)
@@ -200,15 +218,17 @@ class Claims:
             with opened:
                 opened.write(msgspec.json.encode(holder))
         except OSError:
-            file.unlink()  # or all would wait for its heartbeat
+            file.unlink()  # Otherwise all processes would wait for its heartbeat to time out.
             raise
-        self._taken.add(claim := Claim(file, holder))
+        claim = Claim(file, holder)
+        self._taken.add(claim)
         return claim
 
     def _has_failed(self, holder: Holder) -> bool:
-        return (holder.state, holder.command) == ("failed", self.command)
+        return holder.state == "failed" and holder.command == self.command
 
     def _is_alive(self, folder: Path, holder: Holder | None, heartbeat: object) -> bool:
+        """Returns whether a claim is still held, and notes when its heartbeat last changed."""
         if holder is not None and holder.state != "held":
             return False
         if holder is not None and holder.machine == _machine() and not _is_running(holder.pid):
@@ -216,15 +236,17 @@ class Claims:
         now = awake_clock.seconds()
         if folder not in self._heartbeats or self._heartbeats[folder][0] != heartbeat:
             self._heartbeats[folder] = heartbeat, now
-        return now - self._heartbeats[folder][1] < _TIMEOUT
+        _, changed_at = self._heartbeats[folder]
+        return now - changed_at < _TIMEOUT
 
 
 def remove(folder: Path) -> None:
     """Deletes the claims of work that is done. Another process may do the same, or take a new one."""
     with contextlib.suppress(OSError):
-        for name in filter(_is_number, past_stale_handles(lambda: os.listdir(folder))):
-            with contextlib.suppress(OSError):
-                past_stale_handles((folder / name).unlink)
+        for name in past_stale_handles(lambda: os.listdir(folder)):
+            if _is_number(name):
+                with contextlib.suppress(OSError):
+                    past_stale_handles((folder / name).unlink)
         past_stale_handles(folder.rmdir)
 
 
@@ -234,7 +256,7 @@ def _last_number(folder: Path) -> int:
         names = past_stale_handles(lambda: os.listdir(folder))
     except FileNotFoundError:
         return 0
-    return max(map(int, filter(_is_number, names)), default=0)
+    return max((int(name) for name in names if _is_number(name)), default=0)
 
 
 def _is_number(name: str) -> bool:
@@ -242,7 +264,7 @@ def _is_number(name: str) -> bool:
 
 
 def _read(file: Path) -> tuple[Holder | None, object]:
-    """Returns a claim's holder, unless it is just being written, and a value that each beat changes."""
+    """Returns a claim's holder (None while it is being written), and a value that each beat changes."""
     with past_stale_handles(lambda: file.open("rb")) as opened:
         content = opened.read()
         heartbeat = file.name, content, os.fstat(opened.fileno()).st_mtime_ns
@@ -251,8 +273,8 @@ def _read(file: Path) -> tuple[Holder | None, object]:
     return None, heartbeat
 
 
-def _insist[T](call: Callable[[], T]) -> T:
-    """Repeats a call that fails, for a moment."""
+def _with_retries[T](call: Callable[[], T]) -> T:
+    """Calls a function, and tries again for a moment if it raises OSError."""
     for _ in range(_ATTEMPTS - 1):
         with contextlib.suppress(OSError):
             return call()

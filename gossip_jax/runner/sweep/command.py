@@ -46,7 +46,8 @@ def train(
 ) -> Outlook:
     """Trains the missing runs of a plan, and returns what is left and what has failed.
 
-    A command's handles signals and may fork, so call it in the main thread, before JAX creates devices.
+    Unless `is_call` is set, this handles signals and may fork. So call it in the main thread, before
+    JAX creates devices.
 
     Args:
       options: the command's flags.
@@ -60,22 +61,23 @@ def train(
       ValueError, OSError, Failed: no run could start; see `Sweep.run`.
       Interrupted: a signal arrived, and the runs are saved.
     """
-    resume = either(RESUME_HINT, "repeat the same call to resume")
+    resume_hint = either(RESUME_HINT, "repeat the same call to resume")
 
     def start() -> Plan:
         options.prepare(max_workers)
         return make_plan()
 
-    if options.num_jobs != 1 and len(shares := _shares(options, start)) > 1:
+    shares = [] if options.num_jobs == 1 else _divide_devices(options, start)
+    if len(shares) > 1:
         outlook = _train_in_jobs(options, max_workers, make_plan, shares, console, deadline)
     else:
         plan = start()
-        with Interrupts(console, resume, is_call) as interrupts:
+        with Interrupts(console, resume_hint, is_call) as interrupts:
             outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
             if interrupts.received and outlook.has_missing_runs:
-                raise Interrupted(interrupts.received, resume)
+                raise Interrupted(interrupts.received, resume_hint)
     if outlook.has_missing_runs and not outlook.failures and time.monotonic() < deadline:
-        outlook.add(Failure("", (), f"some runs have no record; {resume}", 1))
+        outlook.add(Failure("", (), f"some runs have no record; {resume_hint}", 1))
     return outlook
 
 
@@ -86,9 +88,9 @@ def train_here(
     deadline: float = math.inf,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> Outlook:
-    """Like `train` with one job, in any thread, and without touching signals. See `Sweep`."""
+    """Trains like `train` with one job, but in any thread and without handling signals. See `Sweep`."""
     outlook = Outlook()
-    said = set[str]()
+    shown_warnings = set[str]()
     cell = cell_of(console)
 
     def report(event: Event) -> None:
@@ -99,9 +101,12 @@ def train_here(
         match event:
             case Note(text):
                 console.print(text, soft_wrap=True)
-            case Failure() if event.warning() not in said and not console.quiet:  # it is raised later
-                said.add(event.warning())
-                console.print(event.warning(), soft_wrap=True)
+            case Failure():
+                warning = event.warning()
+                # A quiet call learns of the failure from the exception that is raised later.
+                if warning not in shown_warnings and not console.quiet:
+                    shown_warnings.add(warning)
+                    console.print(warning, soft_wrap=True)
             case Ended(is_finished=True) if outlook.has_missing_runs and cell is None:
                 console.print(outlook.summary(), soft_wrap=True)
 
@@ -110,7 +115,7 @@ def train_here(
     return outlook
 
 
-def _shares(options: SweepOptions, start: Callable[[], Plan]) -> list[Share]:
+def _divide_devices(options: SweepOptions, start: Callable[[], Plan]) -> list[Share]:
     """Returns the devices of each job. With fewer than two jobs, this process trains alone.
 
     Args:
@@ -123,36 +128,37 @@ def _shares(options: SweepOptions, start: Callable[[], Plan]) -> list[Share]:
 
     def survey() -> tuple[Devices, Needs] | Failure:
         try:
-            # The jobs print the same again.
+            # The output is dropped, since the jobs print the same again.
             with contextlib.redirect_stdout(io.StringIO()), redirected(progress, lambda text: None):
                 plan = start()
                 devices = Devices.of_jax()
-                return devices, _needs(options, plan, devices)
+                return devices, _needs_of_missing_runs(options, plan, devices)
         except Exception as error:
             return Failure.before_training(error)
 
-    try:  # in a child, which frees the devices when it ends
-        found = children.ask(survey, "the preparation of the jobs")
+    try:  # The survey runs in a child process, which frees the devices when it ends.
+        answer = children.ask(survey, "the preparation of the jobs")
     except children.ChildEndedError as error:
-        found = Failure("", (), str(error), exit_code(error.code or 1))
-    if isinstance(found, Failure):
-        if options.num_jobs != "auto" or found.is_final:
-            raise Failed([found])
-        log.warning(f"{flag('jobs', 'auto')} takes one job: {found.cause}")
+        answer = Failure("", (), str(error), exit_code(error.code or 1))
+    if isinstance(answer, Failure):
+        if options.num_jobs != "auto" or answer.is_final:
+            raise Failed([answer])
+        log.warning(f"{flag('jobs', 'auto')} takes one job: {answer.cause}")
         return []
-    devices, needs = found
+    devices, needs = answer
     shares = devices.divide(options.num_jobs, needs)
     log.info(f"jobs on the {devices}: {'; '.join(share.name for share in shares)}")
     return shares
 
 
-def _needs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
-    """Returns those of the missing runs. Their memory, which is slow to estimate, only if needed."""
+def _needs_of_missing_runs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
+    """Returns what the missing runs need. Their memory, a slow estimate, is given only if needed."""
     runs = [run for run in distinct(plan.expected()) if not run.has_record(options.out)]
     workers = max((run.config.training.workers for run in runs), default=1)
     needs = Needs(len(runs), 1 if options.backend == "vmap" else workers)
     if options.num_jobs == "auto" and devices.platform == "cpu" and devices.best_jobs(needs) > 1:
-        at_once = 1 if options.runs_at_once == "auto" else options.runs_at_once  # auto takes small ones
+        # runs_at_once="auto" groups only small runs, so it counts as one.
+        at_once = 1 if options.runs_at_once == "auto" else options.runs_at_once
         return needs._replace(memory=footprint(runs, at_once))
     return needs
 
@@ -165,12 +171,14 @@ def _train_in_jobs(
     console: Console,
     deadline: float,
 ) -> Outlook:
-    command, draws_bars = secrets.token_hex(8), has_bars(console)  # a job's output is a pipe
+    """Trains the plan in a forked process for each share of the devices."""
+    command = secrets.token_hex(8)
+    draws_bars = has_bars(console)  # A job cannot find that out, since its output is a pipe.
 
     def work(job: Job, skipped: Collection[Path], send: Report) -> None:
         os.environ.update(job.share.variables)
-        own = make_console()
-        quiet = Console(quiet=True, force_terminal=False)
+        job_console = make_console()
+        quiet_console = Console(quiet=True, force_terminal=False)
         try:
             options.prepare(max_workers)
             job.share.require_obeyed()
@@ -178,7 +186,8 @@ def _train_in_jobs(
             send(Failure.of(error))
             return
         plan = make_plan()
-        has_failed = threading.Event()  # the process then ends, and the next one has fresh devices
+        # After a failure the process ends, so that the job's next process has fresh devices.
+        has_failed = threading.Event()
 
         def report(event: Event) -> None:
             if isinstance(event, Failure) and event.is_in_training:
@@ -188,17 +197,29 @@ def _train_in_jobs(
         def should_stop() -> bool:
             return has_failed.is_set() or bool(interrupts.received)
 
-        with Interrupts(quiet, RESUME_HINT) as interrupts:
-            shown = quiet if draws_bars else own
-            wanted = dataclasses.replace(options, runs_at_once=1) if job.trains_one_by_one else options
-            Sweep(
-                plan, wanted, shown, report, deadline, should_stop, command, skipped, len(shares)
-            ).run()
+        with Interrupts(quiet_console, RESUME_HINT) as interrupts:
+            sweep_console = quiet_console if draws_bars else job_console
+            job_options = options
+            if job.trains_one_by_one:
+                job_options = dataclasses.replace(options, runs_at_once=1)
+            sweep = Sweep(
+                plan,
+                job_options,
+                sweep_console,
+                report,
+                deadline,
+                should_stop,
+                command,
+                skipped,
+                len(shares),
+            )
+            sweep.run()
 
     outlook = Outlook()
-    Pool(work, list(map(Job, shares)), outlook, console, deadline).run()
+    jobs = [Job(share) for share in shares]
+    Pool(work, jobs, outlook, console, deadline).run()
     outlook.look_for_records(asks_server=True)
-    stopped = [one for one in outlook.failures if not one.runs and one.is_final]
-    if stopped:
-        raise Failed(stopped)
+    fatal_failures = [failure for failure in outlook.failures if not failure.runs and failure.is_final]
+    if fatal_failures:
+        raise Failed(fatal_failures)
     return outlook

@@ -97,29 +97,37 @@ class SweepOptions:
     @property
     def named_seeds(self) -> tuple[int, ...]:
         """The seeds in order. Raises ValueError if there are none, or too many."""
-        if not isinstance(self.seeds, str):
+        if isinstance(self.seeds, str):
+            text = self.seeds
+        else:
             checks.at_least_one("table", flag("seeds"), self.seeds)
-        text = self.seeds if isinstance(self.seeds, str) else f"0-{self.seeds - 1}"
-        parts = map(_SPAN.fullmatch, text.removesuffix(",").split(","))
-        spans = [(int(one[1]), int(one[2] or one[1]) + 1) if one else (0, 0) for one in parts]
-        if any(first >= end for first, end in spans):
-            listed = either("or seeds such as 2,4 or 5-9", "or a list of whole numbers from 0")
-            raise ValueError(f"table: {flag('seeds')} must be a number of runs, {listed}; got {text}")
-        count = sum(end - first for first, end in spans)
+            text = f"0-{self.seeds - 1}"
+        spans: list[tuple[int, int]] = []  # the first and the last seed of each part
+        for part in text.removesuffix(",").split(","):
+            match = _SPAN.fullmatch(part)
+            if match is None or (match[2] and int(match[1]) > int(match[2])):
+                listed = either("or seeds such as 2,4 or 5-9", "or a list of whole numbers from 0")
+                raise ValueError(
+                    f"table: {flag('seeds')} must be a number of runs, {listed}; got {text}"
+                )
+            spans.append((int(match[1]), int(match[2] or match[1])))
+        count = sum(last - first + 1 for first, last in spans)
         if count > MAX_SEEDS:
             raise ValueError(f"table: {flag('seeds')} must be {MAX_SEEDS} or less; got {count}")
-        last = max(end for _, end in spans) - 1
-        if last >= 2**32:
-            raise ValueError(f"table: {flag('seeds')} must be below 2^32; got {last}")
-        return tuple(sorted({seed for span in spans for seed in range(*span)}))
+        largest = max(last for _, last in spans)
+        if largest >= 2**32:
+            raise ValueError(f"table: {flag('seeds')} must be below 2^32; got {largest}")
+        return tuple(sorted({seed for first, last in spans for seed in range(first, last + 1)}))
 
     def check(self) -> None:
         """Raises ValueError if a flag is out of range, or a logger is not installed."""
         _ = self.named_seeds
         counts = ("runs_at_once", self.runs_at_once, MAX_SEEDS), ("jobs", self.num_jobs, MAX_JOBS)
-        for name, got, most in counts:
-            if got != "auto" and got not in range(1, most + 1):
-                raise ValueError(f"table: {flag(name)} must be auto, or from 1 to {most}; got {got!r}")
+        for name, value, limit in counts:
+            if value != "auto" and value not in range(1, limit + 1):
+                raise ValueError(
+                    f"table: {flag(name)} must be auto, or from 1 to {limit}; got {value!r}"
+                )
         check_steps_per_launch("table", self.steps_per_launch)
         logs.require_installed(self.log)
         if self.epochs is not None and self.steps is not None:
@@ -132,7 +140,8 @@ class SweepOptions:
 
         A row with a grid first needs a run of each choice with `TUNING_SEED`. Its other seeds are known
         once those have finished; until then, `guess` gives them the first choice. A row that starts
-        from another adds the runs of that one. Without `guess`, its own wait for those to finish.
+        from a parent row adds the parent's runs. Without `guess`, a run is listed only once its parent
+        run has finished.
 
         Raises:
           ValueError: a row's settings are out of range, or a record is damaged or has other settings.
@@ -143,68 +152,83 @@ class SweepOptions:
                 f"table: {len(rows):,} rows with {len(seeds):,} seeds are more than the limit of "
                 f"{MAX_RUNS:,} runs; use {flag('rows')}, or fewer {flag('seeds')}"
             )
-        found = list[PlannedRun]()
         rows = table.with_sources(rows)
-        # The trials of a tuned row need their source with the same seed.
-        tuned = {one.label for one in table.with_sources(row for row in rows if row.grid)}
+        # The trials of a tuned row need the runs of its parent rows with the same seed.
+        needs_trials = {row.label for row in table.with_sources(row for row in rows if row.grid)}
+        runs: list[PlannedRun] = []
         for row in rows:
-            if not guess and (source := table.source_of(row)) and not self._chosen(table, source):
-                continue
-            found += self._trials(table, row) if row.label in tuned else []
-            chosen = self._chosen(table, row) or (guess and row.at(row.choices[0]))
-            if chosen:
-                found += [self._run(table, chosen, seed) for seed in seeds]
-        return [run for run in found if guess or run.source is None or run.source.exists()]
+            if not guess:
+                parent = table.source_of(row)
+                if parent is not None and self._at_best_choice(table, parent) is None:
+                    continue
+            if row.label in needs_trials:
+                runs.extend(self._trials(table, row))
+            chosen = self._at_best_choice(table, row)
+            if chosen is None and guess:
+                chosen = row.at(row.choices[0])
+            if chosen is not None:
+                runs.extend(self._run(table, chosen, seed) for seed in seeds)
+        if guess:
+            return runs
+        return [run for run in runs if run.source is None or run.source.exists()]
 
     def source_run(self, table: Table, row: Row, seed: int) -> PlannedRun | None:
-        """Returns the run that a row starts from. While that row is tuned, this is a guess."""
-        source = table.source_of(row)
-        if source is None:
+        """Returns the run that a row starts from. While the parent row is tuned, this is a guess."""
+        parent = table.source_of(row)
+        if parent is None:
             return None
-        return self._run(table, self._chosen(table, source) or source.at(source.choices[0]), seed)
+        chosen = self._at_best_choice(table, parent)
+        if chosen is None:
+            chosen = parent.at(parent.choices[0])
+        return self._run(table, chosen, seed)
 
     def _trials(self, table: Table, row: Row) -> list[PlannedRun]:
         return [self._run(table, row.at(choice), TUNING_SEED) for choice in row.choices]
 
-    def _chosen(self, table: Table, row: Row) -> Row | None:
+    def _at_best_choice(self, table: Table, row: Row) -> Row | None:
         """Returns a row at the best choice of its grid, or None until all its trials have finished."""
         if not row.grid:
             return row
-        trials = self._trials(table, row)
-        records = [one for run in trials if (one := run.record(self.out)) is not None]
-        if len(records) < len(trials):
+        records = [run.record(self.out) for run in self._trials(table, row)]
+        finished = [record for record in records if record is not None]
+        if len(finished) < len(records):
             return None
-        return row.at(best_choice(table.metric, table.validation_scores(row, records)))
+        return row.at(best_choice(table.metric, table.validation_scores(row, finished)))
 
     def _run(self, table: Table, row: Row, seed: int) -> PlannedRun:
-        run = self._planned(table, row)
-        config = run.config.with_seed(seed)
-        source = self.source_run(table, row, seed)
-        if source is None:
-            return run._replace(config=config)
-        record = source.record_path(self.out)
-        step = self._step_of(row, source.config)
-        folder = os.path.abspath(model_path(record)) + f"@{step}" * bool(step)
-        return run._replace(config=Resolved.unchecked(config, init_folders=(folder,)), source=record)
+        """Returns the run of a row with one seed, linked to its parent run if it has one."""
+        template = self._cached_template(table, row)
+        config = template.config.with_seed(seed)
+        parent = self.source_run(table, row, seed)
+        if parent is None:
+            return template._replace(config=config)
+        parent_record = parent.record_path(self.out)
+        step = self._start_step(row, parent.config)
+        folder = os.path.abspath(model_path(parent_record))
+        if step:
+            folder += f"@{step}"
+        config = Resolved.unchecked(config, init_folders=(folder,))
+        return template._replace(config=config, source=parent_record)
 
-    def _step_of(self, row: Row, source: Resolved) -> int | None:
-        """Returns the step of its source at which a row starts, or None for the last one.
+    def _start_step(self, row: Row, parent: Resolved) -> int | None:
+        """Returns the step of its parent run at which a row starts, or None for the last step.
 
-        If the flags shorten the source, it may end earlier. Otherwise that raises ValueError.
+        The parent may end before that step if the flags shorten it. Otherwise this raises ValueError.
         """
-        step = split_step(row.config["init_from"])[1]
-        length = source.training.steps
+        _, step = split_step(row.config["init_from"])
+        length = parent.training.steps
         is_beyond = bool(step and length and step > length)
         if is_beyond and self.steps is None:
             raise ValueError(f"row {row.label} starts from step {step} of a run of {length} steps")
         return None if is_beyond or self.epochs is not None else step
 
     @functools.cached_property
-    def _planned(self) -> Callable[[Table, Row], PlannedRun]:
-        """A run of each row. Resolving is slow, and a sweep asks for its runs again and again."""
-        return functools.cache(self._plan)
+    def _cached_template(self) -> Callable[[Table, Row], PlannedRun]:
+        """`_template` with a cache. Resolving is slow, and a sweep often asks for its runs."""
+        return functools.cache(self._template)
 
-    def _plan(self, table: Table, row: Row) -> PlannedRun:
+    def _template(self, table: Table, row: Row) -> PlannedRun:
+        """Returns a row's run with seed 0, from which those with other seeds are derived."""
         workers = row.config.training.workers
         if self.train_examples is not None and self.train_examples % workers:
             raise ValueError(
@@ -216,28 +240,34 @@ class SweepOptions:
         values = row.tuned_values(row.choice_of(config.settings()))
         choice = "".join(f" {setting} = {value}" for setting, value in values.items())
         config = self.placed(config, **dict(row.kept))
-        label = escaping.one_line(row.label)
-        branches = [one for one in table.rows if (of := table.source_of(one)) and of.label == row.label]
-        steps = {step for one in branches if (step := self._step_of(one, config))}
+        branches: list[Row] = []
+        for other in table.rows:
+            parent = table.source_of(other)
+            if parent is not None and parent.label == row.label:
+                branches.append(other)
+        start_steps = {self._start_step(branch, config) for branch in branches}
+        keep_steps = sorted(step for step in start_steps if step)
         config = Resolved.unchecked(
-            config, keep_steps=sorted(steps), init_folders=self.folders_of(table, row)
+            config, keep_steps=keep_steps, init_folders=self.folders_of(table, row)
         )
+        label = escaping.one_line(row.label)
         return PlannedRun(
-            label, table.group, name, config, choice, tuple(old_names), None, bool(branches)
+            label, table.group, name, config, choice, tuple(old_names), is_source=bool(branches)
         )
 
     def folders_of(self, table: Table, row: Row) -> tuple[str, ...]:
         """Returns the folders with the one checkpoint that a row's `init_from` stands for."""
-        given = table.folders_of(row)
-        if not given or table.source_of(row):
-            return given
-        key = (given, self.out / "sources" / table.group)
-        if key not in self._held:
-            self._held[key] = held_for_table(row.config, *key)
-        return self._held[key]
+        folders = table.folders_of(row)
+        if not folders or table.source_of(row):
+            return folders
+        key = (folders, self.out / "sources" / table.group)
+        if key not in self._held_folders:
+            self._held_folders[key] = held_for_table(row.config, *key)
+        return self._held_folders[key]
 
     @functools.cached_property
-    def _held(self) -> dict[tuple[tuple[str, ...], Path], tuple[str, ...]]:
+    def _held_folders(self) -> dict[tuple[tuple[str, ...], Path], tuple[str, ...]]:
+        """The results of `held_for_table`, by its last two arguments."""
         return {}
 
     def config_of(self, row: Row) -> Resolved:
@@ -246,7 +276,8 @@ class SweepOptions:
 
     def placed(self, config: Resolved, **kept: object) -> Resolved:
         """Returns the settings with those flags that change no result, and any `kept` defaults."""
-        # A job may have fewer devices than a row has workers. For other rows, auto is pmap too.
+        # A job may have fewer devices than a row has workers. "auto" allows for that, and still chooses
+        # pmap for the other rows.
         changed = config.replace(
             backend="auto" if self.backend == "pmap" and self.num_jobs != 1 else self.backend,
             steps_per_launch=self.steps_per_launch,
@@ -261,13 +292,13 @@ class SweepOptions:
 
     def warnings(self, rows: Sequence[Row]) -> list[str]:
         """Describes the flags and the table's settings that do not take effect in these rows."""
-        found = [one for row in rows for one in row.warnings]
+        warnings = [warning for row in rows for warning in row.warnings]
         tasks = [row.config.task for row in rows]
         if self.data_dir and not any(task.uses_data_dir for task in tasks):
-            found.append(f"without an effect on these rows: {flag('data_dir')}")
+            warnings.append(f"without an effect on these rows: {flag('data_dir')}")
         if self.download and not any("download" in task.reads for task in tasks):
-            found.append(f"without an effect on these rows: {flag('download', True)}")
-        return found
+            warnings.append(f"without an effect on these rows: {flag('download', True)}")
+        return warnings
 
     def prepare(self, max_workers: int) -> None:
         """Enables the cache, and has JAX create its devices. Raises ValueError if it finds none.

@@ -18,7 +18,7 @@ from gossip_jax.runner.util.xla import is_out_of_memory, is_runtime_failure
 
 RESUME_HINT = "run the same command to resume"
 
-_MOST_LABELS = 5  # that one message names
+_MAX_LABELS = 5  # that one message names
 
 
 class Entry(NamedTuple):
@@ -44,7 +44,7 @@ class Training(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The process has left those runs."""
+    """The process has stopped training the runs of its last `Training`."""
 
     is_finished: bool = False  # it has written their records
 
@@ -53,7 +53,7 @@ class Note(NamedTuple):
     """A line for the user."""
 
     text: str
-    is_common: bool = False  # every job would say it, and once is enough
+    is_common: bool = False  # whether every job would say it, so that it is shown only once
 
 
 class Failure(NamedTuple):
@@ -83,12 +83,13 @@ class Failure(NamedTuple):
 
     @classmethod
     def before_training(cls, error: Exception, label: str = "") -> Failure:
-        """Like `of`, for an error that is final if it `is_bad_input`."""
+        """Like `of`, but the failure is final if the error `is_bad_input`."""
         return cls.of(error, label)._replace(is_final=is_bad_input(error))
 
     def warning(self, place: str = "") -> str:
         """Returns the line to show at once, with the devices on which it has happened."""
-        return f"warning: {self.label}{f' on {place}' * bool(place)}: {self.cause}"
+        where = f" on {place}" if place else ""
+        return f"warning: {self.label}{where}: {self.cause}"
 
 
 Event = Expected | Training | Ended | Note | Failure
@@ -98,9 +99,11 @@ Report = Callable[[Event], object]
 
 def is_bad_input(error: BaseException) -> bool:
     """Returns whether settings or files, and not a device, caused an error before the first step."""
-    errors = [error, *filter(None, [error.__cause__])]  # that of a user's code is wrapped
-    is_of_device = any(is_runtime_failure(one) or is_out_of_memory(one) for one in errors)
-    is_too_large = any(isinstance(one, DoesNotFitError) for one in errors)
+    errors = [error]
+    if error.__cause__ is not None:  # An error in a user's code is wrapped.
+        errors.append(error.__cause__)
+    is_of_device = any(is_runtime_failure(raised) or is_out_of_memory(raised) for raised in errors)
+    is_too_large = any(isinstance(raised, DoesNotFitError) for raised in errors)
     return isinstance(error, ValueError | OSError) and not (is_of_device or is_too_large)
 
 
@@ -113,28 +116,31 @@ class Failed(Stopped):
 
     def __init__(self, failures: Sequence[Failure]):
         self.failures = failures
-        self.exit_code = max(one.exit_code for one in failures)
+        self.exit_code = max(failure.exit_code for failure in failures)
         super().__init__("\n".join(self.messages))
 
     @property
     def messages(self) -> list[str]:
         """A message for each cause, with what it has stopped."""
-        by_cause: dict[str, dict[str, None]] = {}
+        labels_by_cause: dict[str, list[str]] = {}
         for failure in self.failures:
-            by_cause.setdefault(failure.cause, {})[failure.label] = None
-        messages = list[str]()
-        for cause, found in by_cause.items():
-            labels = list(filter(None, found))
-            more = f" and {len(labels) - _MOST_LABELS} more" * (len(labels) > _MOST_LABELS)
-            messages.append(f"{', '.join(labels[:_MOST_LABELS])}{more}: {cause}" if labels else cause)
+            labels = labels_by_cause.setdefault(failure.cause, [])
+            if failure.label and failure.label not in labels:
+                labels.append(failure.label)
+        messages: list[str] = []
+        for cause, labels in labels_by_cause.items():
+            stopped = ", ".join(labels[:_MAX_LABELS])
+            if len(labels) > _MAX_LABELS:
+                stopped += f" and {len(labels) - _MAX_LABELS} more"
+            messages.append(f"{stopped}: {cause}" if labels else cause)
         return messages
 
 
 class Outlook:
     """Follows the events of a command's processes.
 
-    A run is expected to take as long as those of its row, or else of its group, took in this command.
-    Records do not count, since they may be from other machines.
+    A run is expected to take as long as those of its row, or else of its table's group, took in this
+    command. Records do not count, since they may be from other machines.
 
     Attributes:
       training: what each process trains, by its number.
@@ -148,8 +154,8 @@ class Outlook:
         self._failures: list[Failure] = []
         self._last_failures: dict[Path, Failure] = {}  # by record, until the run trains again
         self._missing: list[Entry] = []
-        self._seconds: dict[Entry, float] = {}  # of a whole run
-        self._left: dict[Entry, float] = {}  # of those that have begun
+        self._seconds: dict[Entry, float] = {}  # the estimated time of each whole run
+        self._seconds_left: dict[Entry, float] = {}  # the remaining time of each run that has begun
 
     def add(self, event: Event, process: int = 0) -> None:
         """Notes an event."""
@@ -161,23 +167,27 @@ class Outlook:
             case Training(_, runs, status):
                 self.training[process] = event
                 if status is not None and status.seconds is not None:
-                    whole, left = status.seconds
-                    self._seconds |= dict.fromkeys(runs, whole / len(runs))
-                    self._left |= dict.fromkeys(runs, left / len(runs))
-                    for run in runs:  # it has taken steps, so an earlier failure no longer stands
+                    total_seconds, seconds_left = status.seconds
+                    for run in runs:
+                        self._seconds[run] = total_seconds / len(runs)
+                        self._seconds_left[run] = seconds_left / len(runs)
+                        # The run has taken steps, so an earlier failure no longer stands.
                         self._last_failures.pop(run.record, None)
             case Ended():
                 self.training.pop(process, None)
                 self.look_for_records()
             case Failure():
                 self._failures.append(event)
-                self._last_failures |= {run.record: event for run in event.runs}
+                for run in event.runs:
+                    self._last_failures[run.record] = event
 
     @property
     def failures(self) -> list[Failure]:
         """The last failure of each run that has not trained since, and the failures without runs."""
-        unresolved = {id(one) for path, one in self._last_failures.items() if not os.path.exists(path)}
-        return [one for one in self._failures if id(one) in unresolved or not one.runs]
+        unresolved = {
+            id(failure) for path, failure in self._last_failures.items() if not os.path.exists(path)
+        }
+        return [failure for failure in self._failures if id(failure) in unresolved or not failure.runs]
 
     def require_success(self) -> None:
         """Raises Failed if there are `failures`."""
@@ -198,9 +208,12 @@ class Outlook:
     @property
     def share_done(self) -> float:
         """The share of all runs that is done, with the parts of those that are training."""
-        training = self.training.values()
-        parts = (len(runs) * status.position / status.total for _, runs, status in training if status)
-        return (self._total - len(self._missing) + sum(parts)) / max(self._total, 1)
+        runs_in_progress = sum(
+            len(runs) * status.position / status.total
+            for _, runs, status in self.training.values()
+            if status
+        )
+        return (self._total - len(self._missing) + runs_in_progress) / max(self._total, 1)
 
     def summary(self) -> str:
         """Returns a line such as "3 of 12 runs are done; the rest takes about 0:04:10"."""
@@ -211,22 +224,27 @@ class Outlook:
         if seconds is None:
             return text
         text += f"; the rest takes about {datetime.timedelta(seconds=round(seconds))}"
-        others = " and ".join(f"{count} of {group}" for group, count in untimed.items())
-        return text + f", without the runs that are not timed yet: {others}" * bool(untimed)
+        if untimed:
+            others = " and ".join(f"{count} of {group}" for group, count in untimed.items())
+            text += f", without the runs that are not timed yet: {others}"
+        return text
 
     def _time_left(self) -> tuple[float | None, collections.Counter[str]]:
-        """Returns the seconds for the runs that have an estimate, and how many of a group have none."""
+        """Returns the seconds left for the runs with an estimate, and counts the others by group."""
         timed: dict[tuple[str, ...], list[float]] = {}
         for run, seconds in self._seconds.items():
             for key in ((run.group, run.row), (run.group,)):
                 timed.setdefault(key, []).append(seconds)
         means = {key: statistics.fmean(values) for key, values in timed.items()}
-        left = list[float]()
+        remaining = list[float]()
         untimed = collections.Counter[str]()
         for run in self._missing:
-            whole = means.get((run.group, run.row), means.get((run.group,)))
-            if whole is None:
+            mean_seconds = means.get((run.group, run.row), means.get((run.group,)))
+            if mean_seconds is None:
                 untimed[run.group] += 1
             else:
-                left.append(self._left.get(run, whole))
-        return (max(sum(left) / self.processes, *left) if left else None), untimed
+                remaining.append(self._seconds_left.get(run, mean_seconds))
+        if not remaining:
+            return None, untimed
+        # The processes share the work, but cannot end before the longest run does.
+        return max(sum(remaining) / self.processes, max(remaining)), untimed

@@ -37,14 +37,17 @@ class PlannedRun(NamedTuple):
 
     @property
     def key(self) -> Key:
-        """Identifies it in a results folder."""
+        """Identifies the run in a results folder."""
         return self.group, self.name, self.seed
 
     def record_path(self, results: Path) -> Path:
         """Returns the path of its record, which exists once it has finished."""
         names = (self.name, *self.old_names)
         paths = [records.path_of(results, self.group, name, self.seed) for name in names]
-        return next(filter(os.path.lexists, paths), paths[0])
+        for path in paths:
+            if os.path.lexists(path):
+                return path
+        return paths[0]
 
     def has_record(self, results: Path) -> bool:
         """Returns whether it is known to have finished."""
@@ -69,7 +72,8 @@ class PlannedRun(NamedTuple):
           ValueError: the record is damaged, or has other settings.
           OSError: it cannot be read.
         """
-        if not exists(path := self.record_path(results)):
+        path = self.record_path(results)
+        if not exists(path):
             return None
         record = records.read(path)
         expected = expected_settings(self.config, record.settings) | numerics.unusual()
@@ -80,7 +84,9 @@ class PlannedRun(NamedTuple):
 
 def model_path(record: Path) -> Path:
     """Returns the run directory with the model of a table's record, which exists if that was kept."""
-    return record.parents[3].joinpath("models", *record.parts[-3:-1], record.stem)
+    results = record.parents[3]  # The record is RESULTS/runs/GROUP/NAME/seed-N.json.
+    group, name = record.parts[-3:-1]
+    return results / "models" / group / name / record.stem
 
 
 def expected_settings(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -90,13 +96,16 @@ def expected_settings(config: Resolved, stored: Mapping[str, Any]) -> dict[str, 
     compares, in settings that the run does not read, and in those that only a user's code can compare.
     A stored run may have its `kept_defaults`.
     """
-    free = ("on_nan", "origin", "task_info", *config.left_to_factories)
-    expected = config.settings() | {name: stored[name] for name in free}
-    kept = kept_defaults(config, stored) | outer.derived_earlier(config, stored)
-    expected |= kept
+    may_differ = ("on_nan", "origin", "task_info", *config.left_to_factories)
+    expected = config.settings() | {name: stored[name] for name in may_differ}
+    earlier_defaults = kept_defaults(config, stored) | outer.derived_earlier(config, stored)
+    expected.update(earlier_defaults)
     different = {name for name, value in stored.items() if expected.get(name, value) != value}
-    unread = different and different & resolve(config.replace(**kept)).unused
-    return expected | {name: stored[name] for name in unread}
+    if different:  # Resolving is slow.
+        unused = resolve(config.replace(**earlier_defaults)).unused
+        for name in different & unused:
+            expected[name] = stored[name]
+    return expected
 
 
 def distinct(runs: Iterable[PlannedRun]) -> list[PlannedRun]:
@@ -105,15 +114,16 @@ def distinct(runs: Iterable[PlannedRun]) -> list[PlannedRun]:
     Raises:
       ValueError: two runs with different settings would have the same record.
     """
-    found: dict[Key, PlannedRun] = {}
+    by_key: dict[Key, PlannedRun] = {}
     for run in runs:
-        first = found.setdefault(run.key, run)
+        first = by_key.setdefault(run.key, run)
+        if first is run:
+            continue
         # A record serves every --on-nan, unless a worker diverged.
-        if first is not run and first.config.settings() != (
-            run.config.replace(on_nan=first.config.faults.on_nan).settings()
-        ):
+        comparable = run.config.replace(on_nan=first.config.faults.on_nan)
+        if first.config.settings() != comparable.settings():
             raise ValueError(
                 f"the rows {first.label} and {run.label} of {run.group} are both called {run.name}, "
                 f"but their settings differ: set what differs in the rows, not in [settings]"
             )
-    return list(found.values())
+    return list(by_key.values())

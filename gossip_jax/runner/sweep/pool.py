@@ -42,7 +42,7 @@ from gossip_jax.runner.util.interrupts import SAVING, Interrupted, StopRequest, 
 from gossip_jax.runner.util.messages import log, progress, redirected
 
 FAILURES_IN_A_ROW = 3
-"""After so many, a job ends."""
+"""The number of consecutive failures after which a job ends."""
 
 POLL_INTERVAL = 0.1  # seconds
 
@@ -90,11 +90,11 @@ class Pool:
         self._deadline = deadline
         self._request = StopRequest()
         self._signals = list[int]()
-        self._said = set[str]()
+        self._common_lines = set[str]()
         self._jobs = jobs
         self._running = dict[Job, Process]()
         self._skipped: set[Path] = set()  # the records of the runs that no new process tries
-        self._killed: set[Path] = set()  # of those whose process has died once
+        self._killed: set[Path] = set()  # the records of the runs whose process has died once
         self._ended: dict[Job, Failure] = {}  # the jobs that get no more runs, with the reason
         self._is_done = False  # whether a job has seen all runs end, or the deadline pass
 
@@ -105,17 +105,19 @@ class Pool:
           Interrupted: a signal arrived, and all have saved their runs.
           Failed: a second one arrived.
         """
-        with children.noting_signals(self._signals), RunsProgress(self._console) as shown:
+        with children.noting_signals(self._signals), RunsProgress(self._console) as display:
             try:
                 for job in self._jobs:
                     self._start(job)
                 while self._running:
-                    wait([pipe for one in self._running.values() for pipe in one.pipes], POLL_INTERVAL)
+                    pipes = [pipe for process in self._running.values() for pipe in process.pipes]
+                    wait(pipes, POLL_INTERVAL)
                     self._pass_signals_on()
                     for job in list(self._running):
-                        self._follow(job)
-                    training = [one for _, one in sorted(self._outlook.training.items())]
-                    shown.show([(one.label, one.status) for one in training], self._outlook.summary)
+                        self._poll(job)
+                    trainings = [training for _, training in sorted(self._outlook.training.items())]
+                    statuses = [(training.label, training.status) for training in trainings]
+                    display.show(statuses, self._outlook.summary)
             finally:
                 for process in self._running.values():
                     process.close()
@@ -132,13 +134,13 @@ class Pool:
         self._running[job] = Process(functools.partial(self._work, job, self._skipped))
         self._outlook.processes = len(self._running)
 
-    def _follow(self, job: Job) -> None:
-        """Takes a process's events. If it has ended, its job ends too or starts another."""
+    def _poll(self, job: Job) -> None:
+        """Handles the events of a job's process. If that has ended, the job ends or starts another."""
         process = self._running[job]
         number = self._jobs.index(job)
         code = process.exitcode  # before the pipes are read, so that nothing is missed
         for event in process.read():
-            self._take(job, event)
+            self._handle_event(job, event)
         if code is None:
             return
         self._running.pop(job).close()
@@ -150,21 +152,23 @@ class Pool:
             if code == 0 and training is None:
                 self._is_done = True
                 return
-            label, runs, _ = training or ("", (), None)
+            label = training.label if training else ""
+            runs = training.runs if training else ()
             self._note_death(job, Failure(label, runs, f"its process {children.how_it_ended(code)}", 1))
+        # The last job continues, unless its process has failed outside any run.
         if len(job.failures) >= FAILURES_IN_A_ROW and (self._running or not job.failures[-1].runs):
             self._end(job, job.failures[-1])
         elif time.monotonic() < self._deadline:
             self._start(job)
 
-    def _take(self, job: Job, event: Event) -> None:
+    def _handle_event(self, job: Job, event: Event) -> None:
         match event:
             case Note(text, is_common):
                 self._say(text, is_common)
             case Failure(runs=[]):
                 self._end(job, event)
             case Failure(runs=runs):
-                self._skipped |= {run.record for run in runs}
+                self._skipped.update(run.record for run in runs)
                 if event.is_in_training:
                     job.failures.append(event)
                     job.has_failed = True
@@ -183,14 +187,20 @@ class Pool:
         job.failures.append(failure)
         if failure.runs:
             record = failure.runs[0].record
-            (self._skipped if record in self._killed else self._killed).add(record)
+            if record in self._killed:
+                self._skipped.add(record)
+            else:
+                self._killed.add(record)
             self._report(job, failure)
         else:
             self._say(f"warning: {job.share.name}: {failure.cause}")
 
     def _report(self, job: Job, failure: Failure) -> None:
         self._outlook.add(failure)
-        self._say(failure.warning("" if failure.is_final else job.share.name), failure.is_final)
+        if failure.is_final:  # It would happen on any device.
+            self._say(failure.warning(), is_common=True)
+        else:
+            self._say(failure.warning(job.share.name))
 
     def _end(self, job: Job, failure: Failure) -> None:
         self._ended[job] = failure
@@ -201,12 +211,15 @@ class Pool:
         self._say(f"warning: {job.share.name} gets no more runs: {failure.cause}")
 
     def _say(self, line: str, is_common: bool = False) -> None:
-        if not (is_common and line in self._said):
-            self._console.print(line, soft_wrap=True)
+        """Prints a line. One that is common to all jobs is printed only the first time."""
         if is_common:
-            self._said.add(line)
+            if line in self._common_lines:
+                return
+            self._common_lines.add(line)
+        self._console.print(line, soft_wrap=True)
 
     def _pass_signals_on(self) -> None:
+        """Asks the processes to save and stop at the first signal, and raises Failed at a second."""
         while self._signals:
             number = self._signals.pop(0)
             is_first = self._request.signal is None
@@ -229,7 +242,8 @@ class Process(ForkProcess):
         self._output = children.Output()
         self._messages, self._sender = multiprocessing.Pipe(duplex=False)
         children.flush_output()
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())  # until it has its own handlers
+        # The signals stay blocked until the child has replaced the parent's handlers.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
         try:
             with self._sender, self._output.writer:
                 self.start()
@@ -238,12 +252,13 @@ class Process(ForkProcess):
 
     @property
     def pipes(self) -> list[Any]:
-        """Those that are still open, to wait for."""
+        """The pipes that are still open, to wait for."""
         return [pipe for pipe in (self._messages, self._output) if not pipe.closed]
 
     def read(self) -> Iterator[Event]:
-        """Yields the lines that it has printed, unchanged, and its events."""
-        yield from map(Note, self._output.lines())
+        """Yields the lines that the process has printed, unchanged, and then its events."""
+        for line in self._output.lines():
+            yield Note(line)
         while not self._messages.closed and self._messages.poll():
             try:
                 yield self._messages.recv()
@@ -251,14 +266,14 @@ class Process(ForkProcess):
                 self._messages.close()
 
     def close(self) -> None:
-        """Kills it, if it still runs."""
+        """Kills the process if it still runs, and closes its pipes."""
         self.kill()
         self.join()
         self._messages.close()
         self._output.close()
 
     def run(self) -> None:
-        """The life of the process. Ctrl-C stays blocked, since the parent answers it with SIGTERM."""
+        """Runs in the child. Ctrl-C stays blocked, since the parent answers it with SIGTERM."""
         numbers = stop_signals()
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)

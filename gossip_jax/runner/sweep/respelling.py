@@ -37,18 +37,26 @@ def respelled(table: Table, stored: Iterable[tuple[str, Mapping[str, Any]]]) -> 
     """
     if not any(row.config[name] for row in table.rows for name in ARGUMENTS):
         return table
-    folders = [
-        _Folder(name, {key: tuple(settings[key]) for key in ARGUMENTS}) for name, settings in stored
-    ]
-    chosen = [row.at(choice) for row in table.rows for choice in row.choices] if folders else []
-    free = [folder for folder in folders if not any(folder.holds(one, one.config) for one in chosen)]
-    if not free:
+    folders: list[_Folder] = []
+    for name, settings in stored:
+        arguments = {setting: tuple(settings[setting]) for setting in ARGUMENTS}
+        folders.append(_Folder(name, arguments))
+    if not folders:
         return table
-    return dataclasses.replace(table, rows=tuple(_respelled(row, folders, free) for row in table.rows))
+    rows_at_choices = [row.at(choice) for row in table.rows for choice in row.choices]
+    unmatched = [
+        folder
+        for folder in folders
+        if not any(folder.holds(row, row.config) for row in rows_at_choices)
+    ]
+    if not unmatched:
+        return table
+    rows = tuple(_respelled_row(row, folders, unmatched) for row in table.rows)
+    return dataclasses.replace(table, rows=rows)
 
 
-def _respelled(row: Row, folders: Sequence[_Folder], free: Sequence[_Folder]) -> Row:
-    """Gives each choice without a folder the spelling of a `free` one, which no row has yet."""
+def _respelled_row(row: Row, folders: Sequence[_Folder], unmatched: Sequence[_Folder]) -> Row:
+    """Gives each choice without a folder the spelling of an `unmatched` one, which no row has yet."""
 
     @functools.cache
     def configure(choice: Choice) -> Resolved:
@@ -56,11 +64,12 @@ def _respelled(row: Row, folders: Sequence[_Folder], free: Sequence[_Folder]) ->
         config = chosen.config
         if any(folder.holds(chosen, config) for folder in folders):
             return config
-        for folder in free:
+        for folder in unmatched:
             spelled = stored_spelling(config.select(ARGUMENTS), folder.arguments)
-            other = Resolved.unchecked(config, **spelled) if spelled == folder.arguments else None
-            if other is not None and folder.holds(chosen, other):
-                return other
+            if spelled == folder.arguments:
+                respelled_config = Resolved.unchecked(config, **spelled)
+                if folder.holds(chosen, respelled_config):
+                    return respelled_config
         return config
 
     return dataclasses.replace(row, config=configure(row.choices[0]), configure=configure)

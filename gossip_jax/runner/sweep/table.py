@@ -59,12 +59,18 @@ class Length(NamedTuple):
         """The number and its unit: "epoch", "step" or "example"."""
         if self.total_examples:
             return self.total_examples, "example"
-        return (self.steps, "step") if self.steps else (self.epochs or 0, "epoch")
+        if self.steps:
+            return self.steps, "step"
+        return self.epochs or 0, "epoch"
 
     def __str__(self) -> str:
         number, unit = self.amount
-        examples = f", {self.train_examples:,} training examples" if self.train_examples else ""
-        return f"{number:,} {unit}{'' if number == 1 else 's'}{examples}"
+        text = f"{number:,} {unit}"
+        if number != 1:
+            text += "s"
+        if self.train_examples:
+            text += f", {self.train_examples:,} training examples"
+        return text
 
 
 class Entry(NamedTuple):
@@ -112,34 +118,35 @@ class Row:
     configure: Callable[[Choice], Resolved] | None = dataclasses.field(default=None, compare=False)
     """Returns `config` with other values from the grid, and with the defaults that suit those."""
     origin: str = ""
-    """The label in the table's file, which the rows that `expand` has made from one have in common."""
+    """The row's label in the table's file. All rows that `expand` makes from one row share it."""
     expanded: Values = ()
-    """The values that tell it from those."""
+    """The values from `expand` that tell it from the other rows of its origin."""
     coupled: tuple[tuple[str, ...], ...] = ()
-    """The names among those whose values `expand` changes together."""
+    """Each set of names in `expanded` whose values change together."""
     variant: str = ""
-    """The names of its entries that choose a method and not a size, as in its own `expand`."""
+    """The names of its entries that choose a method and not a size, as in the row's `expand`."""
     sizes: tuple[Size, ...] = ()
-    """Those that it stands for: several if it sets an expanded setting itself, or does not use it."""
+    """Its sizes. It has several if it sets an expanded setting itself, or does not use it."""
     baseline: str | None = None
-    """The label or origin of the row that it is compared with, if that is not the table's."""
+    """The label or origin of the row that it is compared with, if that is not the table's baseline."""
     eval_every: int | None = None
-    """As the table gives it. The default in `config` holds only for the full length."""
+    """The setting as the table gives it. The default in `config` holds only for the full length."""
     once_in_names: Values = ()
     """Settings with which its stored folders may be named; the migrations say which."""
     suffix: str = ""
     """Added to the folder name if an earlier row with other settings has the same name."""
     version: str = ""
-    """Tells the runs of the row's present code and data from others. It names its folder."""
+    """Tells the runs of the row's present code and data from others. It is part of the folder name."""
     kept: tuple[tuple[str, Any], ...] = ()
     """The earlier defaults with which its runs began."""
     warnings: tuple[str, ...] = ()
-    """About settings of the table that do not take effect in this row."""
+    """Messages about the settings of the table that do not take effect in this row."""
 
     @property
     def method(self) -> str:
-        """Its name without its size."""
-        return ", ".join(filter(None, (self.origin or self.label, self.variant)))
+        """The row's name without its size."""
+        parts = (self.origin or self.label, self.variant)
+        return ", ".join(part for part in parts if part)
 
     @property
     def size(self) -> Size:
@@ -150,11 +157,12 @@ class Row:
     @property
     def short_label(self) -> str:
         """Its method and its size. Reports show this; the `label` has every expanded value."""
-        return ", ".join(filter(None, (self.method, name_of(self.size))))
+        parts = (self.method, name_of(self.size))
+        return ", ".join(part for part in parts if part)
 
     @property
     def aliases(self) -> set[str]:
-        """The names that select it."""
+        """The names by which a user can select the row."""
         return {self.label, self.short_label, self.method, self.origin or self.label}
 
     def run(
@@ -177,7 +185,8 @@ class Row:
         config = self.config
         if epochs is not None and config.training.steps is not None:
             raise ValueError(f"row {self.label} is trained for a number of steps: use {flag('steps')}")
-        epochs = config.training.epochs if epochs is None else epochs
+        if epochs is None:
+            epochs = config.training.epochs
         if steps is None:
             total_examples = total_examples or config["total_examples"]
             steps = total_examples // config["batch_size"] if total_examples else config["steps"]
@@ -212,23 +221,30 @@ class Row:
         for name, values in self.grid:
             value = value_of(settings, name)
             if "." in name and value is not None and value not in values:
-                value = next((one for one in values if keywords.is_spelling_of(one, value)), value)
+                spellings = [text for text in values if keywords.is_spelling_of(text, value)]
+                if spellings:
+                    value = spellings[0]
             choice.append(tuple(value) if isinstance(value, list) else value)
         return tuple(choice)
 
     def tuned_values(self, choice: Choice) -> dict[str, Any]:
-        """Returns the values of a choice. An entry has its own name, unless another has that too."""
-        short = [name.rpartition(".")[2] for name, _ in self.grid]
-        values = dict[str, Any]()
-        for (name, _), own_name, value in zip(self.grid, short, choice, strict=True):
-            is_taken = short.count(own_name) > 1 or own_name == "learning_rate"
-            values[name if is_taken else own_name] = (
-                keywords.parse_value(value) if "." in name else value
-            )
+        """Returns the values of a choice by name.
+
+        An argument has its short name, as "b2" for "optimizer_args.b2", unless that is ambiguous.
+        """
+        short_names = [name.rpartition(".")[2] for name, _ in self.grid]
+        values: dict[str, Any] = {}
+        for (name, _), short_name, value in zip(self.grid, short_names, choice, strict=True):
+            is_ambiguous = short_names.count(short_name) > 1 or short_name == "learning_rate"
+            shown_name = name if is_ambiguous else short_name
+            values[shown_name] = keywords.parse_value(value) if "." in name else value
         return values
 
     def is_meant(self, name: str | None, by: Row) -> bool:
-        """Returns whether another row means this one by a name: its label, or its origin and values."""
+        """Returns whether `name` refers to this row when the row `by` uses it.
+
+        A label always does. An origin or a method does if `by` has all of this row's expanded values.
+        """
         if name in (self.label, self.short_label):
             return True
         return name in (self.origin, self.method) and set(self.expanded) <= set(by.expanded)
@@ -244,30 +260,36 @@ class Row:
     def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
         parts = [config.spec.name, f"W{config.training.workers}"]
-        if user_objects.is_own(config.communication.protocol):  # another file may use the same name
-            parts += [digest(config.communication.protocol)]
+        if user_objects.is_own(config.communication.protocol):  # Another file may use the same name.
+            parts.append(digest(config.communication.protocol))
         if config.spec.needs_schedule:
-            parts += [f"p{_in_name('p', config['p'])}"]
+            parts.append(f"p{_value_in_name('p', config['p'])}")
         if config.options.period != 1:
-            parts += [f"tau{config.options.period}"]
+            parts.append(f"tau{config.options.period}")
         if config.spec.has("alpha"):
-            parts += [f"alpha{_in_name('alpha', config['alpha'])}"]
-        for name in sorted(set(self.own_settings) - {*_IN_EVERY_NAME, *Length._fields}):
+            parts.append(f"alpha{_value_in_name('alpha', config['alpha'])}")
+        for setting in sorted(set(self.own_settings) - {*_IN_EVERY_NAME, *Length._fields}):
             # --on-nan does not rename a run: its record says what was done.
-            parts += [name + _in_name(name, (self.config if name == "on_nan" else config)[name])]
-        parts += filter(None, (self.suffix, self.version))
+            value = self.config[setting] if setting == "on_nan" else config[setting]
+            parts.append(setting + _value_in_name(setting, value))
+        if self.suffix:
+            parts.append(self.suffix)
+        if self.version:
+            parts.append(self.version)
         length = Length.of(config)
         if length.train_examples is not None:
-            parts += [f"{length.train_examples}examples"]
+            parts.append(f"{length.train_examples}examples")
         number, unit = length.amount
-        parts += [f"{number}total" if length.total_examples else f"{number}{unit}s"]
+        parts.append(f"{number}total" if length.total_examples else f"{number}{unit}s")
         name = "-".join(parts)
         return name if len(os.fsencode(name)) <= _MAX_FOLDER_BYTES else slug(name)
 
     def names(self, config: Resolved) -> tuple[str, ...]:
         """Returns `name(config)`, followed by any other name that its stored runs may have."""
-        others = [Resolved(**config.groups, **dict(self.once_in_names))] if self.once_in_names else []
-        return tuple(map(self.name, (config, *others)))
+        if not self.once_in_names:
+            return (self.name(config),)
+        earlier_config = Resolved(**config.groups, **dict(self.once_in_names))
+        return self.name(config), self.name(earlier_config)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -300,15 +322,21 @@ class Table:
     @property
     def baselines(self) -> list[str]:
         """The labels or origins of all rows that others are compared with."""
-        return list(filter(None, dict.fromkeys([self.baseline, *(row.baseline for row in self.rows)])))
+        names = [self.baseline, *(row.baseline for row in self.rows)]
+        return [name for name in dict.fromkeys(names) if name]
 
     def baseline_of(self, row: Row) -> str | None:
-        """Returns the label of a row's baseline: of an expanded one, that with the row's values."""
+        """Returns the label of a row's baseline. An expanded baseline is taken at the row's values."""
         name = row.baseline or self.baseline
-        return next((other.label for other in self.rows if other.is_meant(name, by=row)), None)
+        for other in self.rows:
+            if other.is_meant(name, by=row):
+                return other.label
+        return None
 
     def source_of(self, row: Row) -> Row | None:
-        """Returns the row that a row's `init_from` names: of an expanded one, that with its values.
+        """Returns the parent row that a row's `init_from` names, or None if it names none.
+
+        An expanded parent is taken at the row's values.
 
         Raises:
           ValueError: no such row precedes it, though the table has that label.
@@ -318,7 +346,9 @@ class Table:
         (name,), _ = split_step(row.config["init_from"])
         if not any(name in other.aliases for other in self.rows):
             return None
-        for other in itertools.takewhile(lambda one: one.label != row.label, self.rows):
+        for other in self.rows:
+            if other.label == row.label:
+                break
             if other.is_meant(name, by=row):
                 return other
         raise ValueError(
@@ -328,14 +358,16 @@ class Table:
 
     def folders_of(self, row: Row) -> tuple[str, ...]:
         """Returns a row's `init_from` as paths, which start at the table's file."""
-        return tuple(os.path.join(self.directory or "", one) for one in row.config["init_from"])
+        return tuple(os.path.join(self.directory or "", folder) for folder in row.config["init_from"])
 
     def with_sources(self, rows: Iterable[Row]) -> tuple[Row, ...]:
-        """Returns some rows and all that they start from, in the table's order."""
+        """Returns some rows with all their ancestors by `source_of`, in the table's order."""
         labels = {row.label for row in rows}
         for row in reversed(self.rows):
-            if row.label in labels and (source := self.source_of(row)):
-                labels.add(source.label)
+            if row.label in labels:
+                parent = self.source_of(row)
+                if parent is not None:
+                    labels.add(parent.label)
         return tuple(row for row in self.rows if row.label in labels)
 
     def validation_scores(self, row: Row, records: Iterable[Record]) -> dict[Choice, float]:
@@ -345,19 +377,19 @@ class Table:
           ValueError: a record lacks the score that the table is `chosen_by`.
         """
         name = f"validation_{self.metric.name}_{self.chosen_by}"
-        found = {}
+        scores: dict[Choice, float] = {}
         for record in records:
             choice = row.choice_of(record.settings)
-            last = record.metrics[-1].scores
-            if row.grid and name not in last:
+            last_scores = record.metrics[-1].scores
+            if row.grid and name not in last_scores:
                 raise ValueError(
                     f"table {self.name}: the run of {row.label} with {row.tuned_values(choice)} has no "
                     f"{name} to choose by: move its record elsewhere to run it again, or give the "
                     f"table another group"
                 )
-            score = self.metric.or_worst(last.get(name, math.nan))
-            found[choice] = math.nan if record.diverged else score
-        return found
+            score = self.metric.or_worst(last_scores.get(name, math.nan))
+            scores[choice] = math.nan if record.diverged else score
+        return scores
 
     def select(self, labels: Iterable[str] | None) -> tuple[Row, ...]:
         """Returns the rows with these `Row.aliases`, in the table's order, or all for None.
@@ -382,9 +414,10 @@ def best_choice(metric: Metric, scores: Mapping[Choice, float]) -> Choice:
 
     A choice that diverged is returned only if all did.
     """
-    ordered = sorted(scores, key=lambda choice: [(isinstance(one, str), one) for one in choice])
+    # Numbers sort before texts, since the two cannot be compared.
+    ordered = sorted(scores, key=lambda choice: [(isinstance(value, str), value) for value in choice])
     healthy = [choice for choice in ordered if not math.isnan(scores[choice])]
-    return metric.best(healthy, key=scores.__getitem__, default=ordered[0])
+    return metric.best(healthy, key=lambda choice: scores[choice], default=ordered[0])
 
 
 def value_of(settings: Resolved | Mapping[str, Any], name: str) -> Any:
@@ -398,7 +431,7 @@ def slug(text: str) -> str:
     if re.fullmatch(rf"(?!\.)[A-Za-z0-9._-]{{1,{_MAX_SLUG}}}", text):
         return text
     readable = re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip(".-")[: _MAX_SLUG - 9]
-    return "-".join(filter(None, (readable, digest(text))))
+    return f"{readable}-{digest(text)}" if readable else digest(text)
 
 
 def digest(text: str) -> str:
@@ -406,7 +439,7 @@ def digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:8]
 
 
-def _in_name(setting: str, value: Any) -> str:
+def _value_in_name(setting: str, value: Any) -> str:
     """Returns a value as part of a folder name. Stored folders depend on this form."""
     if setting == "init_from":
         return slug(" ".join(value))

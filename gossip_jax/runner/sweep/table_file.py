@@ -30,14 +30,14 @@ _THESIS = "thesis:"
 _INSTALLED = Path(__file__).parent / "thesis"
 _RESOLVED = "resolved"
 """The section of a copy with what came from outside the file: its name, other tables and tasks."""
-_VERSIONS = f"[{_RESOLVED}.versions]"
-"""It begins the end of a copy, which each command writes anew."""
+_VERSIONS_HEADER = f"[{_RESOLVED}.versions]"
+"""The header of a copy's last part, which each command writes anew."""
 _MAX_COPY_BYTES = 8 * MAX_BYTES
 
 # tomllib needs memory quadratic in the length of a dotted key, so a limit on size cannot catch these.
 _QUOTED = r""""(?:[^"\\\n]|\\.)*+"|'[^'\n]*+'"""
 _LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*+(?:[A-Za-z0-9_-]++|{_QUOTED})[ \t]*+){{32}}")
-_SLIPS = {
+_SYNTAX_HINTS = {
     "[\u201c\u201d\u201e\u2018\u2019]": "typographic quotes; use \" or '",
     "[\u00a0\u202f\u200b]": "a non-breaking or invisible space; use a plain one",
     r'"\\"': "a backslash in double quotes; write paths with / or in 'single quotes'",
@@ -51,7 +51,7 @@ _SLIPS = {
     r"=\s*\[?\s*(?!(true|false|inf|nan)\b)[A-Za-z]": 'a word without "quotes"',
     r"{[^}]*$": "a { without its }; a row must be on one line",
 }
-"""What may cause a syntax error, by a pattern in its line. Strings keep only a backslash there."""
+"""The likely causes of a syntax error, by a pattern in its line. See `_syntax_hint`."""
 
 
 def read(path: Path) -> Table:
@@ -89,7 +89,7 @@ def _inline(value: object) -> str:
         pairs = (f"{_inline(key)} = {_inline(item)}" for key, item in value.items())
         return f"{{ {', '.join(pairs)} }}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_inline, value))}]"
+        return f"[{', '.join(_inline(item) for item in value)}]"
     return tomli_w.dumps({"value": value}).removeprefix("value = ").rstrip()
 
 
@@ -100,16 +100,22 @@ def copy_path(table: Table, results: Path) -> Path:
 
 def save_copy(table: Table, results: Path) -> None:
     """Keeps a table beside its records, so that it moves with them and a report needs no other file."""
-    seeds = {*table.seeds, *(copy.seeds if (copy := _stored(table, results)) else ())}
-    last = {
+    seeds = set(table.seeds)
+    stored = _stored_copy(table, results)
+    if stored is not None:
+        seeds.update(stored.seeds)
+    last_part = {
         "versions": {row.label: row.version for row in table.rows if row.version or row.expanded},
         "command": {"file": os.fsencode(table.file).decode(errors="replace"), "seeds": sorted(seeds)},
     }
-    text = table.copy.partition(f"\n{_VERSIONS}\n")[0].rstrip()  # the table may be a copy itself
-    ownership.write(copy_path(table, results), f"{text}\n\n{tomli_w.dumps({_RESOLVED: last})}".encode())
+    first_part = table.copy.partition(f"\n{_VERSIONS_HEADER}\n")[
+        0
+    ].rstrip()  # The table may be a copy itself.
+    text = f"{first_part}\n\n{tomli_w.dumps({_RESOLVED: last_part})}"
+    ownership.write(copy_path(table, results), text.encode())
 
 
-def _stored(table: Table, results: Path) -> Source | None:
+def _stored_copy(table: Table, results: Path) -> Source | None:
     try:
         return Source.read(copy_path(table, results), _MAX_COPY_BYTES)
     except ValueError:  # there is no copy
@@ -118,18 +124,20 @@ def _stored(table: Table, results: Path) -> Source | None:
 
 def stored_versions(table: Table, results: Path) -> dict[str, str]:
     """Returns the version with which each row was last run, as far as the table's copy tells."""
-    copy = _stored(table, results)
-    return dict.fromkeys(copy.given["rows"], "") | copy.versions if copy else {}
+    copy = _stored_copy(table, results)
+    if copy is None:
+        return {}
+    return dict.fromkeys(copy.given["rows"], "") | copy.versions
 
 
 def with_stored_versions(table: Table, results: Path) -> Table:
     """Returns a table whose rows have the runs that were trained last, with the seeds asked for."""
     versions = stored_versions(table, results)
-    copy = _stored(table, results)
-    found = (
+    copy = _stored_copy(table, results)
+    versioned_rows = (
         dataclasses.replace(row, version=versions.get(row.label, row.version)) for row in table.rows
     )
-    return dataclasses.replace(table, rows=tuple(found), seeds=copy.seeds if copy else ())
+    return dataclasses.replace(table, rows=tuple(versioned_rows), seeds=copy.seeds if copy else ())
 
 
 def copies(results: Path) -> list[Path]:
@@ -174,7 +182,7 @@ class Source:
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
-        self._lists = dict[str, list[rows.Expansion]]()
+        self._lists: dict[str, list[rows.Expansion]] = {}  # by a row's label in the file
         self._expanded = self._expand()
 
     @classmethod
@@ -194,71 +202,78 @@ class Source:
     @property
     def max_workers(self) -> int:
         """The most workers of any row. CPU devices must be made before a task's code uses JAX."""
-        shared = self._content.get("settings", {}).get("workers", DEFAULTS["workers"])
-        given = self._content["rows"]
-        counts = [
-            (given[origin] | dict(rows.values_of(self._lists[origin], entries))).get("workers", shared)
-            for origin, entries in self._expanded
-        ]
-        return max((n for n in counts if type(n) is int and 1 <= n <= LIMITS["workers"]), default=1)
+        shared_workers = self._content.get("settings", {}).get("workers", DEFAULTS["workers"])
+        most = 1
+        for origin, entries in self._expanded:
+            expanded = rows.values_of(self._lists[origin], entries)
+            settings = self._content["rows"][origin] | dict(expanded)
+            workers = settings.get("workers", shared_workers)
+            if type(workers) is int and workers <= LIMITS["workers"]:  # `table` refuses other values
+                most = max(most, workers)
+        return most
 
     def table(self, import_tasks: bool = True) -> Table:
         """Returns the validated table, or raises ValueError."""
         content = self._content
-        made = self._rows(import_tasks)
-        found = list({row.label: row for row in made.values()}.values())
+        rows_by_full_label = self._rows(import_tasks)
+        table_rows = list({row.label: row for row in rows_by_full_label.values()}.values())
         shared = self._shared()
-        for row in found:
+        for row in table_rows:
             with prefixed(f"{self._where}, row {row.label}"):
                 rows.check_choices(row, import_tasks)
         if import_tasks:
-            lists = content.get("expand", {}).items()
-            named = {
-                name: one
-                for key, one in lists
-                for name in ([key] if key.partition(".")[0] in DEFAULTS else one[0])
-            }
-            across = {name: one for name, one in named.items() if name not in ARGUMENTS}
-            found = rows.with_warnings(found, shared | across, content["rows"])
-        metrics = {row.config.task.metric for row in found}
+            settings = shared | self._expanded_settings()
+            table_rows = rows.with_warnings(table_rows, settings, content["rows"])
+        metrics = {row.config.task.metric for row in table_rows}
         if len(metrics) > 1:
             labels = " and ".join(sorted(metric.label for metric in metrics))
             raise ValueError(f"{self._where}: all rows must be scored by one metric; got {labels}")
-        allowed = dict.fromkeys([*content["rows"], *(row.label for row in found)])
-        for name in (content.get("baseline"), *(row.baseline for row in found)):
-            if name is not None and not any(name in row.aliases for row in found):
+        allowed = dict.fromkeys([*content["rows"], *(row.label for row in table_rows)])
+        for name in (content.get("baseline"), *(row.baseline for row in table_rows)):
+            if name is not None and not any(name in row.aliases for row in table_rows):
                 raise ValueError(
                     f"{self._where}: baseline must be {' or '.join(allowed)}; got {name!r}"
                 )
         table = Table(
-            slug(self.name),
-            content["title"],
-            content["group"],
-            content.get("order", 1_000),
-            rows.with_distinct_names(found),
-            content.get("thesis", False),
-            content.get("baseline"),
-            content.get("chosen_by", "mean"),
-            self.directory,
-            self._copy(made),
-            self._typed_file(import_tasks),
-            self.seeds,
+            name=slug(self.name),
+            title=content["title"],
+            group=content["group"],
+            order=content.get("order", 1_000),
+            rows=rows.with_distinct_names(table_rows),
+            is_from_thesis=content.get("thesis", False),
+            baseline=content.get("baseline"),
+            chosen_by=content.get("chosen_by", "mean"),
+            directory=self.directory,
+            copy=self._copy(rows_by_full_label),
+            file=self._file_argument(import_tasks),
+            seeds=self.seeds,
         )
         with prefixed(self._where):
-            table.with_sources(table.rows)  # refuses a source that does not precede its row
-        for row in found:
+            table.with_sources(table.rows)  # refuses a parent row that does not precede its branch
+        for row in table_rows:
             baseline = row.baseline or table.baseline
             if baseline not in (None, row.origin) and table.baseline_of(row) is None:
-                labels = " or ".join(one.label for one in table.select([str(baseline)]))
+                labels = " or ".join(candidate.label for candidate in table.select([str(baseline)]))
                 raise ValueError(
                     f"{self._where}: {row.label} is not expanded as the baseline is; name one of its "
                     f"rows: {labels}"
                 )
         return table
 
-    def _typed_file(self, is_run: bool) -> str:
-        """Returns `Table.file`: relative to the working directory, if it lies below that."""
-        if not is_run:
+    def _expanded_settings(self) -> dict[str, Any]:
+        """Returns the settings that the table's `expand` varies, each with the list that varies it."""
+        settings: dict[str, Any] = {}
+        for key, items in self._content.get("expand", {}).items():
+            is_setting = key.partition(".")[0] in DEFAULTS
+            names = [key] if is_setting else items[0]  # Coupled entries all have the same keys.
+            for name in names:
+                if name not in ARGUMENTS:
+                    settings[name] = items
+        return settings
+
+    def _file_argument(self, is_being_run: bool) -> str:
+        """Returns `Table.file`. A path is relative to the working directory, if it lies below that."""
+        if not is_being_run:
             name = _THESIS + self.name
             is_installed = self._content.get("thesis") and name in installed()
             return str(self._command.get("file", name if is_installed else f"{self.name}.toml"))
@@ -267,7 +282,7 @@ class Source:
 
     def _expand(self) -> list[tuple[str, tuple[Entry, ...]]]:
         """Returns the label in the file of each row, with one entry of each of its lists."""
-        found = list[tuple[str, tuple[Entry, ...]]]()
+        expanded_rows: list[tuple[str, tuple[Entry, ...]]] = []
         for origin, row in self._content["rows"].items():
             with prefixed(f"{self._where}, row {origin}"):
                 if not isinstance(row, dict):
@@ -275,77 +290,104 @@ class Source:
                 rows.require_whole_label(origin, row)
                 self._lists[origin] = rows.expansions(self._content.get("expand", {}), row)
                 lists = [expansion.entries for expansion in self._lists[origin]]
-                count = len(found) + math.prod(map(len, lists))
+                count = len(expanded_rows) + math.prod(len(entries) for entries in lists)
                 if count > MAX_ROWS:
                     raise ValueError(
                         f"expand makes {count:,} rows up to here; the limit is {MAX_ROWS:,}"
                     )
-            found += [(origin, entries) for entries in itertools.product(*lists)]
-        return found
+            expanded_rows += [(origin, entries) for entries in itertools.product(*lists)]
+        return expanded_rows
 
     def _shared(self) -> dict[str, Any]:
-        """In a table that tunes, a value with which a worker diverges is one that validates badly."""
+        """Validates and returns the table's [settings].
+
+        In a table that tunes, `on_nan` defaults to "continue", since a value with which a worker
+        diverges is only one that validates badly.
+        """
         shared = self._content.get("settings", {})
         with prefixed(f"{self._where}, [settings]"):
             rows.require_known(shared, rows.SETTINGS)
             is_tuned = bool(rows.grid_of(shared))
         for origin, row in self._content["rows"].items():
             with prefixed(f"{self._where}, row {origin}"):
-                is_tuned |= bool(rows.grid_of(row))
-        return {"on_nan": "continue"} | shared if is_tuned else shared
+                if rows.grid_of(row):
+                    is_tuned = True
+        if is_tuned:
+            return {"on_nan": "continue"} | shared
+        return shared
 
     def _rows(self, import_tasks: bool) -> dict[str, Row]:
-        """Returns each row by a label with all its expanded values, also those that it does not use."""
+        """Returns the rows by their full labels.
+
+        A full label has all expanded values, also those that the row does not use. So several full
+        labels may lead to one row, which then stands for several sizes.
+        """
         shared = self._shared()
-        made = dict[str, Row]()
-        by_label = dict[str, Row]()
-        choices = 0
+        label_by_full_label: dict[str, str] = {}
+        by_label: dict[str, Row] = {}
+        num_choices = 0
         for origin, entries in self._expanded:
             expanded = rows.values_of(self._lists[origin], entries)
-            own = self._content["rows"][origin]
-            label = rows.label_of(origin, expanded)
-            with prefixed(f"{self._where}, row {label}"):
-                mine = own | dict(expanded)
-                replaced = ("task", "task_args") if "dataset" in mine and "task" not in mine else ()
-                offered = {key: one for key, one in shared.items() if key not in replaced}
-                place = self._place(label, offered | mine, import_tasks)
-                row = rows.make(origin, expanded, offered, own, place)
-                version = self.versions.get(row.label, "")
-                row = dataclasses.replace(row, version=version)
-                made[label] = first = by_label.setdefault(row.label, row)
+            row_in_file = self._content["rows"][origin]
+            full_label = rows.label_of(origin, expanded)
+            with prefixed(f"{self._where}, row {full_label}"):
+                row_settings = row_in_file | dict(expanded)
+                inherited = dict(shared)
+                if "dataset" in row_settings and "task" not in row_settings:
+                    # The row's dataset replaces the table's task.
+                    inherited.pop("task", None)
+                    inherited.pop("task_args", None)
+                place = self._place(full_label, inherited | row_settings, import_tasks)
+                row = rows.make(origin, expanded, inherited, row_in_file, place)
+                row = dataclasses.replace(row, version=self.versions.get(row.label, ""))
+
+                first = by_label.setdefault(row.label, row)
                 if (first.origin, first.expanded) != (origin, row.expanded):
                     raise ValueError("another row has this label too")
                 by_label[row.label] = rows.placed(first, self._lists[origin], entries)
-                choices += math.prod(len(values) for _, values in row.grid) * (first is row)
-                if choices > MAX_CHOICES:
+                label_by_full_label[full_label] = row.label
+
+                if first is row:
+                    num_choices += math.prod(len(values) for _, values in row.grid)
+                if num_choices > MAX_CHOICES:
                     raise ValueError(
-                        f"the grids up to this row have {choices:,} combinations of values; the limit "
-                        f"is {MAX_CHOICES:,}"
+                        f"the grids up to this row have {num_choices:,} combinations of values; the "
+                        f"limit is {MAX_CHOICES:,}"
                     )
-        return {label: by_label[row.label] for label, row in made.items()}
+        return {full_label: by_label[label] for full_label, label in label_by_full_label.items()}
 
     def _place(self, label: str, settings: dict[str, Any], import_tasks: bool) -> dict[str, Any]:
         """Returns where a row's code is, and what a copy says about that code."""
         if import_tasks and self._is_copy and _has_objects(settings):
             raise ValueError("it has objects from Python, so only that program can run it")
         place: dict[str, Any] = {"task_dir": self.directory}
-        is_described = {"task": "task" in settings, "protocol": is_own(settings.get("protocol"))}
-        for name, must_be in is_described.items():
-            if label in (infos := self._infos[f"{name}s"]):
+        is_user_code = {"task": "task" in settings, "protocol": is_own(settings.get("protocol"))}
+        for name, needs_info in is_user_code.items():
+            infos = self._infos[f"{name}s"]
+            if label in infos:
                 place[f"{name}_info"] = typed(f"{name}_info", infos[label])
-            elif must_be and not import_tasks:
+            elif needs_info and not import_tasks:
                 raise ValueError(f"this copy does not describe its {name}: run the table again")
         return place
 
-    def _copy(self, made: dict[str, Row]) -> str:
-        tasks, protocols = (
-            {label: info.to_json() for label, row in made.items() if (info := row.config[name])}
-            for name in ("task_info", "protocol_info")
-        )
-        for task in tasks.values():  # TOML has no null
-            task["defaults"] = {name: one for name, one in task["defaults"].items() if one is not None}
-        infos = {"tasks": tasks, "protocols": protocols}
-        resolved = self._implied | {key: one for key, one in infos.items() if one}
+    def _copy(self, rows_by_full_label: dict[str, Row]) -> str:
+        """Returns `Table.copy`: the file's text, followed by all that came from outside the file."""
+        tasks: dict[str, Any] = {}
+        protocols: dict[str, Any] = {}
+        for label, row in rows_by_full_label.items():
+            if row.config["task_info"]:
+                tasks[label] = row.config["task_info"].to_json()
+            if row.config["protocol_info"]:
+                protocols[label] = row.config["protocol_info"].to_json()
+        for task in tasks.values():  # TOML has no null.
+            task["defaults"] = {
+                name: value for name, value in task["defaults"].items() if value is not None
+            }
+        resolved = dict(self._implied)
+        if tasks:
+            resolved["tasks"] = tasks
+        if protocols:
+            resolved["protocols"] = protocols
         if self._is_copy or not resolved:
             return self._text
         comment = "# Added by gossip-jax table, so that a report needs no other file."
@@ -380,16 +422,32 @@ def _loads(text: str) -> dict[str, Any]:
         raise ValueError("values are nested too deeply") from None
     except ValueError as error:
         number = re.search(r"at line (\d+)", str(error))
-        line = text.split("\n")[int(number[1]) - 1 if number else -1][:1000]
-        line = re.sub(_QUOTED, lambda one: '"\\"' if re.match(r'".*\\', one[0]) else '""', line)
-        causes = (cause for slip, cause in _SLIPS.items() if re.search(slip, line.partition("#")[0]))
-        hint = next((f"; the line has {cause}" for cause in causes), "")
-        raise ValueError(f"not TOML: {error}{hint}") from error
+        index = int(number[1]) - 1 if number else -1
+        line = text.split("\n")[index][:1000]
+        raise ValueError(f"not TOML: {error}{_syntax_hint(line)}") from error
+
+
+def _syntax_hint(line: str) -> str:
+    """Returns a clause with the likely cause of a syntax error in a line, or "" if none is known."""
+
+    def emptied(string: re.Match[str]) -> str:
+        # The text of a string must match no pattern. Only a backslash in double quotes stays.
+        return '"\\"' if re.match(r'".*\\', string[0]) else '""'
+
+    code = re.sub(_QUOTED, emptied, line).partition("#")[0]
+    for pattern, cause in _SYNTAX_HINTS.items():
+        if re.search(pattern, code):
+            return f"; the line has {cause}"
+    return ""
 
 
 def _has_objects(settings: dict[str, Any]) -> bool:
     """Returns whether the settings in a copy stand for objects that Python gave."""
-    return ":" not in str(settings.get("task", ":")) or any(map(is_from_python, settings.values()))
+    if "task" in settings and ":" not in str(
+        settings["task"]
+    ):  # the name of a `Task`, and no FILE:NAME
+        return True
+    return any(is_from_python(value) for value in settings.values())
 
 
 def _section(value: Any, key: str) -> dict[str, Any]:
@@ -405,30 +463,32 @@ def _implied(name: str, content: dict[str, Any], directory: Path | None) -> dict
     if content.get("title") == "":
         implied["title"] = defaults["title"]
     if type(content.get("rows")) is str:
-        implied["rows"] = _rows_of(content["rows"], directory or Path())
+        implied["rows"] = _borrowed_rows(content["rows"], directory or Path())
     return implied
 
 
-def _rows_of(other: str, directory: Path) -> dict[str, Any]:
+def _borrowed_rows(other: str, directory: Path) -> dict[str, Any]:
     """Returns the rows of another table, without its published scores, which were of other settings."""
     path = directory / (other if other.endswith(".toml") else f"{other}.toml")
     if other.startswith(_THESIS) and not path.is_file():
         path = locate(Path(other))
     with prefixed(f"rows = {other!r} names the table {path}"):
-        found = _loads(_read_text(path)).get("rows")
-        if not isinstance(found, dict):
+        borrowed = _loads(_read_text(path)).get("rows")
+        if not isinstance(borrowed, dict):
             raise ValueError("it has no rows of its own")
-    for row in found.values():
+    for row in borrowed.values():
         if isinstance(row, dict):
             row.pop("published", None)
-    return found
+    return borrowed
 
 
 def _check_keys(content: dict[str, Any]) -> None:
+    """Raises ValueError if a key of the table itself is unknown, missing or has an invalid value."""
     rows.require_known(content, KEYS)
-    for key, kind in KEYS.items():
-        if type(content.get(key, kind())) is not kind:  # bool is a subclass of int
-            raise ValueError(f"{key} must be {KINDS[kind]}; got {content[key]!r}")
+    for key, expected_type in KEYS.items():
+        # The type must match exactly, since bool is a subclass of int.
+        if key in content and type(content[key]) is not expected_type:
+            raise ValueError(f"{key} must be {KINDS[expected_type]}; got {content[key]!r}")
     missing = [key for key in ("title", "group", "rows") if key not in content]
     if missing:
         raise ValueError(f"{' and '.join(missing)} must be given")

@@ -1,4 +1,4 @@
-"""Finds the stored runs that belong to each row as it is now. Those of other code or data stay apart.
+"""Finds the stored runs of each row as it is now, and sets aside those of other code or data.
 
 A row's `version` is a part of its folders' names. It is chosen by comparing the identities that the
 folders hold, so that an upgrade, which may change every digest, never starts a row anew by itself.
@@ -35,25 +35,26 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
-_OF_EACH_RUN = ("seed", "epochs", "steps", "total_examples", "eval_every")  # a row's runs may differ
+_PER_RUN_SETTINGS = ("seed", "epochs", "steps", "total_examples", "eval_every")
+"""The settings in which the runs of one row may differ."""
 
 
-class _Stored(NamedTuple):
+class _StoredRun(NamedTuple):
     """A finished or unfinished run in one of a row's folders."""
 
     config: Resolved  # the row's present settings, with this run's seed, length, choice and defaults
-    kept: dict[str, Any]  # those defaults
+    kept: dict[str, Any]  # the earlier defaults with which it began
     settings: Mapping[str, Any]
     provenance: Sequence[changes.Start]
     record: Path | None
-    has_other_source: bool = False  # than the row starts from now
+    has_other_parent: bool = False  # whether it started from another run than the row does now
 
 
 class Matcher:
     """Gives the rows of tables their versions.
 
     Attributes:
-      datasets: those that it has read, for the runs to use.
+      datasets: the datasets that it has read, for the runs to use.
       warnings: about the stored runs that are set aside, or that keep earlier defaults.
     """
 
@@ -61,7 +62,7 @@ class Matcher:
         self.datasets: Datasets = {}
         self.warnings: list[str] = []
         self._options = options
-        self._absent = set[object]()
+        self._absent_datasets: set[object] = set()
         self._frozen: dict[object, Callable[[], PyTree]] = {}
 
     def matched(self, table: Table, labels: Collection[str] | None = None) -> Table:
@@ -72,19 +73,21 @@ class Matcher:
           OSError: a record cannot be read or written.
         """
         out = self._options.out
-        rows = list[Row]()
-        notes = dict[str, list[str]]()
-        folders = _folders(table, out)
+        rows: list[Row] = []
+        labels_by_note: dict[str, list[str]] = {}
+        folders = _folders_by_stem(table, out)
         latest = table_file.stored_versions(table, out)
         table = respelled(table, _first_runs(out, table.group, folders))
         for row in table.rows:
             row = dataclasses.replace(row, version="")
-            stored = self._stored(table, row, folders)
+            stored = self._stored_runs(table, row, folders)
             is_selected = labels is None or row.label in labels
             if is_selected and row.config["init_from"]:
-                so_far = dataclasses.replace(table, rows=(*rows, row))
-                for of_version in stored.values():
-                    of_version[:] = [self._with_source_compared(so_far, row, one) for one in of_version]
+                table_so_far = dataclasses.replace(table, rows=(*rows, row))
+                for version, runs in stored.items():
+                    stored[version] = [
+                        self._with_parent_compared(table_so_far, row, run) for run in runs
+                    ]
             version, note = self._version(row, stored, latest.get(row.label), is_selected)
             config = self._options.config_of(row) if is_selected else row.config
             length = Length.of(config) if is_selected else None
@@ -92,171 +95,231 @@ class Matcher:
             kept = {name: value for run in runs for name, value in run.kept.items()}
             rows.append(dataclasses.replace(row, version=version, kept=tuple(kept.items())))
             starts = [start for run in runs for start in run.provenance]
-            for text in filter(None, (note, describe_kept(kept, config, starts))):
-                notes.setdefault(text, []).append(row.label)
-        for text, named in notes.items():
-            labelled = "all rows" if len(named) == len(rows) > 1 else ", ".join(named)
-            self.warnings.append(f"{labelled}: {text}")
+            for text in (note, describe_kept(kept, config, starts)):
+                if text:
+                    labels_by_note.setdefault(text, []).append(row.label)
+        for text, noted_labels in labels_by_note.items():
+            if len(rows) > 1 and len(noted_labels) == len(rows):
+                self.warnings.append(f"all rows: {text}")
+            else:
+                self.warnings.append(f"{', '.join(noted_labels)}: {text}")
         self._frozen.clear()
         return dataclasses.replace(table, rows=tuple(rows))
 
     def num_steps(self, config: Resolved) -> int | None:
         """Returns the length of a run, or None if it depends on data that cannot be read now."""
-        with contextlib.suppress(ValueError, OSError):  # its runs report that
-            if config["steps"] is None and (found := self._identity(self._options.placed(config))):
-                return found.data.batches.num_steps
-        return config["steps"]
+        if config["steps"] is not None:
+            return config["steps"]
+        with contextlib.suppress(ValueError, OSError):  # The row's runs report that error.
+            identity = self._identity(self._options.placed(config))
+            if identity is not None:
+                return identity.data.batches.num_steps
+        return None
 
-    def _with_source_compared(self, table: Table, row: Row, run: _Stored) -> _Stored:
-        """Notes whether the row now starts from something else than a stored run did."""
-        source = self._options.source_run(table, row, run.config["seed"])
-        if source:
+    def _with_parent_compared(self, table: Table, row: Row, run: _StoredRun) -> _StoredRun:
+        """Returns a stored run with a note on whether the row now starts from another run or step."""
+        planned_parent = self._options.source_run(table, row, run.config["seed"])
+        if planned_parent is not None:
+            stored_folder = Path(run.provenance[0]["started_from"]["folder"]).parent.name
+            present_folder = planned_parent.record_path(self._options.out).parent.name
             # The flags may give both rows another length, which names other folders.
-            then = Path(run.provenance[0]["started_from"]["folder"]).parent.name
-            now = source.record_path(self._options.out).parent.name
             is_comparable = Length.of(run.settings) == Length.of(self._options.config_of(row))
-            return run._replace(has_other_source=is_comparable and then != now)
+            return run._replace(has_other_parent=is_comparable and stored_folder != present_folder)
         folders = self._options.folders_of(table, row)
         try:
-            found = Source(Resolved.unchecked(row.config, init_folders=folders))
-        except ValueError, OSError:  # it may have been deleted since
+            parent = Source(Resolved.unchecked(row.config, init_folders=folders))
+        except ValueError, OSError:  # The parent may have been deleted since.
             return run
         origin = run.config["origin"]
-        return run._replace(has_other_source=(found.run, found.step) != (origin.run, origin.step))
+        return run._replace(has_other_parent=(parent.run, parent.step) != (origin.run, origin.step))
 
     def _version(
-        self, row: Row, stored: Mapping[str, list[_Stored]], latest: str | None, is_selected: bool
+        self, row: Row, stored: Mapping[str, list[_StoredRun]], latest: str | None, is_selected: bool
     ) -> tuple[str, str]:
         """Returns the version that a row has now, and a note if that is not simply the latest one."""
         if not stored:
-            return self._new_version(row, ()) if is_selected else "", ""
+            version = self._new_version(row, taken=()) if is_selected else ""
+            return version, ""
         if latest is None or latest not in stored:
-            began = {one: max(run.provenance[-1]["began"] for run in stored[one]) for one in stored}
-            latest = max(began, key=began.__getitem__)
-        found = Changes.of_all(map(self._changes, stored[latest]))
-        if not found:
+            latest = max(
+                stored, key=lambda name: max(run.provenance[-1]["began"] for run in stored[name])
+            )
+        differences = Changes.of_all(self._changes(run) for run in stored[latest])
+        if not differences:
             return latest, ""
         for version, runs in stored.items():
-            if version != latest and not any(map(self._changes, runs)):
-                return version, f"{found} since the last runs, and earlier ones that fit are used"
-        if found.changed:
-            aside = f"{found}. The runs from before are not used, but stay in {self._options.out}"
-            return self._new_version(row, stored.keys()), aside + found.hint
-        if is_selected and not self._options.accept_changes:
-            otherwise = f"train anew with another {flag('out')} or group"
-            raise ValueError(found.refusal(f"row {row.label}", otherwise))
-        for run in stored[latest] if is_selected else ():
-            if run.record and (own := self._changes(run)) and (now := self._traced(run.config)):
-                records.write(run.record, changes.accepted_later(records.read(run.record), own, now))
-        return latest, f"{found}. The stored runs are used"
+            if version != latest and not any(self._changes(run) for run in runs):
+                return version, f"{differences} since the last runs, and earlier ones that fit are used"
+        if differences.changed:
+            note = f"{differences}. The runs from before are not used, but stay in {self._options.out}"
+            return self._new_version(row, stored.keys()), note + differences.hint
+        # Nothing is known to have changed, but some parts cannot be compared.
+        if is_selected:
+            if not self._options.accept_changes:
+                otherwise = f"train anew with another {flag('out')} or group"
+                raise ValueError(differences.refusal(f"row {row.label}", otherwise))
+            for run in stored[latest]:
+                self._record_acceptance(run)
+        return latest, f"{differences}. The stored runs are used"
+
+    def _record_acceptance(self, run: _StoredRun) -> None:
+        """Notes in a finished run's record that `--accept-changes` has accepted its differences."""
+        if run.record is None:
+            return
+        differences = self._changes(run)
+        if not differences:
+            return
+        identity = self._traced_identity(run.config)
+        if identity is not None:
+            record = changes.accepted_later(records.read(run.record), differences, identity)
+            records.write(run.record, record)
 
     def _new_version(self, row: Row, taken: Collection[str]) -> str:
         """Returns a name from the row's identity, which processes with other code will not choose."""
         config = self._options.placed(row.config)
-        is_ours = registry.is_published(config.data.task, config.data.dataset, config.data.text_file)
-        if is_ours and not (
-            taken or any(user_objects.is_own(config[name]) for name in user_objects.SETTINGS)
-        ):
+        is_published = registry.is_published(
+            config.data.task, config.data.dataset, config.data.text_file
+        )
+        has_user_code = any(user_objects.is_own(config[name]) for name in user_objects.SETTINGS)
+        if is_published and not has_user_code and not taken:
             return ""
         parts = None
-        now = self._traced(config)
-        if now:
-            described = changes.described(now)["parts"], now.data.first_batches()
-            parts = [*described, now.about.get("sha256"), config["task_info"]]
+        identity = self._traced_identity(config)
+        if identity is not None:
+            parts = [
+                changes.described(identity)["parts"],
+                identity.data.first_batches(),
+                identity.about.get("sha256"),
+                config["task_info"],
+            ]
         version = digest(repr(parts))
-        while version in taken:  # it differs in another choice of its grid
+        while version in taken:  # The row differs from that version in another choice of its grid.
             version = digest(version)
         return version
 
-    def _changes(self, run: _Stored) -> Changes:
-        if run.has_other_source:
+    def _changes(self, run: _StoredRun) -> Changes:
+        """Returns how the row's present code and data differ from those of a stored run."""
+        if run.has_other_parent:
             return Changes(("run that it starts from",))
         if is_outdated(run.settings, run.provenance):  # also if it has no identity
             return Changes(("built-in task or protocol",))
         if _has_other_info(run):
             return Changes(("task's metrics or defaults",))
         try:
-            now = self._identity(run.config)
-            if now is None:
+            identity = self._identity(run.config)
+            if identity is None:
                 return Changes()
-            return changes.since(run.provenance, now, range(run.config["workers"]), any_order=True)
+            return changes.since(run.provenance, identity, range(run.config["workers"]), any_order=True)
         except (ValueError, OSError) as error:
             return changes.unreadable(error)
 
     def _identity(self, config: Resolved) -> Identity | None:
-        """Returns None for a published dataset that is not here. Raises ValueError or OSError."""
-        source = config.source
-        if source not in self.datasets:
-            if source in self._absent:
+        """Returns the identity of a run, or None if its published dataset is not on this machine.
+
+        The dataset is read only once. Raises ValueError or OSError.
+        """
+        dataset_key = config.source
+        if dataset_key not in self.datasets:
+            if dataset_key in self._absent_datasets:
                 return None
             log.info(f"reading {config.task.name}")
             dataset = changes.load(config)
             if dataset is None:
-                self._absent.add(source)
+                self._absent_datasets.add(dataset_key)
                 return None
-            self.datasets[source] = dataset, Programs(dataset)
-        dataset, programs = self.datasets[source]
-        frozen = self._frozen.setdefault(source, functools.cache(config.task.frozen))
+            self.datasets[dataset_key] = dataset, Programs(dataset)
+        dataset, programs = self.datasets[dataset_key]
+        frozen = self._frozen.setdefault(dataset_key, functools.cache(config.task.frozen))
         return Identity(config, dataset, frozen, programs.digests)
 
-    def _traced(self, config: Resolved) -> Identity | None:
-        """Like `_identity`, but None if the task fails. Its runs report that, and spare the others."""
+    def _traced_identity(self, config: Resolved) -> Identity | None:
+        """Like `_identity`, but returns None if the task fails.
+
+        The row's runs then report the failure, and the other rows can still train.
+        """
         try:
-            now = self._identity(config)
-            if now:
-                _ = changes.described(now), now.data.first_batches()
+            identity = self._identity(config)
+            if identity is not None:
+                # An identity is computed lazily, so these calls make a faulty task fail here.
+                changes.described(identity)
+                identity.data.first_batches()
         except ValueError, OSError:
             return None
-        return now
+        return identity
 
-    def _stored(
+    def _stored_runs(
         self, table: Table, row: Row, folders: Mapping[str, list[tuple[str, str]]]
-    ) -> dict[str, list[_Stored]]:
+    ) -> dict[str, list[_StoredRun]]:
         """Returns the runs of all lengths and choices that have the row's names, by their version."""
-        found: dict[str, list[_Stored]] = {}
-        for chosen in map(row.at, row.choices if folders else ()):
+        if not folders:
+            return {}
+        runs_by_version: dict[str, list[_StoredRun]] = {}
+        for choice in row.choices:
+            chosen = row.at(choice)
             config = self._options.placed(chosen.config)
             for stem in {LENGTH_IN_NAME.sub("", name) for name in chosen.names(config)}:
                 for version, folder in folders.get(stem, ()):
-                    for settings, starts, path in _runs_in(self._options.out, table.group, folder):
-                        kept = kept_defaults(config, settings)
-                        begun = resolve(config.replace(**kept)) if kept else config
-                        as_run = {name: settings[name] for name in _OF_EACH_RUN}
-                        origin = typed("origin", settings["origin"])
-                        begun = Resolved.unchecked(begun, **as_run, origin=origin)
-                        run = _Stored(begun, kept, settings, starts, path)
-                        found.setdefault(version, []).append(run)
-        return found
+                    for settings, provenance, record in _runs_in(
+                        self._options.out, table.group, folder
+                    ):
+                        run = _describe_stored_run(config, settings, provenance, record)
+                        runs_by_version.setdefault(version, []).append(run)
+        return runs_by_version
 
 
-def _has_other_info(run: _Stored) -> bool:
+def _describe_stored_run(
+    config: Resolved,
+    settings: Mapping[str, Any],
+    provenance: Sequence[changes.Start],
+    record: Path | None,
+) -> _StoredRun:
+    """Combines a row's present `config` with the stored `settings` that are particular to one run."""
+    kept = kept_defaults(config, settings)
+    if kept:
+        config = resolve(config.replace(**kept))
+    per_run = {name: settings[name] for name in _PER_RUN_SETTINGS}
+    config = Resolved.unchecked(config, **per_run, origin=typed("origin", settings["origin"]))
+    return _StoredRun(config, kept, settings, provenance, record)
+
+
+def _has_other_info(run: _StoredRun) -> bool:
     """Returns whether the task has other metrics now, or another default that the run would get."""
-    then = typed("task_info", run.settings["task_info"])
-    now = run.config["task_info"]
-    if then is None or now is None:
-        return then != now
-    edited = {name for name, _ in set(then.defaults) ^ set(now.defaults)} - run.config.named
-    return then.scored != now.scored or bool(edited)
+    stored_info = typed("task_info", run.settings["task_info"])
+    present_info = run.config["task_info"]
+    if stored_info is None or present_info is None:
+        return stored_info != present_info
+    edited = {
+        name for name, _ in set(stored_info.defaults) ^ set(present_info.defaults)
+    } - run.config.named
+    return stored_info.scored != present_info.scored or bool(edited)
 
 
-def _folders(table: Table, out: Path) -> dict[str, list[tuple[str, str]]]:
-    """Returns the versions and names of a group's folders, by what precedes version and length."""
-    places = (out / kind / table.group for kind in ("runs", "checkpoints"))
-    found = dict[str, list[tuple[str, str]]]()
+def _folders_by_stem(table: Table, out: Path) -> dict[str, list[tuple[str, str]]]:
+    """Returns the version and the name of each folder of a table's group, by the name's stem.
+
+    The stem is what precedes the version and the length. A name with eight hexadecimal digits before
+    its length is listed twice, with and without a version, since those digits may belong to a setting.
+    """
+    names: set[str] = set()
+    for parent in (out / "runs" / table.group, out / "checkpoints" / table.group):
+        if parent.is_dir():
+            names.update(os.listdir(parent))
     suffixes = {row.suffix for row in table.rows}
-    for name in sorted({name for place in places if place.is_dir() for name in os.listdir(place)}):
-        found.setdefault(stem := LENGTH_IN_NAME.sub("", name), []).append(("", name))
+    by_stem: dict[str, list[tuple[str, str]]] = {}
+    for name in sorted(names):
+        stem = LENGTH_IN_NAME.sub("", name)
+        by_stem.setdefault(stem, []).append(("", name))
         match = _VERSIONED.fullmatch(stem)
         if match and match[2] not in suffixes:
-            found.setdefault(match[1], []).append((match[2], name))
-    return found
+            by_stem.setdefault(match[1], []).append((match[2], name))
+    return by_stem
 
 
 def _first_runs(
     out: Path, group: str, folders: Mapping[str, list[tuple[str, str]]]
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yields the name of each of `_folders` that holds a run, with the settings of its first."""
-    for name in sorted({name for some in folders.values() for _, name in some}):
+    """Yields the name of each of the `folders` that holds a run, with the settings of its first run."""
+    for name in sorted({name for versions in folders.values() for _, name in versions}):
         for settings, _, _ in itertools.islice(_runs_in(out, group, name), 1):
             yield name, settings
 
@@ -265,11 +328,13 @@ def _runs_in(
     out: Path, group: str, folder: str
 ) -> Iterator[tuple[Mapping[str, Any], Sequence[changes.Start], Path | None]]:
     """Yields the settings and provenance of each seed, and its record's path if it has one."""
-    for path in (paths := sorted((out / "runs" / group / folder).glob("seed-*.json"))):
+    record_paths = sorted((out / "runs" / group / folder).glob("seed-*.json"))
+    for path in record_paths:
         record = records.read(path)
         yield record.settings, record.provenance, path
+    finished = {path.stem for path in record_paths}
     for path in sorted((out / "checkpoints" / group / folder).glob("seed-*[0-9]")):
-        if path.name in {one.stem for one in paths}:
+        if path.name in finished:
             continue
         checkpoints = Checkpoints(path)
         with contextlib.suppress(OSError):  # resuming reports what cannot be read
