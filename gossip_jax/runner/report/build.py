@@ -4,7 +4,6 @@ import datetime
 import os
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from operator import itemgetter
 from pathlib import Path
 
 import numpy as np
@@ -35,23 +34,35 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.text_tables import Grid
 
 Extension = Callable[[Document, Results], None]
-"""Adds pages of its own to a report. A page named `FIRST_PAGE` replaces the tables' headlines."""
+"""Adds pages to a report. A page named `FIRST_PAGE` replaces the tables' headlines."""
 
 Command = Callable[[Table, Path], list[str]]
-"""Returns the words of the command that runs a table into a results folder; none if none does."""
+"""Returns the words of the command that runs a table into a results folder, or [] if there is none."""
 
-_MAX_PLOTTED = 100  # rows
-_MAX_LEVELS = 4  # as many as there are dashes
-_BASIC = ("dataset", "task", "task_info", "model", "protocol", "protocol_info", "workers", "batch_size")
-"""The defaults of the other settings depend on these."""
+_MAX_PLOTTED_ROWS = 100
+_MAX_REFERENCE_LINES = 4  # as many as there are dashes
+_BASIC_SETTINGS = (
+    "dataset",
+    "task",
+    "task_info",
+    "model",
+    "protocol",
+    "protocol_info",
+    "workers",
+    "batch_size",
+)
+"""The settings on which the defaults of the others depend."""
 
 
 def default_command(table: Table, results: Path) -> list[str]:
-    """Returns the command, for the directory in which the table was run."""
-    folder = Path(os.path.abspath(results))
-    is_here = table.file.startswith("thesis:") or os.path.exists(table.file)
-    out = folder.relative_to(Path.cwd()) if is_here and folder.is_relative_to(Path.cwd()) else folder
-    return ["gossip-jax", "table", table.file, "--out", str(out)] * bool(table.file)
+    """Returns the `Command` of a table, to be typed in the directory in which the table was run."""
+    if not table.file:
+        return []
+    out = Path(os.path.abspath(results))
+    is_run_here = table.file.startswith("thesis:") or os.path.exists(table.file)
+    if is_run_here and out.is_relative_to(Path.cwd()):
+        out = out.relative_to(Path.cwd())
+    return ["gossip-jax", "table", table.file, "--out", str(out)]
 
 
 @np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
@@ -62,21 +73,26 @@ def build(
     document = Document()
     for extend in extensions:
         extend(document, results)
+    # The extensions' pages are set aside, so that they follow the tables' pages.
     opening = document.pages.pop(FIRST_PAGE, None)
-    shared = document.pages
+    shared_pages = document.pages
     document.pages = {}
-    page_of = dict[Table, str]()
-    parts = list[str]()
-    with_runs = filter(results.lengths, results.tables)
-    for table in sorted(with_runs, key=lambda table: not table.is_from_thesis):
-        taken = [FIRST_PAGE, "README", "provenance", *shared, *page_of.values()]
-        name = page_of[table] = free_name(table.name, taken)
-        parts.append(f"## [{escaping.markdown(table.title)}]({name}.md)")
-        parts += _add_table(document, results, table, name, command(table, results.directory))
-    shared["provenance"] = provenance_page(results)
-    title, parts = opening or Page(GENERAL_TITLE, parts)
-    first = Page(title, [*parts, *_contents(results, page_of, shared)])
-    document.pages = {FIRST_PAGE: first} | document.pages | shared
+
+    page_of: dict[Table, str] = {}
+    headlines: list[str] = []
+    tables_with_runs = [table for table in results.tables if results.lengths(table)]
+    for table in sorted(tables_with_runs, key=lambda table: not table.is_from_thesis):
+        taken = [FIRST_PAGE, "README", "provenance", *shared_pages, *page_of.values()]
+        name = free_name(table.name, taken)
+        page_of[table] = name
+        headlines.append(f"## [{escaping.markdown(table.title)}]({name}.md)")
+        headlines.extend(_add_table(document, results, table, name, command(table, results.directory)))
+    shared_pages["provenance"] = provenance_page(results)
+
+    if opening is None:
+        opening = Page(GENERAL_TITLE, headlines)
+    first_page = Page(opening.title, [*opening.parts, *_contents(results, page_of, shared_pages)])
+    document.pages = {FIRST_PAGE: first_page} | document.pages | shared_pages
     return document
 
 
@@ -88,12 +104,12 @@ def build_any(results: Results, of_tables: Callable[[Results], Document] = build
     document = Document()
     rows = results.of(*results.tables)
     parts = [
-        _settings(rows).markdown(),
+        _settings_grid(rows).markdown(),
         "## Results",
         comparison.details(rows).markdown(),
         *_add_plots(document, rows, "runs").values(),
         "## Provenance",
-        _provenance("run", {runs.row.label: runs.records for runs in rows}).markdown(),
+        _provenance_grid("run", {runs.row.label: runs.records for runs in rows}).markdown(),
     ]
     document.pages["runs"] = Page("Runs of gossip-jax train", parts)
     return document
@@ -104,29 +120,33 @@ def _add_table(
 ) -> list[str]:
     """Adds the page of a table that has runs, and returns the paragraphs that the first page shows."""
     by_length = results.parts(table)
-    summaries = list[list[str]]()
-    parts = list[str]()
+    summaries: list[list[str]] = []  # for each length, the paragraphs that the first page could show
+    parts: list[str] = []
     for length, grid in comparison.summaries(results, table).items():
         stem = _file_name(name, length)
         summary = _commands(command, by_length[length], length)
-        by_size = comparison.by_size(results, table, length)
-        for kind, across in by_size.items():
-            summary.append(document.add_latex(stem if kind == "scores" else f"{stem}-{kind}", across))
-        of_rows = document.add_latex(f"{stem}-rows" if by_size else stem, grid)
-        parts += [*summary, of_rows]
-        summaries.append(summary if by_size else [*summary, of_rows])
-    known = labels.abbreviations(table)
-    if known:
-        names = ", ".join(f"{short} for {protocol}" for short, protocol in known.items())
+        size_grids = comparison.by_size(results, table, length)
+        for grid_name, size_grid in size_grids.items():
+            file_name = stem if grid_name == "scores" else f"{stem}-{grid_name}"
+            summary.append(document.add_latex(file_name, size_grid))
+        row_table = document.add_latex(f"{stem}-rows" if size_grids else stem, grid)
+        parts.extend([*summary, row_table])
+        summaries.append(summary if size_grids else [*summary, row_table])
+    abbreviations = labels.abbreviations(table)
+    if abbreviations:
+        names = ", ".join(f"{short} for {protocol}" for short, protocol in abbreviations.items())
         parts.append(f"Rows are named after their protocol: {escaping.markdown(names)}.")
     parts.append(_partition_figure(document, results, table, name))
-    plots = dict[Length | None, dict[str, str]]()
+
+    plots: dict[Length | None, dict[str, str]] = {}
     for length, rows in _sections(results, table).items():
         stem = _file_name(name, length)
-        parts.append(
-            f"## {labels.lengths(rows)}"
-            + " (not the full length)" * (length in by_length and length is not None)
-        )
+        # `by_length` has the runs of full length under None, so a length among its keys is another one.
+        is_other_length = length is not None and length in by_length
+        heading = f"## {labels.lengths(rows)}"
+        if is_other_length:
+            heading += " (not the full length)"
+        parts.append(heading)
         parts.append(comparison.details(rows).markdown())
         differences = comparison.against_baseline(rows)
         if differences.lines:
@@ -134,21 +154,27 @@ def _add_table(
         tuned = [runs for runs in rows if runs.row.grid]
         if tuned:
             parts.append(comparison.choices(tuned).markdown())
-        stopped = results.all_stopped(table, length if length in by_length else None)
+        stopped = results.all_stopped(table, length if is_other_length else None)
         plots[length] = _add_plots(document, rows, stem, [row for row, _ in stopped])
-        parts += plots[length].values()
+        parts.extend(plots[length].values())
     missing = comparison.not_run(results, table)
     if missing.lines:
-        parts += ["## Not run at full length", missing.markdown()]
+        parts.extend(["## Not run at full length", missing.markdown()])
     document.pages[name] = Page(table.title, parts)
-    main = next(iter(by_length.values()))
-    shown = plots.get(main[0].length) or plots[None]
-    figure = shown.get("against-bytes") or shown[slug(table.metric.name)]
-    return [*verdicts.paragraphs(main), *summaries[0], figure]
+
+    # The first page shows the runs of full length, or else the longest ones.
+    main_rows = next(iter(by_length.values()))
+    main_length = main_rows[0].length
+    main_plots = plots[main_length] if main_length in plots else plots[None]
+    figure_name = "against-bytes" if "against-bytes" in main_plots else slug(table.metric.name)
+    return [*verdicts.paragraphs(main_rows), *summaries[0], main_plots[figure_name]]
 
 
 def _sections(results: Results, table: Table) -> dict[Length | None, list[RowRuns]]:
-    """Returns the rows that share figures: those of one length, or under None a table's sizes."""
+    """Returns the sets of rows that share figures, by their length.
+
+    If a table's sizes have different full lengths, their rows still share figures, under the key None.
+    """
     parts = results.parts(table)
     if table.sizes and len({runs.length for runs in parts.get(None, ())}) > 1:
         return parts
@@ -156,31 +182,51 @@ def _sections(results: Results, table: Table) -> dict[Length | None, list[RowRun
 
 
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
-    """Returns the commands that make exactly these runs: one for the rows with the same seeds."""
-    found = []
+    """Returns the commands that make exactly these runs: one for each set of rows with the same seeds.
+
+    Each command begins with the words of `start`. If that is empty, there are no commands.
+    """
+    if not start:
+        return []
     table = rows[0].table
     by_seeds = grouped(rows, lambda runs: tuple(sorted([*runs.seeds, *runs.stopped])))
-    for seeds, some in by_seeds.items() if start else ():
-        own = [runs.row.label for runs in some]
-        words = [*start, "--rows", *own] if len(own) < len(table.rows) else list(start)
-        named = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)
-        words += ["--seeds", str(len(seeds)) if seeds[-1] < len(seeds) else named] * (seeds != (0,))
-        for name, value in length._asdict().items() if length else ():
-            is_own = all(value == runs.config[name] for runs in some)
-            words += [f"--{name.replace('_', '-')}", str(value)] * (value is not None and not is_own)
-        found.append(escaping.code_span(shlex.join(words)))
-    return found
+    commands: list[str] = []
+    for seeds, selected in by_seeds.items():
+        words = list(start)
+        if len(selected) < len(table.rows):
+            words.append("--rows")
+            words.extend(runs.row.label for runs in selected)
+        if seeds != (0,):
+            words.extend(["--seeds", _seeds_argument(seeds)])
+        if length is not None:
+            for name, value in length._asdict().items():
+                is_as_in_table = all(value == runs.config[name] for runs in selected)
+                if value is not None and not is_as_in_table:
+                    words.extend([f"--{name.replace('_', '-')}", str(value)])
+        commands.append(escaping.code_span(shlex.join(words)))
+    return commands
+
+
+def _seeds_argument(seeds: Sequence[int]) -> str:
+    """Returns the value of `--seeds` for these sorted seeds."""
+    if seeds[-1] < len(seeds):  # They are 0, 1, ..., so their number says it.
+        return str(len(seeds))
+    if len(seeds) == 1:
+        return f"{seeds[0]},"  # Without the comma, it would be a number of seeds.
+    return ",".join(str(seed) for seed in seeds)
 
 
 def _add_plots(
     document: Document, rows: Sequence[RowRuns], stem: str, diverged: Sequence[Row] = ()
 ) -> dict[str, str]:
-    """Adds each plot that has something to show, and returns their Markdown by their kinds."""
+    """Adds each plot that has something to show, and returns its Markdown by the plot's name."""
     left_out = {
         "they diverged": diverged,
-        f"a figure has at most {_MAX_PLOTTED} rows": [runs.row for runs in rows[_MAX_PLOTTED:]],
+        f"a figure has at most {_MAX_PLOTTED_ROWS} rows": [
+            runs.row for runs in rows[_MAX_PLOTTED_ROWS:]
+        ],
     }
-    rows = rows[:_MAX_PLOTTED]
+    rows = rows[:_MAX_PLOTTED_ROWS]
     metric = rows[0].table.metric
     figures = {slug(metric.name): plot(rows, left_out=left_out)}
     volume = plotted_volume(rows)
@@ -189,21 +235,24 @@ def _add_plots(
         figures["over-bytes"] = plot(rows, "bytes", left_out=left_out)
     for name in ("p", "alpha", "workers", "learning_rate", "parameters"):
         if _is_varied(rows, name):
-            shown = [runs for runs in rows if runs.settings[name] is not None]
             unused = [runs.row for runs in rows if runs.settings[name] is None]
-            if len(unused) <= _MAX_LEVELS:
+            if (
+                len(unused) <= _MAX_REFERENCE_LINES
+            ):  # A row that does not use the setting is a horizontal line.
                 shown = rows
-                unused = []
-            absent = left_out | {f"they do not use {name}": unused}
+                absent = left_out
+            else:
+                shown = [runs for runs in rows if runs.settings[name] is not None]
+                absent = left_out | {f"they do not use {name}": unused}
             figures[f"against-{name.replace('_', '-')}"] = plot(shown, name, left_out=absent)
     if len(sending) > 1:
         figures["against-bytes"] = plot(rows, "bytes", f"test_{metric.name}", left_out=left_out)
-    by_agreement = grouped(rows, lambda runs: _has_one_replica(runs.config))
-    if False in by_agreement:
-        equal = [runs.row for runs in by_agreement.get(True, ())]
-        absent = left_out | {"their replicas are equal": equal}
-        figures["consensus"] = plot(by_agreement[False], y="consensus_distance", left_out=absent)
-    return {kind: document.add_figure(f"{stem}-{kind}", figure) for kind, figure in figures.items()}
+    with_several_replicas = [runs for runs in rows if not _has_one_replica(runs.config)]
+    if with_several_replicas:
+        with_one_replica = [runs.row for runs in rows if _has_one_replica(runs.config)]
+        absent = left_out | {"their replicas are equal": with_one_replica}
+        figures["consensus"] = plot(with_several_replicas, y="consensus_distance", left_out=absent)
+    return {name: document.add_figure(f"{stem}-{name}", figure) for name, figure in figures.items()}
 
 
 def _has_one_replica(config: Resolved) -> bool:
@@ -212,29 +261,39 @@ def _has_one_replica(config: Resolved) -> bool:
 
 def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
     """Returns whether a plot against a setting would have a line."""
-    free = labels.FREQUENCY if name == "p" else (name,)
-    trials = [one for runs in rows for one in runs.trials_along(name) if is_number(one.settings[name])]
+    trials: list[RowRuns] = []
+    for runs in rows:
+        trials.extend(trial for trial in runs.trials_along(name) if is_number(trial.settings[name]))
     if name == "workers":
-        trials = [one for one in trials if one.config["protocol"] != "no_communication"]
-    has_sizes = name in ("workers", "parameters") and bool(rows[0].table.sizes)
-    alike = grouped(trials, lambda runs: runs.row.method if has_sizes else labels.kind(runs.row, free))
-    least = (
-        3 if name in ("workers", "parameters") else 2
-    )  # two sizes are compared well enough by their panels
-    return any(
-        len({(one.settings[name], one.config["period"] * (name == "p")) for one in line}) >= least
-        for line in alike.values()
-    )
+        trials = [trial for trial in trials if trial.config["protocol"] != "no_communication"]
+
+    is_size = name in ("workers", "parameters")
+    if is_size and rows[0].table.sizes:
+        plot_lines = grouped(trials, lambda runs: runs.row.method)
+    else:
+        free = labels.FREQUENCY if name == "p" else (name,)
+        plot_lines = grouped(trials, lambda runs: labels.kind(runs.row, free))
+
+    min_points = 3 if is_size else 2  # Two sizes are compared well enough by their panels.
+    for line in plot_lines.values():
+        if name == "p":  # The axis of p also shows the period.
+            num_points = len({(trial.settings["p"], trial.config["period"]) for trial in line})
+        else:
+            num_points = len({trial.settings[name] for trial in line})
+        if num_points >= min_points:
+            return True
+    return False
 
 
 def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[str, Page]) -> list[str]:
     """Returns links to all pages, and says how much of each table was run."""
     cells = []
     for table in page_of:
-        run = [found[0] for row in table.rows if (found := results.runs(table, row))]
-        full = [runs for runs in run if runs.is_full]
-        counts = map(len, (table.rows, run, full))
-        cells.append((table.title, *map(str, counts), labels.number_of_seeds(full) if full else ""))
+        runs_of_rows = [results.runs(table, row) for row in table.rows]
+        started = [by_length[0] for by_length in runs_of_rows if by_length]
+        full = [runs for runs in started if runs.is_full]
+        seeds = labels.number_of_seeds(full) if full else ""
+        cells.append((table.title, str(len(table.rows)), str(len(started)), str(len(full)), seeds))
     grid = Grid(
         "Tables",
         ("table", "rows", "run", "at full length", "n"),
@@ -250,31 +309,47 @@ def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[st
 
 def provenance_page(results: Results) -> Page:
     """Returns the page on when and on which hardware and software the runs were made."""
-    paths = (f"runs/{results.public_path(path)}" for path in results.unused)
-    unused = ", ".join(map(escaping.code_span, paths))
-    named = grouped(results.of(*results.tables), lambda runs: runs.table.name)
-    by_table = {name: [one for runs in rows for one in runs.trials] for name, rows in named.items()}
+    rows_by_table = grouped(results.of(*results.tables), lambda runs: runs.table.name)
+    records_by_table: dict[str, list[Record]] = {}
+    for name, rows in rows_by_table.items():
+        records_by_table[name] = [record for runs in rows for record in runs.trials]
     parts = [
         "Results repeat bit-exactly only with the same versions, XLA flags and processor, and as many "
         "cores and CPU devices: the rounding of a matrix product can depend on the number of threads.",
-        _provenance("table", by_table).markdown(),
-        f"Not used, since no row of a table has their settings: {unused}." * bool(unused),
+        _provenance_grid("table", records_by_table).markdown(),
     ]
+    if results.unused:
+        paths = [escaping.code_span(f"runs/{results.public_path(path)}") for path in results.unused]
+        parts.append(f"Not used, since no row of a table has their settings: {', '.join(paths)}.")
     return Page("Provenance of the runs", parts)
 
 
-def _provenance(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
-    """Returns a line for each name, release and processor."""
+def _provenance_grid(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
+    """Returns a line for each name, release and processor. `heading` says what the names are."""
+
+    def release_and_processor(record: Record) -> tuple[str, str]:
+        origin = lines.origin(record)
+        return origin["release"], origin["processor"]
+
     cells = []
-    for name, own in records.items():
-        machines = grouped(own, lambda run: itemgetter("release", "processor")(lines.origin(run)))
-        for key, some in sorted(machines.items()):
-            found = list(map(lines.origin, some))
-            joined = (
-                ", ".join(sorted({one[column] for one in found})) for column in ("devices", "jax")
+    for name, named_records in records.items():
+        for (release, processor), runs in sorted(grouped(named_records, release_and_processor).items()):
+            origins = [lines.origin(record) for record in runs]
+            devices = ", ".join(sorted({origin["devices"] for origin in origins}))
+            jax_versions = ", ".join(sorted({origin["jax"] for origin in origins}))
+            date = min(origin["began"] for origin in origins)[:10]
+            cells.append(
+                (
+                    name,
+                    release,
+                    processor,
+                    devices,
+                    jax_versions,
+                    date,
+                    str(len(runs)),
+                    training_time(runs),
+                )
             )
-            began = min(one["began"] for one in found)[:10]
-            cells.append((name, *key, *joined, began, str(len(some)), training_time(some)))
     return Grid(
         "Provenance",
         (heading, "gossip_jax", "processor", "devices", "jax", "began", "runs", "training time"),
@@ -286,7 +361,8 @@ def _provenance(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
 
 def training_time(records: Iterable[Record]) -> str:
     """Returns the total training time as hours, minutes and seconds."""
-    return str(datetime.timedelta(seconds=round(sum(one.metrics[-1].seconds for one in records))))
+    seconds = sum(record.metrics[-1].seconds for record in records)
+    return str(datetime.timedelta(seconds=round(seconds)))
 
 
 def _file_name(name: str, length: Length | None) -> str:
@@ -294,7 +370,8 @@ def _file_name(name: str, length: Length | None) -> str:
         return name
     examples = f"-{length.train_examples}-examples" if length.train_examples else ""
     number, unit = length.amount
-    return f"{name}-{number}-{'total' if length.total_examples else f'{unit}s'}{examples}"
+    suffix = "total" if length.total_examples else f"{unit}s"
+    return f"{name}-{number}-{suffix}{examples}"
 
 
 def _partition_figure(document: Document, results: Results, table: Table, name: str) -> str:
@@ -302,21 +379,24 @@ def _partition_figure(document: Document, results: Results, table: Table, name: 
     counts: dict[str, list[list[int]]] = {}
     for runs in results.of(table):
         partition = labels.partition(runs.config)
-        if partition and (kept := runs.records[0].provenance[0].get("label_counts")) is not None:
-            counts.setdefault(f"W = {runs.config.training.workers}, {partition}", kept)
+        label_counts = runs.records[0].provenance[0].get("label_counts") if partition else None
+        if label_counts is not None:
+            counts.setdefault(f"W = {runs.config.training.workers}, {partition}", label_counts)
+    if not counts:
+        return ""
     caption = "Training examples of each class on each worker, with the first seed"
-    return document.add_figure(f"{name}-shards", Figure(Heatmaps(counts), caption)) if counts else ""
+    return document.add_figure(f"{name}-shards", Figure(Heatmaps(counts), caption))
 
 
-def _settings(rows: Sequence[RowRuns]) -> Grid:
+def _settings_grid(rows: Sequence[RowRuns]) -> Grid:
     """Returns a column for each run. The settings in which they differ come first."""
     configs = [runs.config for runs in rows]
     cells = []
-    defaults = [resolve(Config(**config.select(_BASIC))) for config in configs]
+    defaults = [resolve(Config(**config.select(_BASIC_SETTINGS))) for config in configs]
     for name in names_of("result"):
-        values = [_shown(config, name) for config in configs]
-        is_default = values == [_shown(default, name) for default in defaults]
-        is_basic = name in (*_BASIC, "epochs", "seed")
+        values = [_setting_text(config, name) for config in configs]
+        is_default = values == [_setting_text(default, name) for default in defaults]
+        is_basic = name in (*_BASIC_SETTINGS, "epochs", "seed")
         if any(values) and (is_basic or not is_default or len(set(values)) > 1):
             cells.append((flag(name), *values))
     return Grid(
@@ -327,9 +407,13 @@ def _settings(rows: Sequence[RowRuns]) -> Grid:
     )
 
 
-def _shown(config: Resolved, name: str) -> str:
-    replaced_by = {"dataset": "task", "epochs": "steps"}.get(name)
+def _setting_text(config: Resolved, name: str) -> str:
+    """Formats a setting. The text is empty if the setting is unset, derived, or replaced by another."""
     value = public(config.settings())[name]
-    if name.endswith("_info") or value is None or (replaced_by and config[replaced_by]):
+    if name.endswith("_info") or value is None:
         return ""
-    return " ".join(map(str, value)) if isinstance(value, list) else str(value)
+    if (name == "dataset" and config["task"]) or (name == "epochs" and config["steps"]):
+        return ""
+    if isinstance(value, list):
+        return " ".join(str(item) for item in value)
+    return str(value)

@@ -37,7 +37,8 @@ _AT_EDGE = "‡"
 _SOME_DIVERGED = "§"
 _EDITED = "*"
 _OTHER_IMAGES = "¶"
-_SEED_MISSING, _GROUPED = "#", "°"
+_SEED_MISSING = "#"
+_GROUPED = "°"
 _IDENTICAL = "≈"
 _SHARED = "‖"
 _MARKS = {
@@ -58,7 +59,7 @@ _MARKS = {
     "comparable with published results.",
 }
 _DIVERGED = "diverged"
-_VOLUMES = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
+_VOLUMES_NOTE = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
 _ROUNDING = 1e-12  # scores that differ by a smaller share count as equal
 
 
@@ -69,38 +70,52 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     `high`, is Student's. It is infinite if the differences do not vary, as with one seed. `diverged`
     counts the seeds that are left out, since they diverged in either row.
     """
-    own, theirs = (
-        {run.settings["seed"]: score_of(run, one.table.metric, of) for run in one.survivors}
-        for one in (runs, other)
+    scores = _scores_by_seed(runs, of)
+    other_scores = _scores_by_seed(other, of)
+    differences = np.array(
+        [scores[seed] - other_scores[seed] for seed in scores if seed in other_scores]
     )
-    common = {*runs.seeds, *runs.stopped} & {*other.seeds, *other.stopped}
-    found = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
-    mean = found.mean() if len(found) else math.nan
-    half = math.inf
+    count = len(differences)
+    mean = differences.mean() if count else math.nan
+    half_width = math.inf
     is_repeated = runs.has_identical_seeds and other.has_identical_seeds
-    if len(found) and not is_repeated and np.ptp(found) > _ROUNDING * max(map(abs, own.values())):
-        half = float(half_interval(found))
-    interval = {"low": mean - half, "high": mean + half}
-    return {"n": len(found), "diverged": len(common) - len(found), "difference": mean, **interval}
+    if count and not is_repeated:
+        magnitude = max(abs(score) for score in scores.values())
+        if np.ptp(differences) > _ROUNDING * magnitude:
+            half_width = float(half_interval(differences))
+    common_seeds = {*runs.seeds, *runs.stopped} & {*other.seeds, *other.stopped}
+    return {
+        "n": count,
+        "diverged": len(common_seeds) - count,
+        "difference": mean,
+        "low": mean - half_width,
+        "high": mean + half_width,
+    }
+
+
+def _scores_by_seed(runs: RowRuns, of: str) -> dict[int, float]:
+    metric = runs.table.metric
+    return {record.settings["seed"]: score_of(record, metric, of) for record in runs.survivors}
 
 
 def with_baselines(rows: Sequence[RowRuns]) -> list[tuple[RowRuns, RowRuns]]:
     """Returns each row beside its baseline, if that is another of these rows with a seed in common."""
     by_label = {runs.row.label: runs for runs in rows}
-    pairs = ((runs, by_label.get(runs.table.baseline_of(runs.row) or "")) for runs in rows)
-    return [
-        (runs, baseline)
-        for runs, baseline in pairs
-        if baseline and baseline is not runs and set(runs.seeds) & set(baseline.seeds)
-    ]
+    pairs: list[tuple[RowRuns, RowRuns]] = []
+    for runs in rows:
+        baseline = by_label.get(runs.table.baseline_of(runs.row) or "")
+        if baseline is not None and baseline is not runs and set(runs.seeds) & set(baseline.seeds):
+            pairs.append((runs, baseline))
+    return pairs
 
 
 def overview(results: Results) -> list[Grid]:
     """Returns the tables that the terminal and a notebook show, for each length that has runs."""
-    grids = []
+    grids: list[Grid] = []
     for table in results.tables:
         for length, summary in summaries(results, table).items():
-            grids += [summary, *by_size(results, table, length).values()]
+            grids.append(summary)
+            grids.extend(by_size(results, table, length).values())
     return grids
 
 
@@ -137,42 +152,45 @@ def by_size(results: Results, table: Table, length: Length | None) -> dict[str, 
 
 
 def of_each_size(rows: Sequence[RowRuns]) -> dict[str, list[RowRuns]]:
-    """Returns the rows that are compared at each size, by its name. Without sizes, that is empty."""
-    groups: dict[str, list[RowRuns]] = {name: [] for name in rows[0].table.sizes or [""]}
+    """Returns the rows that are compared at each size, by the size's name.
+
+    A table without sizes has all its rows under the name "".
+    """
+    rows_by_size: dict[str, list[RowRuns]] = {name: [] for name in rows[0].table.sizes or [""]}
     for runs in rows:
         for size in runs.row.sizes or [()]:
-            groups[name_of(size)].append(runs)
-    return {name: group for name, group in groups.items() if group}
+            rows_by_size[name_of(size)].append(runs)
+    return {name: compared for name, compared in rows_by_size.items() if compared}
 
 
 def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple[Row, int]]) -> Grid:
     table = rows[0].table
     of = rows[0].main_score
-    changed = _with_edited_code(rows)
+    edited_labels = _with_edited_code(rows)
     metric = _with_one_notation(table.metric, [runs.scores(of) for runs in rows])
     cells = [(row, _DIVERGED) for row, _ in stopped]
     for runs in rows:
-        marks = _marks(runs, changed) + _PROVISIONAL * (not runs.is_as_planned)
+        marks = _marks(runs, edited_labels)
+        if not runs.is_as_planned:
+            marks += _PROVISIONAL
         if runs.survivors and runs.diverged_seeds:
-            marks += f" ({_count(len(runs.survivors), len(runs.diverged_seeds))})"
+            marks += f" ({_seed_count_text(len(runs.survivors), len(runs.diverged_seeds))})"
         cells.append((runs.row, score_text(runs, of, metric) + marks))
-    best = {
-        (runs.row.method, size)
-        for size, group in of_each_size(rows).items()
-        for runs in _best(group, metric)
-    }
+    best: set[tuple[str, str]] = set()
+    for size, compared in of_each_size(rows).items():
+        best.update((runs.row.method, size) for runs in _best(compared, metric))
     note = (
         f"Test {_with_unit(table.metric)} ({SCORES[of]}) after the last step: mean ± standard "
         f"deviation over {labels.seeds_in_words(rows)}. Bold: the best mean at each size, among the "
         f"methods of which no seed diverged.{optimizer_warning(rows)}"
     )
-    return _across(table, title, cells, note, best)
+    return _methods_by_sizes(table, title, cells, note, best)
 
 
 def _with_one_notation(metric: Metric, scores: Sequence[np.ndarray]) -> Metric:
     """Gives all scores an exponent if some mean needs one."""
     is_automatic = metric.report_format == Metric.report_format
-    if is_automatic and any("e" in metric.in_report(own.mean()) for own in scores if len(own)):
+    if is_automatic and any("e" in metric.in_report(of_row.mean()) for of_row in scores if len(of_row)):
         return dataclasses.replace(metric, report_format=".2e")
     return metric
 
@@ -194,31 +212,34 @@ def _tuned_by_size(title: str, rows: Sequence[RowRuns]) -> Grid:
         parts = []
         for name, value in runs.row.tuned_values(runs.choice).items():
             text = f"{value:g}" if isinstance(value, float) else str(without_folders(value))
-            text += _AT_EDGE * (name in at_edge)
+            if name in at_edge:
+                text += _AT_EDGE
             parts.append(f"{name} = {text}" if len(names) > 1 else text)
-        has_diverged = all(map(math.isnan, runs.tried.values()))
+        has_diverged = all(math.isnan(score) for score in runs.tried.values())
         cells.append((runs.row, _DIVERGED if has_diverged else ", ".join(parts)))
     what = names[0].replace("_", " ") if len(names) == 1 else "values"
     note = (
         f"The {what} with the best final validation {table.metric.label} "
         f"({SCORES[table.chosen_by]}), with seed {TUNING_SEED}."
     )
-    return _across(table, f"{title}; tuned {what}", cells, note)
+    return _methods_by_sizes(table, f"{title}; tuned {what}", cells, note)
 
 
-def _across(
+def _methods_by_sizes(
     table: Table,
     title: str,
     cells: Sequence[tuple[Row, str]],
     note: str,
     bold: Collection[tuple[str, str]] = (),
 ) -> Grid:
-    """Puts the text of each row at its method and its sizes. `bold` has such pairs."""
-    texts = {
-        (row.method, name_of(size)): text + _SHARED * (len(row.sizes) > 1)
-        for row, text in cells
-        for size in row.sizes
-    }
+    """Returns a grid of methods by sizes, with each row's text at its method and its sizes.
+
+    `bold` holds the method and the size of each cell to print in bold.
+    """
+    texts: dict[tuple[str, str], str] = {}
+    for row, text in cells:
+        for size in row.sizes:
+            texts[row.method, name_of(size)] = text + _SHARED if len(row.sizes) > 1 else text
     filled_methods = {method for method, _ in texts}
     filled_sizes = {size for _, size in texts}
     methods = list(dict.fromkeys(row.method for row in table.rows if row.method in filled_methods))
@@ -230,11 +251,11 @@ def _across(
 
 def not_run(results: Results, table: Table) -> Grid:
     """Returns the rows that have no run of full length, with their published scores."""
-    run = {runs.row.label for runs in results.parts(table).get(None, ())}
+    labels_with_runs = {runs.row.label for runs in results.parts(table).get(None, ())}
     lines = tuple(
-        (row.short_label, *(_published(table, row, of) for of in SCORES))
+        (row.short_label, *(_published_text(table, row, of) for of in SCORES))
         for row in table.rows
-        if row.label not in run
+        if row.label not in labels_with_runs
     )
     header = "row", *(f"{name}: published" for name in SCORES.values())
     return Grid("", header, lines).without_empty_columns()
@@ -243,161 +264,195 @@ def not_run(results: Results, table: Table) -> Grid:
 def _summary(
     rows: Sequence[RowRuns], length: Length | None, all_stopped: Sequence[tuple[Row, int]]
 ) -> Grid:
+    """Returns a line for each row of one of `Results.parts`, with its main settings and scores."""
     table = rows[0].table
-    metric = rows[0].table.metric
-    counts = volumes(rows)
-    changed = _with_edited_code(rows)
-    compared = () if length else SCORES  # published scores are of the full length
-    published = [of for of in compared if any(_published(table, one.row, of) for one in rows)]
-    source = "thesis" if table.is_from_thesis else "published"
+    metric = table.metric
+    byte_counts = volumes(rows)
+    edited_labels = _with_edited_code(rows)
+    published: list[str] = []  # the keys of SCORES for which some row has a published score
+    if length is None:  # Published scores are those of the full length.
+        published = [of for of in SCORES if any(_published_text(table, runs.row, of) for runs in rows)]
+    publisher = "thesis" if table.is_from_thesis else "published"
     varied = [name for name in SYMBOLS if len({row.config[name] for row in table.rows}) > 1]
     units = {f"{runs.length.amount[1]}s" for runs in rows}
-    sizes = {runs.settings["parameters"] for runs in rows} - {None}
-    trained = {runs.row.label: runs.records[0].metrics[-1].examples for runs in rows}
-    known = list(filter(None, trained.values())) or [0]
-    shows_examples = max(known) > EQUAL_DATA * min(known)
+    parameter_counts = {runs.settings["parameters"] for runs in rows} - {None}
+    examples_trained = {runs.row.label: runs.records[0].metrics[-1].examples for runs in rows}
+    known_examples = [count for count in examples_trained.values() if count]
+    has_unequal_data = bool(known_examples) and max(known_examples) > EQUAL_DATA * min(known_examples)
 
     def cells(runs: RowRuns) -> Iterator[tuple[str, str]]:
         """Yields each heading with its text."""
         yield "row", runs.row.short_label
-        yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
-        if len(sizes) > 1:
-            yield "parameters", f"{size:,}" if (size := runs.settings["parameters"]) else UNKNOWN
-        examples = runs.length.train_examples
-        amount = runs.length.amount[0]
-        provisional = _PROVISIONAL * (not runs.is_as_planned)
+        for name in varied:
+            yield SYMBOLS[name], _setting_text(runs.config, name)
+        if len(parameter_counts) > 1:
+            parameters = runs.settings["parameters"]
+            yield "parameters", f"{parameters:,}" if parameters else UNKNOWN
+        provisional = "" if runs.is_as_planned else _PROVISIONAL
         if len(units) > 1:
             yield "length", f"{runs.length}{provisional}"
         else:
-            yield min(units), f"{amount}{f' × {examples:,}' if examples else ''}{provisional}"
-        if shows_examples and units != {"examples"}:
-            yield "examples", f"{count:,}" if (count := trained[runs.row.label]) else UNKNOWN
-        yield "n", _count(len(runs.survivors), len(runs.diverged_seeds)) + _marks(runs, changed)
+            amount, unit = runs.length.amount
+            subset = f" × {runs.length.train_examples:,}" if runs.length.train_examples else ""
+            yield f"{unit}s", f"{amount}{subset}{provisional}"
+        if has_unequal_data and units != {"examples"}:
+            examples = examples_trained[runs.row.label]
+            yield "examples", f"{examples:,}" if examples else UNKNOWN
+        yield (
+            "n",
+            _seed_count_text(len(runs.survivors), len(runs.diverged_seeds))
+            + _marks(runs, edited_labels),
+        )
         for of, name in SCORES.items():
             ours = runs.scores(of)
             theirs = getattr(runs.row.published, of)
             if of in published:
                 is_comparable = theirs is not None and runs.is_full and not runs.diverged_seeds
-                yield f"{name}: {source}", _published(table, runs.row, of)
+                yield f"{name}: {publisher}", _published_text(table, runs.row, of)
                 yield "ours", score_text(runs, of)
                 yield "difference", metric.difference(ours.mean() - theirs) if is_comparable else ""
             elif of in (runs.main_score, "aggregate"):
                 yield name, score_text(runs, of)
-        for one in counts:
-            yield f"bytes {one.word}" if counts[1:] else "bytes", percent(one.share(runs))
+        for volume in byte_counts:
+            heading = f"bytes {volume.word}" if len(byte_counts) > 1 else "bytes"
+            yield heading, percent(volume.share(runs))
 
     header = tuple(heading for heading, _ in cells(rows[0]))
-    lines = tuple(tuple((text for _, text in cells(runs))) for runs in rows)
+    lines: list[tuple[str, ...]] = []
+    for runs in rows:
+        lines.append(tuple(text for _, text in cells(runs)))
     for row, count in all_stopped:
         texts = dict.fromkeys(("ours", *SCORES.values()), _DIVERGED)
-        texts |= {"row": row.short_label, "n": _count(0, count)}
-        lines += (tuple(texts.get(heading, "") for heading in header),)
+        texts["row"] = row.short_label
+        texts["n"] = _seed_count_text(0, count)
+        lines.append(tuple(texts.get(heading, "") for heading in header))
+
     baselines = [runs.config for runs in rows if runs.config["protocol"] == "all_reduce"]
     has_narrow_baseline = any(config["wire_dtype"] for config in baselines)
     reference = "All-reduce's at full precision" if has_narrow_baseline else "All-reduce's"
-    return Grid(
-        f"{table.title}; {length}" if length else table.title,
-        header,
-        lines,
-        f"Test {_with_unit(metric)} after the last step: mean ± standard deviation over n seeds; "
-        f"{'differences in percentage points; ' * bool(published and metric.is_share)}"
-        f"bytes{' sent' * (len(counts) == 1)} as a share of {reference}."
-        + _VOLUMES * (len(counts) > 1)
-        + optimizer_warning(rows)
-        + _footnotes(lines),
-    ).without_empty_columns()
+    note = f"Test {_with_unit(metric)} after the last step: mean ± standard deviation over n seeds; "
+    if published and metric.is_share:
+        note += "differences in percentage points; "
+    if len(byte_counts) > 1:
+        note += f"bytes as a share of {reference}.{_VOLUMES_NOTE}"
+    else:
+        note += f"bytes sent as a share of {reference}."
+    note += optimizer_warning(rows) + _footnotes(lines)
+    title = f"{table.title}; {length}" if length else table.title
+    return Grid(title, header, tuple(lines), note).without_empty_columns()
 
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
     metric = rows[0].table.metric
-    counts = volumes(rows)
+    byte_counts = volumes(rows)
     scores = ("rank0", "aggregate", "mean", "worst")
 
     def cells(runs: RowRuns) -> dict[str, str]:
-        span = distance = _DIVERGED
         survivors = runs.survivors
         if survivors:
-            workers = np.hstack([worker_scores(one, metric) for one in survivors])
-            span = " – ".join(map(metric.in_report, metric.worst_and_best(workers)))
-            distances = [one.result.consensus_distance for one in survivors]
+            workers = np.hstack([worker_scores(record, metric) for record in survivors])
+            span = " – ".join(metric.in_report(score) for score in metric.worst_and_best(workers))
+            distances = [record.result.consensus_distance for record in survivors]
             distance = significant(float(np.mean(distances)), 3)
+        else:
+            span = _DIVERGED
+            distance = _DIVERGED
         exchanges = runs.values("exchanges").mean()
-        marks = _OTHER_IMAGES * (not runs.has_standard_data) + _IDENTICAL * runs.has_identical_seeds
+        count = _seed_count_text(len(survivors), len(runs.diverged_seeds))
+        if not runs.has_standard_data:
+            count += _OTHER_IMAGES
+        if runs.has_identical_seeds:
+            count += _IDENTICAL
         return {
             "row": runs.row.short_label,
-            "n": _count(len(survivors), len(runs.diverged_seeds)) + marks,
+            "n": count,
             **{SCORES[of]: score_text(runs, of) for of in scores},
             "range": span,
             "distance": distance,
             "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
-            **{f"MB {one.word}": megabytes(one.size(runs)) for one in counts},
+            **{f"MB {volume.word}": megabytes(volume.size(runs)) for volume in byte_counts},
             "steps/s": _speed(runs),
         }
 
+    header = tuple(cells(rows[0]))
     lines = tuple(tuple(cells(runs).values()) for runs in rows)
-    return Grid(
-        f"{rows[0].table.title}; {labels.lengths(rows)}",
-        tuple(cells(rows[0])),
-        lines,
+    note = (
         f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
         "Mean worker: the average of their scores. Range: over all workers of all runs. Distance: the "
         "consensus distance √(mean ‖θ_i − θ̄‖²) at the end. MB sent: by a worker, on average. Steps/s "
         "depend on the machine and its load, so they do not compare rows."
-        + _VOLUMES * (len(counts) > 1)
-        + f" Warning: {_MARKS[_EDITED]}" * bool(_with_edited_code(rows))
-        + _data_warnings(rows)
-        + _footnotes(lines),
     )
+    if len(byte_counts) > 1:
+        note += _VOLUMES_NOTE
+    if _with_edited_code(rows):
+        note += f" Warning: {_MARKS[_EDITED]}"
+    note += _data_warnings(rows) + _footnotes(lines)
+    return Grid(f"{rows[0].table.title}; {labels.lengths(rows)}", header, lines, note)
 
 
 def _speed(runs: RowRuns) -> str:
-    """Returns the steps a second of the runs that trained alone, or if none did, of the others."""
-    alone = [one.result.updates_per_second for one in runs.records if one.runs_at_once == 1]
-    return f"{np.mean(alone or runs.values('updates_per_second')):.1f}{'' if alone else _GROUPED}"
+    """Formats the steps per second of the runs that trained alone, or if none did, of the others."""
+    alone = [record.result.updates_per_second for record in runs.records if record.runs_at_once == 1]
+    if alone:
+        return f"{np.mean(alone):.1f}"
+    return f"{np.mean(runs.values('updates_per_second')):.1f}{_GROUPED}"
 
 
 def against_baseline(rows: Sequence[RowRuns]) -> Grid:
     """Returns the differences of rows of one table from their baselines; it may have no lines."""
     table = rows[0].table
-    shown = (rows[0].main_score, "aggregate")
-    lines = []
+    metric = table.metric
+    shown_scores = (rows[0].main_score, "aggregate")
+    has_several_baselines = len(table.baselines) > 1
+    header = ["row", "baseline", "n"]
+    for of in shown_scores:
+        header.extend([SCORES[of], "95% interval"])
+
+    lines: list[tuple[str, ...]] = []
     for runs, baseline in with_baselines(rows):
-        found = [paired(runs, baseline, of) for of in shown]
-        cells = []
-        for one in found:
-            text = {key: table.metric.difference(value) for key, value in one.items()}
-            interval = f"{text['low']} to {text['high']}" if math.isfinite(one["low"]) else ""
-            cells += [text["difference"] if one["n"] else _DIVERGED, interval]
-        count = _count(int(found[0]["n"]), int(found[0]["diverged"]))
-        count += _IDENTICAL * (runs.has_identical_seeds and baseline.has_identical_seeds)
-        named = baseline.row.short_label if table.baselines[1:] else ""
-        lines.append((runs.row.short_label, named, count, *cells))
-    baselines = "each row's baseline" if table.baselines[1:] else "".join(table.baselines)
-    return Grid(
-        f"{table.title}; against {baselines}",
-        ("row", "baseline", "n", *(one for of in shown for one in (SCORES[of], "95% interval"))),
-        tuple(lines),
-        f"Test {table.metric.label}: the difference from {baselines}"
-        f"{' in percentage points' * table.metric.is_share}, paired by seed, with the confidence "
-        f"interval of its mean (Student's t). A difference is significant if its interval excludes 0. "
-        f"The intervals are not corrected for multiple comparisons."
-        + optimizer_warning(rows)
-        + _footnotes(lines),
-    ).without_empty_columns()
+        comparisons = [paired(runs, baseline, of) for of in shown_scores]
+        count = _seed_count_text(int(comparisons[0]["n"]), int(comparisons[0]["diverged"]))
+        if runs.has_identical_seeds and baseline.has_identical_seeds:
+            count += _IDENTICAL
+        line = [runs.row.short_label, baseline.row.short_label if has_several_baselines else "", count]
+        for numbers in comparisons:
+            line.append(metric.difference(numbers["difference"]) if numbers["n"] else _DIVERGED)
+            if math.isfinite(numbers["low"]):
+                line.append(
+                    f"{metric.difference(numbers['low'])} to {metric.difference(numbers['high'])}"
+                )
+            else:
+                line.append("")
+        lines.append(tuple(line))
+
+    baselines = "each row's baseline" if has_several_baselines else "".join(table.baselines)
+    unit = " in percentage points" if metric.is_share else ""
+    note = (
+        f"Test {metric.label}: the difference from {baselines}{unit}, paired by seed, with the "
+        f"confidence interval of its mean (Student's t). A difference is significant if its interval "
+        f"excludes 0. The intervals are not corrected for multiple comparisons."
+    )
+    note += optimizer_warning(rows) + _footnotes(lines)
+    title = f"{table.title}; against {baselines}"
+    return Grid(title, tuple(header), tuple(lines), note).without_empty_columns()
 
 
 def choices(rows: Sequence[RowRuns]) -> Grid:
-    """Returns the validation score of each choice: a column a learning rate, a line for the rest."""
+    """Returns the validation score of each choice.
+
+    Each learning rate has a column, and each combination of the other tuned values has a line.
+    """
     table = rows[0].table
-    metric = rows[0].table.metric
+    metric = table.metric
     cells: dict[str, dict[float | None, str]] = {}
-    chosen = dict[str, str]()
+    chosen: dict[str, str] = {}
 
     def place(runs: RowRuns, choice: Choice) -> tuple[str, float | None]:
+        """Returns the line and the column of a choice."""
         values = runs.row.tuned_values(choice)
         rate = values.pop("learning_rate", None)
-        shown = (f"{name} {without_folders(one)}" for name, one in values.items())
+        shown = (f"{name} {without_folders(value)}" for name, value in values.items())
         return ", ".join([runs.row.short_label, *shown]), rate
 
     for runs in rows:
@@ -406,7 +461,9 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
             shown = _DIVERGED if math.isnan(score) else metric.in_report(score)
             cells.setdefault(line, {})[rate] = shown
         line, rate = place(runs, runs.choice)
-        chosen[line] = ("yes" if rate is None else f"{rate:g}") + _AT_EDGE * bool(_at_edge(runs))
+        chosen[line] = "yes" if rate is None else f"{rate:g}"
+        if _at_edge(runs):
+            chosen[line] += _AT_EDGE
     rates = sorted({rate for line in cells.values() for rate in line}, key=lambda rate: rate or 0)
     lines = tuple(
         (line, *(scores.get(rate, "") for rate in rates), chosen.get(line, ""))
@@ -446,7 +503,9 @@ def _marks(runs: RowRuns, edited_labels: Collection[str]) -> str:
 def score_text(runs: RowRuns, of: str, metric: Metric | None = None) -> str:
     """Formats a row's test score, with its `spread` unless its seeds gave identical runs."""
     scores = runs.scores(of)
-    return spread(metric or runs.table.metric, scores[:1] if runs.has_identical_seeds else scores)
+    if runs.has_identical_seeds:
+        scores = scores[:1]
+    return spread(metric or runs.table.metric, scores)
 
 
 def spread(metric: Metric, scores: np.ndarray) -> str:
@@ -464,44 +523,49 @@ def optimizer_warning(rows: Sequence[RowRuns]) -> str:
     return f" Warning: {unequal}." if unequal else ""
 
 
-def _count(survivors: int, diverged: int) -> str:
+def _seed_count_text(survivors: int, diverged: int) -> str:
     return f"{survivors} of {survivors + diverged}{_SOME_DIVERGED}" if diverged else str(survivors)
 
 
 def _footnotes(lines: Sequence[tuple[str, ...]]) -> str:
+    """Explains each mark that occurs in the lines, apart from their labels."""
     cells = "".join(cell for line in lines for cell in line[1:])
     return "".join(f" {mark} {meaning}" for mark, meaning in _MARKS.items() if mark in cells)
 
 
 def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
-    """Returns the labels of the rows that name code of which the runs have seen several versions."""
-    found = set[str]()
+    """Returns the labels of the rows whose runs have seen several versions of the same code or data."""
+    edited_labels: set[str] = set()
+    # The first name is the setting that names the code. A graph also depends on the number of workers.
     for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
-        alike = grouped(rows, lambda runs, names=names: tuple(runs.config.select(names).values()))
-        for group in alike.values():
-            if names[0] in edited(_starts(group)):
-                found |= {runs.row.label for runs in group}
-    for group in grouped(rows, lambda runs: (runs.config.source, runs.config["workers"])).values():
-        if are_mixed(_starts(group)):
-            found |= {runs.row.label for runs in group}
-    return found
+        by_code = grouped(rows, lambda runs, names=names: tuple(runs.config.select(names).values()))
+        for sharing in by_code.values():
+            if names[0] in edited(_starts(sharing)):
+                edited_labels.update(runs.row.label for runs in sharing)
+    by_data = grouped(rows, lambda runs: (runs.config.source, runs.config["workers"]))
+    for sharing in by_data.values():
+        if are_mixed(_starts(sharing)):
+            edited_labels.update(runs.row.label for runs in sharing)
+    return edited_labels
 
 
 def _starts(rows: Sequence[RowRuns]) -> list[dict[str, Any]]:
+    """Returns the provenance of every start and resume of these rows' runs."""
     return [start for runs in rows for record in runs.records for start in record.provenance]
 
 
 def _data_warnings(rows: Sequence[RowRuns]) -> str:
+    """Returns a sentence for each dataset of which the runs have seen different copies."""
     text = ""
-    for group in grouped(rows, lambda runs: runs.config.source).values():
-        starts = [one.provenance[-1] for runs in group for one in runs.records]
-        different = different_data(group[0].config.task.name, starts)
+    for sharing in grouped(rows, lambda runs: runs.config.source).values():
+        starts = [record.provenance[-1] for runs in sharing for record in runs.records]
+        different = different_data(sharing[0].config.task.name, starts)
         if different:
             text += f" Warning: {different}."
     return text
 
 
-def _setting(config: Resolved, name: str) -> str:
+def _setting_text(config: Resolved, name: str) -> str:
     """Formats a setting; empty if the row does not use it."""
     value = shown_settings(config)[name]
     is_every_step = name == "period" and value == 1 and not config.spec.needs_schedule
@@ -510,7 +574,7 @@ def _setting(config: Resolved, name: str) -> str:
     return fraction(value) if name == "p" and is_number(value) else str(value)
 
 
-def _published(table: Table, row: Row, of: str) -> str:
+def _published_text(table: Table, row: Row, of: str) -> str:
     score = getattr(row.published, of)
     return "" if score is None else table.metric.in_report(score)
 

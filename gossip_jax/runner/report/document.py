@@ -1,7 +1,6 @@
 """A report as plain data. matplotlib draws its charts for files, and plotly for the HTML page."""
 
 import dataclasses
-import itertools
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
@@ -26,7 +25,7 @@ PARTLY_SHOWN = "partly off the scale"
 
 _DIGITS = 6  # more than a screen shows, and few enough to be the same on every machine
 _MAX_NOTE = 40  # characters
-_MARGIN = 0.05  # around the data, as a share of its range
+_MARGIN = 0.05  # around the data, as a share of their range
 _MAX_LOG_TICKS = 7
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
@@ -54,9 +53,11 @@ class Series:
 
     @property
     def label(self) -> str:
-        """Its name, size and remarks."""
-        name = ", ".join(filter(None, (self.name, self.size)))
-        return f"{name} ({', '.join(self.remarks)})" if self.name and self.remarks else name
+        """The name, size and remarks of the series."""
+        name = ", ".join(part for part in (self.name, self.size) if part)
+        if self.name and self.remarks:
+            return f"{name} ({', '.join(self.remarks)})"
+        return name
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,7 +111,8 @@ class Page(NamedTuple):
     @property
     def text(self) -> str:
         """The page in Markdown."""
-        return "\n\n".join([f"# {escaping.markdown(self.title)}", *filter(None, self.parts)]) + "\n"
+        paragraphs = [part for part in self.parts if part]
+        return "\n\n".join([f"# {escaping.markdown(self.title)}", *paragraphs]) + "\n"
 
 
 @dataclasses.dataclass
@@ -141,50 +143,63 @@ def figure_path(name: str) -> str:
 
 def free_name(name: str, taken: Iterable[str]) -> str:
     """Returns `name`, numbered if it is taken. Some file systems ignore case."""
-    lower = {one.lower() for one in taken}
-    names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
-    return next(one for one in names if one.lower() not in lower)
+    taken_in_lower_case = {other.lower() for other in taken}
+    candidate = name
+    number = 1
+    while candidate.lower() in taken_in_lower_case:
+        number += 1
+        candidate = f"{name}-{number}"
+    return candidate
 
 
 def chart(x: Axis, y: Axis, panels: Iterable[Panel], note: str = "", shares_x: bool = True) -> Chart:
-    """Returns a chart with rounded values, and with the limits and logarithmic ticks filled in."""
-    panels = [
-        Panel(escaping.one_line(panel.title), list(map(_cleaned, panel.series))) for panel in panels
-    ]
-    every = [series for panel in panels for series in panel.series]
-    shared_x = _fitted(x, [series.x for series in every])
-    y = _fitted(y, [values for series in every for values in (series.y, *series.band)])
-    placed = []
+    """Returns a chart with rounded values, and with the limits and logarithmic ticks filled in.
+
+    Without `shares_x`, each panel's x axis is fitted to the data of that panel.
+    """
+    cleaned_panels: list[Panel] = []
     for panel in panels:
-        places = [series.x for series in panel.series if len(series.x)]
-        own_x = None if shares_x or not places else _fitted(x, places)
-        series = [_placed(series, own_x or shared_x, y) for series in panel.series]
-        placed.append(Panel(panel.title, series, own_x))
-    return Chart(shared_x, y, placed, note)
+        cleaned_series = [_cleaned(series) for series in panel.series]
+        cleaned_panels.append(Panel(escaping.one_line(panel.title), cleaned_series))
+    all_series = [series for panel in cleaned_panels for series in panel.series]
+    shared_x = _fitted(x, [series.x for series in all_series])
+    shared_y = _fitted(y, [values for series in all_series for values in (series.y, *series.band)])
+    placed_panels: list[Panel] = []
+    for panel in cleaned_panels:
+        x_values = [series.x for series in panel.series if len(series.x)]
+        panel_x = None if shares_x or not x_values else _fitted(x, x_values)
+        placed_series = [
+            _placed_on_axes(series, panel_x or shared_x, shared_y) for series in panel.series
+        ]
+        placed_panels.append(Panel(panel.title, placed_series, panel_x))
+    return Chart(shared_x, shared_y, placed_panels, note)
 
 
-def _placed(series: Series, x: Axis, y: Axis) -> Series:
-    """Says what the y axis does not show of a series, and gives a horizontal line its ends."""
+def _placed_on_axes(series: Series, x: Axis, y: Axis) -> Series:
+    """Adds a remark if the y axis hides a part of a series, and gives a horizontal line its ends."""
     low, high = cast(tuple[float, float], y.limits)
     values = [value for value in series.y if math.isfinite(value)]
     outside = [value for value in values if not low <= value <= high]
+    are_zeros = all(value == 0 for value in outside)  # A logarithmic axis cannot show those.
     remarks = series.remarks
     if outside and len(outside) == len(values):
-        remarks += ("off the scale" if any(outside) else "always 0",)
+        remarks += ("always 0" if are_zeros else "off the scale",)
     elif outside and (series.is_points or values[-1] in outside) and PARTLY_SHOWN not in remarks:
-        remarks += (PARTLY_SHOWN if any(outside) else "reaches 0",)
+        remarks += ("reaches 0" if are_zeros else PARTLY_SHOWN,)
     below, above = series.band
-    if y.is_log:  # it has no place for an edge of 0 or less
+    if y.is_log:  # The axis has no place for an edge of 0 or less.
         below = tuple(
             min(low, mean) if edge <= 0 else edge for edge, mean in zip(below, series.y, strict=False)
         )
     if series.x:
         return dataclasses.replace(series, remarks=remarks, band=(below, above))
-    level, below, above = (tuple(values) * 2 for values in (series.y, below, above))
-    return dataclasses.replace(series, remarks=remarks, x=x.limits, y=level, band=(below, above))
+    # A horizontal line has its one value at both ends of the x axis.
+    band = (tuple(below) * 2, tuple(above) * 2)
+    return dataclasses.replace(series, remarks=remarks, x=x.limits, y=tuple(series.y) * 2, band=band)
 
 
 def _cleaned(series: Series) -> Series:
+    """Returns a series with rounded values, and with texts that fit on one line."""
     return dataclasses.replace(
         series,
         name=escaping.one_line(series.name),
@@ -193,11 +208,11 @@ def _cleaned(series: Series) -> Series:
         y=_rounded(series.y),
         color=to_hex(series.color),
         band=(_rounded(series.band[0]), _rounded(series.band[1])),
-        notes=tuple(map(_short, series.notes)),
+        notes=tuple(_shortened(note) for note in series.notes),
     )
 
 
-def _short(text: str) -> str:
+def _shortened(text: str) -> str:
     """Cuts a long note in the middle: names and paths tend to differ at their ends."""
     text = escaping.one_line(text)
     half = _MAX_NOTE // 2
@@ -205,25 +220,36 @@ def _short(text: str) -> str:
 
 
 def _rounded(values: Iterable[float]) -> tuple[float, ...]:
-    return tuple(float(f"{one:.{_DIGITS}g}") if math.isfinite(one) else math.nan for one in values)
+    return tuple(
+        float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else math.nan for value in values
+    )
 
 
 def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
+    """Returns an axis whose open limits fit the data, with ticks if it is logarithmic."""
     values = np.concatenate([[], *data])
-    values = values[values > 0 if axis.is_log else np.isfinite(values)]
-    values = np.log10(values) if axis.is_log else values
+    values = np.log10(values[values > 0]) if axis.is_log else values[np.isfinite(values)]
     least, most = (values.min(), values.max()) if len(values) else (0.0, 1.0)
-    margin = _MARGIN * ((most - least) or abs(most) or 1)
-    around = np.array([least - margin, most + margin])
-    if not (axis.is_log or axis.ticks) and least >= 0 > around[0]:
-        around[0] = least / 2  # the values may be unable to become negative
-    fitted = 10 ** np.clip(around, -300, 300) if axis.is_log else around
-    low, high = (fit if own is None else own for own, fit in zip(axis.limits, fitted, strict=True))
+    span = most - least
+    if span == 0:
+        span = abs(most) or 1
+    margin = _MARGIN * span
+    fitted = np.array([least - margin, most + margin])
+    if axis.is_log:
+        fitted = 10 ** np.clip(fitted, -300, 300)
+    elif not axis.ticks and least >= 0 and fitted[0] < 0:
+        fitted[0] = least / 2  # The quantity may be unable to become negative.
+
+    fixed_low, fixed_high = axis.limits
+    low = fitted[0] if fixed_low is None else fixed_low
+    high = fitted[1] if fixed_high is None else fixed_high
     low, high = _rounded((low, high) if low < high else fitted)
-    if low == high:  # the data differ only beyond the digits that are kept
+    if low == high:  # The data differ only beyond the digits that are kept.
         low = low - abs(low) / 100
         high = high + abs(high) / 100
-    ticks = axis.ticks or (_log_ticks(low, high) if axis.is_log else ())
+    ticks = axis.ticks
+    if axis.is_log and not ticks:
+        ticks = _log_ticks(low, high)
     return dataclasses.replace(
         axis, label=escaping.one_line(axis.label), limits=(low, high), ticks=ticks
     )
@@ -236,8 +262,8 @@ def _log_ticks(low: float, high: float) -> tuple[tuple[float, str], ...]:
     else:
         powers = range(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
         factors = (1, 2, 5) if high < 200 * low else (1,)
-        every = -(-len(powers) // _MAX_LOG_TICKS)
-        places = [factor * 10.0**power for power in powers if power % every == 0 for factor in factors]
+        stride = math.ceil(len(powers) / _MAX_LOG_TICKS)
+        places = [factor * 10.0**power for power in powers if power % stride == 0 for factor in factors]
     shown = [place for place in _rounded(places) if low <= place <= high]
     is_plain = all(1e-4 <= place <= 1e5 for place in shown)
     return tuple((place, f"{place:,.10g}" if is_plain else _as_power(place)) for place in shown)

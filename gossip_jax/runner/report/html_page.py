@@ -19,8 +19,18 @@ from gossip_jax.runner.util import escaping, strict_json
 
 _LEGEND_WIDTH = 70  # characters
 _DASHES: dict[plain.Dash, str] = {"-": "solid", "--": "dash", ":": "dot", "-.": "dashdot"}
-_MARKERS = {"o": "circle", "s": "square", "D": "diamond", "P": "cross", "X": "x", "*": "star"}
-_MARKERS |= {"^": "triangle-up", "v": "triangle-down", "<": "triangle-left", ">": "triangle-right"}
+_MARKERS = {
+    "o": "circle",
+    "s": "square",
+    "D": "diamond",
+    "P": "cross",
+    "X": "x",
+    "*": "star",
+    "^": "triangle-up",
+    "v": "triangle-down",
+    "<": "triangle-left",
+    ">": "triangle-right",
+}
 _POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data: blob:"
 )
@@ -51,18 +61,18 @@ def render(document: Document) -> str:
         text = tokens[index].content
         if text.startswith("gossip-jax table "):  # this page is for others, so it names no home folder
             words = shlex.split(text)
-            text = shlex.join(Path(one).name if one.startswith("/") else one for one in words)
+            text = shlex.join(Path(word).name if word.startswith("/") else word for word in words)
         return f"<code>{html.escape(text)}</code>"
 
-    renderer.rules |= {"image": image, "link_open": link, "code_inline": code}
+    renderer.rules.update(image=image, link_open=link, code_inline=code)
     # An id becomes a global variable of JavaScript, so it has a prefix that no variable can have.
     sections = "\n".join(
         f'<section id="page-{name}">\n{markdown.render(page.text)}</section>'
         for name, page in document.pages.items()
     )
     title = next(iter(document.pages.values())).title
-    page = Path(__file__).with_name("page")
-    style, script = (page.with_suffix(one).read_text(encoding="utf-8") for one in (".css", ".js"))
+    style = Path(__file__).with_name("page.css").read_text(encoding="utf-8")
+    script = Path(__file__).with_name("page.js").read_text(encoding="utf-8")
     return f"""<!DOCTYPE html>
 <html lang="en">
 <meta charset="utf-8">
@@ -84,32 +94,34 @@ def render(document: Document) -> str:
 def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
     """Returns a figure for each panel, as the JSON that plotly.js takes."""
     if isinstance(chart, Heatmaps):
-        most = max(max(map(max, counts)) for counts in chart.counts.values())
+        most = max(max(of_worker) for counts in chart.counts.values() for of_worker in counts)
         return [_heatmap(title, counts, most) for title, counts in chart.counts.items()]
-    found = []
+    figures = []
     for panel in chart.panels:
-        traces = list[dict[str, Any]]()
-        group = 0
+        traces: list[dict[str, Any]] = []
+        # A series without a name joins the one before it, so a click on the legend hides both.
+        legend_group = 0
         for series in panel.series:
-            group += bool(series.name)  # a click on the legend hides the whole group
-            traces += [trace | {"legendgroup": str(group)} for trace in _traces(series)]
+            if series.name:
+                legend_group += 1
+            traces.extend(trace | {"legendgroup": str(legend_group)} for trace in _traces(series))
         layout = _layout(panel.title, panel.x or chart.x, chart.y, chart.note)
-        found.append({"data": traces, "layout": layout})
-    return found
+        figures.append({"data": traces, "layout": layout})
+    return figures
 
 
-def _text(text: str) -> str:
+def _escaped(text: str) -> str:
     """Escapes a text, in which plotly would interpret some HTML tags and entities."""
     return html.escape(text, quote=False)
 
 
 def _layout(title: str, x: Axis, y: Axis, note: str = "") -> dict[str, Any]:
     return {
-        "title": {"text": _text(title), "font": {"size": 14}},
+        "title": {"text": _escaped(title), "font": {"size": 14}},
         "xaxis": _axis(x),
         "yaxis": _axis(y),
         "showlegend": True,
-        "legend": {"tracegroupgap": 0, "title": {"text": _text(note)}},
+        "legend": {"tracegroupgap": 0, "title": {"text": _escaped(note)}},
         "hoverlabel": {"namelength": -1},
         "margin": {"l": 60, "r": 10, "t": 36 if title else 26, "b": 45},
         "font": {"family": "system-ui, sans-serif"},
@@ -117,27 +129,32 @@ def _layout(title: str, x: Axis, y: Axis, note: str = "") -> dict[str, Any]:
 
 
 def _axis(axis: Axis) -> dict[str, Any]:
-    found = dict[str, Any](title={"text": _text(axis.label)}, zeroline=False, automargin=True)
+    layout: dict[str, Any] = {
+        "title": {"text": _escaped(axis.label)},
+        "zeroline": False,
+        "automargin": True,
+    }
     limits = [limit for limit in axis.limits if limit is not None]
     if limits:
-        found["type"] = "log" if axis.is_log else "linear"
-        found["range"] = [math.log10(limit) if axis.is_log else limit for limit in limits]
+        layout["type"] = "log" if axis.is_log else "linear"
+        layout["range"] = [math.log10(limit) if axis.is_log else limit for limit in limits]
     if axis.ticks:
-        found["tickvals"] = [place for place, _ in axis.ticks]
-        found["ticktext"] = [_text(text) for _, text in axis.ticks]
-    return found
+        layout["tickvals"] = [place for place, _ in axis.ticks]
+        layout["ticktext"] = [_escaped(text) for _, text in axis.ticks]
+    return layout
 
 
 def _traces(series: Series) -> list[dict[str, Any]]:
+    """Returns the trace of a series, preceded by that of its band if it has one."""
     modes = {"lines": series.dash, "markers": series.marker, "text": any(series.notes)}
     trace = {
         "type": "scatter",
-        "name": "<br>".join(map(_text, textwrap.wrap(series.label, _LEGEND_WIDTH))),
+        "name": "<br>".join(_escaped(line) for line in textwrap.wrap(series.label, _LEGEND_WIDTH)),
         "showlegend": bool(series.name),
         "x": series.x,
         "y": series.y,
         "mode": "+".join(mode for mode, is_on in modes.items() if is_on),
-        "text": list(map(_text, series.notes)),
+        "text": [_escaped(note) for note in series.notes],
         "textposition": "top right",
         "line": {"color": series.color, "dash": _DASHES[series.dash or "-"], "width": 1.6},
         "marker": {
@@ -148,7 +165,10 @@ def _traces(series: Series) -> list[dict[str, Any]]:
             "line": {"color": series.color, "width": 1.2},
         },
     }
-    points = [one for one in zip(series.x, *series.band, strict=False) if not math.isnan(sum(one))]
+    # The band's points are (x, lower edge, upper edge), where none of the three is NaN.
+    points = [
+        point for point in zip(series.x, *series.band, strict=False) if not math.isnan(sum(point))
+    ]
     if not points:
         return [trace]
     if series.is_points:

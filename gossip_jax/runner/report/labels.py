@@ -26,7 +26,8 @@ PARTITION = ("shards", "dirichlet_alpha")
 
 _AMOUNTS = (*FREQUENCY, "alpha")
 _INCIDENTAL = ("on_nan", "validate_every", "eval_every", "task_info", "protocol_info")
-_CODE = re.compile(r"[A-Z]{2}(-.*)?")
+"""The settings that do not make a row another method."""
+_CODE = re.compile(r"[A-Z]{2}(-.*)?")  # a label such as EG-4-0.031
 
 
 class Style(NamedTuple):
@@ -48,44 +49,53 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
     """
     if table.sizes:
         return _styles_of_methods(table)
-    panel = ("workers", *PARTITION) * in_panels
+    panel_settings = ("workers", *PARTITION) if in_panels else ()
     if free:
-        lines = grouped(table.rows, lambda row: kind(row, (*free, *panel))).values()
-        own = styles(table, (), in_panels)
-        return {row.label: own[line[0].label] for line in lines for row in line}
+        lines = grouped(table.rows, lambda row: kind(row, (*free, *panel_settings))).values()
+        single_styles = styles(table, (), in_panels)
+        return {row.label: single_styles[line[0].label] for line in lines for row in line}
+
     rank = {"all_reduce": -1, "no_communication": 1}
     rows = sorted(table.rows, key=lambda row: rank.get(row.config["protocol"], 0))
-    start = int(rows[0].config["protocol"] != "all_reduce")  # black is All-reduce's
-    methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel))).values()
-    later = itertools.count(start + len(methods))  # the first row of each method comes before these
-    numbers = dict[tuple[Any, ...], int]()
-    seen = Counter()
-    found = {}
-    for method, alike in enumerate(methods, start):
-        for row in alike:
-            seen[same := kind(row, ())] += 1
-            key = (kind(row, panel), seen[same])
+    start = _first_style_number(rows)
+    methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel_settings))).values()
+    # The first row of a method has the method's number. Its other rows get numbers after all methods'.
+    later_numbers = itertools.count(start + len(methods))
+    numbers: dict[tuple[Any, ...], int] = {}
+    repetitions: Counter[tuple[Any, ...]] = Counter()  # Rows with equal settings get different styles.
+    style_by_label: dict[str, Style] = {}
+    for method_number, method_rows in enumerate(methods, start):
+        for row in method_rows:
+            all_settings = kind(row, ())
+            repetitions[all_settings] += 1
+            key = (kind(row, panel_settings), repetitions[all_settings])
             if key not in numbers:
-                numbers[key] = method if row is alike[0] else next(later)
-            found[row.label] = _style(numbers[key], method)
-    return found
+                numbers[key] = method_number if row is method_rows[0] else next(later_numbers)
+            style_by_label[row.label] = _style(numbers[key], method_number)
+    return style_by_label
 
 
 def _styles_of_methods(table: Table) -> dict[str, Style]:
+    """Returns the style of each row of a table with sizes, in which a method's rows share one."""
     rows = sorted(table.rows, key=lambda row: row.config["protocol"] != "all_reduce")
-    start = int(rows[0].config["protocol"] != "all_reduce")  # black is All-reduce's
     methods = grouped(rows, lambda row: row.method).values()
-    return {
-        row.label: _style(number, number)
-        for number, alike in enumerate(methods, start)
-        for row in alike
-    }
+    style_by_label: dict[str, Style] = {}
+    for number, method_rows in enumerate(methods, _first_style_number(rows)):
+        for row in method_rows:
+            style_by_label[row.label] = _style(number, number)
+    return style_by_label
+
+
+def _first_style_number(rows: Sequence[Row]) -> int:
+    """Returns the number of the first row's style. Style 0 is black, and is reserved for All-reduce."""
+    return 0 if rows[0].config["protocol"] == "all_reduce" else 1
 
 
 def _style(number: int, method: int) -> Style:
     """Returns the style with this number. The dash is that of the method's number."""
-    dash = DASHES[max(method - 1, 0) % 3]  # the dotted one is for published scores
-    color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
+    dash = DASHES[max(method - 1, 0) % 3]  # The dotted line is reserved for published scores.
+    black, *colors = COLORS
+    color = black if number == 0 else colors[(number - 1) % len(colors)]
     lap, marker = divmod(number, len(MARKERS))
     return Style(color, dash, MARKERS[marker], is_hollow=lap % 2 == 1)
 
@@ -94,28 +104,44 @@ def dash_of_size(number: int) -> Dash:
     """Returns the line style of a size, for axes that show several. Later ones have more dots."""
     if number < len(DASHES):
         return DASHES[number]
-    dots = number - len(DASHES) + 2
-    return 0, (5.0, 1.5, *(1.0, 1.5) * dots)
+    num_dots = number - len(DASHES) + 2
+    dash = (5.0, 1.5)  # the lengths of a stroke and of the gap after it
+    dot = (1.0, 1.5)
+    return 0, (*dash, *(dot * num_dots))
 
 
 def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
     """Returns a key that is equal for rows that differ only in `free`, tuned or derived settings."""
     config = row.config
-    settings = flat_settings(row.config.settings())
-    schedules = [name for name in ("p", "alpha") if config.varies(name)]
-    skipped = {*free, *_INCIDENTAL, *dict(row.grid), *_derived(config)} - set(schedules)
-    kept = [
-        (name, repr(one)) for name, one in settings.items() if not {name, name.split(".")[0]} & skipped
+    schedules = {name for name in ("p", "alpha") if config.varies(name)}
+    skipped = {*free, *_INCIDENTAL, *dict(row.grid), *_derived_settings(config)} - schedules
+    compared = [
+        (name, repr(value))
+        for name, value in flat_settings(config.settings()).items()
+        if not _is_among(name, skipped)
     ]
-    is_periodic = config.spec.needs_schedule and config["period"] > 1
-    is_alone = config["workers"] == 1 and list(free) != ["workers"]  # a baseline, unless W is the axis
-    return is_alone, is_periodic and "p" in free, *kept
+    # A single worker is a baseline by itself, unless the number of workers is the axis.
+    is_alone = config["workers"] == 1 and list(free) != ["workers"]
+    # On an axis of p, the rows with a fixed period form a separate line.
+    is_periodic = config.spec.needs_schedule and config["period"] > 1 and "p" in free
+    return is_alone, is_periodic, *compared
 
 
-def _derived(config: Resolved) -> list[str]:
+def _is_among(name: str, names: Collection[str]) -> bool:
+    """Returns whether a flat setting is listed. "task_args" also stands for "task_args.width"."""
+    return name in names or name.partition(".")[0] in names
+
+
+def _derived_settings(config: Resolved) -> list[str]:
     """Returns the settings whose values follow from others."""
-    follow = {"gain": "gain" not in config.named, "epochs": config["steps"]}
-    return [name for name, does in (follow | {"steps": config["total_examples"]}).items() if does]
+    names: list[str] = []
+    if "gain" not in config.named:
+        names.append("gain")
+    if config["steps"]:
+        names.append("epochs")
+    if config["total_examples"]:
+        names.append("steps")
+    return names
 
 
 def partition(config: Resolved) -> str:
@@ -129,9 +155,13 @@ def partition(config: Resolved) -> str:
 
 def frequency(config: Resolved) -> list[str]:
     """Returns "τ = 4" and "p = 1/32", or those of the two that affect the rounds."""
-    p = shown_settings(config)["p"]
-    period = [f"τ = {config['period']}"] * (config["period"] > 1)
-    return [*period, f"p = {fraction(p) if is_number(p) else p}"] if config.depends_on_p else period
+    parts: list[str] = []
+    if config["period"] > 1:
+        parts.append(f"τ = {config['period']}")
+    if config.depends_on_p:
+        p = shown_settings(config)["p"]
+        parts.append(f"p = {fraction(p) if is_number(p) else p}")
+    return parts
 
 
 def short_frequency(config: Resolved) -> str:
@@ -141,8 +171,8 @@ def short_frequency(config: Resolved) -> str:
 
 def number_of_seeds(rows: Iterable[RowRuns]) -> str:
     """Returns the number of runs that the rows' means are over, such as "3" or "1 to 5"."""
-    seeds = sorted({len(runs.survivors or runs.records) for runs in rows})
-    return f"{seeds[0]}" + (f" to {seeds[-1]}" if len(seeds) > 1 else "")
+    counts = sorted({len(runs.survivors or runs.records) for runs in rows})
+    return f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else str(counts[0])
 
 
 def seeds_in_words(rows: Iterable[RowRuns]) -> str:
@@ -158,10 +188,13 @@ def lengths(rows: Iterable[RowRuns]) -> str:
 
 def listed(table: Table, rows: Iterable[Row]) -> str:
     """Names some rows. A method stands for its rows if all its sizes are among them."""
-    sizes = Counter(row.method for row in table.rows)
-    names = []
-    for method, own in grouped(rows, lambda row: row.method).items():
-        names += [method] if len(own) == sizes[method] else [row.short_label for row in own]
+    num_sizes = Counter(row.method for row in table.rows)
+    names: list[str] = []
+    for method, method_rows in grouped(rows, lambda row: row.method).items():
+        if len(method_rows) == num_sizes[method]:
+            names.append(method)
+        else:
+            names.extend(row.short_label for row in method_rows)
     return "; ".join(names)
 
 
@@ -172,12 +205,13 @@ def incidents(rows: Sequence[RowRuns]) -> tuple[str, ...]:
         "ended early": sum(runs.num_ended_early for runs in rows),
     }
     total = sum(runs.num_runs for runs in rows)
-    found = [
-        f"{count} of {total} {what}" if total > 1 else what for what, count in counts.items() if count
-    ]
+    remarks: list[str] = []
+    for incident, count in counts.items():
+        if count:
+            remarks.append(f"{count} of {total} {incident}" if total > 1 else incident)
     if any(runs.has_identical_seeds for runs in rows):
-        found.append("identical seeds")
-    return tuple(found)
+        remarks.append("identical seeds")
+    return tuple(remarks)
 
 
 def abbreviations(table: Table) -> dict[str, str]:
@@ -185,16 +219,21 @@ def abbreviations(table: Table) -> dict[str, str]:
     if not all(_CODE.fullmatch(row.label) for row in table.rows):
         return {}
     pairs = {(row.label[:2], row.config.spec.label) for row in table.rows}
-    found = dict(sorted(pairs))
-    several = {row.label[:2] for row in table.rows if row.config.training.workers > 1}
-    alone = dict.fromkeys(found.keys() - several, "a single worker")
-    return found | alone if len(found) == len(pairs) else {}
+    protocol_by_prefix = dict(sorted(pairs))
+    if len(protocol_by_prefix) < len(pairs):  # Some prefix stands for several protocols.
+        return {}
+    with_several_workers = {row.label[:2] for row in table.rows if row.config.training.workers > 1}
+    return {
+        prefix: protocol if prefix in with_several_workers else "a single worker"
+        for prefix, protocol in protocol_by_prefix.items()
+    }
 
 
 def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ()) -> list[str]:
     """Names lines of rows by their protocols and distinguishing settings.
 
-    A row by itself has its method's name, unless that is a code. So do the rows expanded from one.
+    A line of one method has that method's name, and a line of the variants of one row has that row's
+    label. Other lines, and all whose labels are codes, are described by their settings.
 
     Args:
       lines: the rows that each line connects, all of one table.
@@ -203,24 +242,24 @@ def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ())
     table = lines[0][0].table
     has_codes = bool(abbreviations(table)) and not table.sizes
 
-    def name(first: RowRuns, *others: RowRuns) -> str:
-        if not has_codes and all(runs.row.method == first.row.method for runs in others):
-            return first.row.method
-        is_variant = first.row.variant and not has_codes
-        if is_variant and all(runs.row.origin == first.row.origin for runs in others):
-            return first.row.origin
-        return _describe([first, *others], omit)
+    def name_of_line(line: Sequence[RowRuns]) -> str:
+        first = line[0].row
+        if not has_codes:
+            if all(runs.row.method == first.method for runs in line):
+                return first.method
+            if first.variant and all(runs.row.origin == first.origin for runs in line):
+                return first.origin
+        return _describe(line, omit)
 
-    names = [name(*line) for line in lines]
-
-    def distinct(name: str, line: Sequence[RowRuns]) -> str:
-        own = "; ".join(runs.row.short_label for runs in line)
-        return own if own.startswith(name) else f"{name} ({own})"
-
-    return [
-        name if names.count(name) == 1 else distinct(name, line)
-        for name, line in zip(names, lines, strict=True)
-    ]
+    names = [name_of_line(line) for line in lines]
+    distinct_names: list[str] = []
+    for name, line in zip(names, lines, strict=True):
+        if names.count(name) == 1:
+            distinct_names.append(name)
+            continue
+        row_labels = "; ".join(runs.row.short_label for runs in line)
+        distinct_names.append(row_labels if row_labels.startswith(name) else f"{name} ({row_labels})")
+    return distinct_names
 
 
 @functools.lru_cache(maxsize=32)
@@ -229,26 +268,32 @@ def _settings_of_rows(table: Table, protocol: str) -> list[dict[str, Any]]:
 
 
 def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
-    """Names the protocol, and what the rows share and others of that protocol in the table do not."""
+    """Names a line by its protocol, and by the settings that tell it from the protocol's others."""
     first = line[0]
-    config = line[0].config
-    own = shown_settings(config)
+    config = first.config
+    settings = shown_settings(config)
 
     def differing(others: Iterable[dict[str, Any]]) -> set[str]:
-        return {name for one in others for name in own if one.get(name) != own[name]}
+        return {name for other in others for name in settings if other.get(name) != settings[name]}
 
-    alike = _settings_of_rows(first.table, config["protocol"])
-    varied = differing(shown_settings(runs.config) for runs in line[1:])
-    hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid), *_derived(config)}
-    hidden -= {"workers"} if config["workers"] == 1 else set()  # it shares the panel of others
-    shown = {name for name in differing(alike) - varied if not {name, name.split(".")[0]} & hidden}
+    varied_in_table = differing(_settings_of_rows(first.table, config["protocol"]))
+    varied_in_line = differing(shown_settings(runs.config) for runs in line[1:])
+    hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid), *_derived_settings(config)}
+    if config["workers"] == 1:  # A single worker is drawn in the panel of another number of workers.
+        hidden.discard("workers")
+    shown = {name for name in varied_in_table - varied_in_line if not _is_among(name, hidden)}
+
     parts = [config.spec.label]
-    if "period" in varied and config.spec.needs_schedule:
+    if "period" in varied_in_line and config.spec.needs_schedule:
         parts.append("fixed period τ")
-    elif {"p", "period"} & shown and "p" not in varied:
+    elif {"p", "period"} & shown and "p" not in varied_in_line:
         parts.append(short_frequency(config))
-    for name, value in own.items():
-        if name in shown - {"p", "period"} and first.settings.get(name) is not None:
-            words = SYMBOLS.get(name, name.rpartition(".")[2].replace("_", " "))
-            parts.append(words * value if isinstance(value, bool) else f"{words} = {value}")
-    return ", ".join(filter(None, parts))
+    for name, value in settings.items():
+        if name not in shown or name in ("p", "period") or first.settings.get(name) is None:
+            continue
+        words = SYMBOLS.get(name, name.rpartition(".")[2].replace("_", " "))
+        if not isinstance(value, bool):
+            parts.append(f"{words} = {value}")
+        elif value:
+            parts.append(words)
+    return ", ".join(part for part in parts if part)

@@ -13,7 +13,8 @@ from matplotlib.textpath import text_to_path
 from gossip_jax.runner.report.document import Panel, Series
 from gossip_jax.runner.report.results import grouped
 
-_HANDLE = 3.0  # the length of an entry's line, in font sizes as the next two
+# These three lengths are in font sizes.
+_HANDLE = 3.0  # the length of an entry's line
 _PAD = 0.6  # between the line and the text
 _GAP = 1.2  # between columns
 _EQUALS = "\u00a0=\u00a0"  # with non-breaking spaces
@@ -27,48 +28,62 @@ class Entry(NamedTuple):
     series: Series  # gives its look
 
 
+class _Member(NamedTuple):
+    """A series that belongs to an entry of the legend."""
+
+    place: str  # its size, or else the title of its panel
+    series: Series
+
+
 def entries(panels: Sequence[Panel]) -> list[Entry]:
     """Returns an entry for each name and look in the panels, and then one for each size's dash."""
-    placed = [
-        (series.size or panel.title, series)
-        for panel in panels
-        for series in panel.series
-        if series.name
-    ]
-    alike = grouped(placed, lambda pair: (pair[1].name, _look(pair[1])))
-    places_of_look = grouped(placed, lambda pair: _look(pair[1]))
-    places_of_name = grouped(placed, lambda pair: pair[1].name)
-    listed = []
-    for (name, look), members in alike.items():
-        places = dict.fromkeys(place for place, _ in members)
-        related = (*places_of_look[look], *places_of_name[name])
-        is_ambiguous = any(place not in places for place, _ in related)
+    all_members: list[_Member] = []
+    for panel in panels:
+        for series in panel.series:
+            if series.name:
+                all_members.append(_Member(series.size or panel.title, series))
+    by_name_and_look = grouped(all_members, lambda member: (member.series.name, _look(member.series)))
+    by_look = grouped(all_members, lambda member: _look(member.series))
+    by_name = grouped(all_members, lambda member: member.series.name)
+
+    listed: list[Entry] = []
+    for (name, look), members in by_name_and_look.items():
+        places = list(dict.fromkeys(member.place for member in members))
+        # An entry names its places if its look or its name means something else in another place.
+        is_ambiguous = any(other.place not in places for other in (*by_look[look], *by_name[name]))
         text = f"{name} [{'; '.join(places)}]" if is_ambiguous and any(places) else name
         remarks = _remarks(members)
-        series = max((series for _, series in members), key=lambda series: bool(series.dash))
-        if series.size and series.dash:
-            series = dataclasses.replace(series, dash="-")
-        listed.append(Entry(f"{text} ({remarks})" if remarks else text, series))
-    dashes = {series.size: series.dash for _, series in placed if series.size and series.dash}
-    return listed + [Entry(size, Series(size, (), (), "0.45", dash)) for size, dash in dashes.items()]
+        if remarks:
+            text += f" ({remarks})"
+        with_line = [member.series for member in members if member.series.dash]
+        sample = with_line[0] if with_line else members[0].series
+        if sample.size and sample.dash:  # Its dash stands for its size, which has a separate entry.
+            sample = dataclasses.replace(sample, dash="-")
+        listed.append(Entry(text, sample))
+
+    dashes = {series.size: series.dash for _, series in all_members if series.size and series.dash}
+    for size, dash in dashes.items():
+        listed.append(Entry(size, Series(size, x=(), y=(), color="0.45", dash=dash)))
+    return listed
 
 
 def _look(series: Series) -> tuple[object, ...]:
-    """Returns what tells a series from others. Dashes count only if they are all that it has."""
+    """Returns what tells a series from others. Its dash counts only if it has no marker and no size."""
     dash = "" if series.marker or series.size else series.dash
     return series.color, series.marker, series.is_hollow, dash
 
 
-def _remarks(members: Sequence[tuple[str, Series]]) -> str:
-    """Joins the remarks of an entry's series, with their panels or sizes unless all have the same."""
-    by_remarks = grouped(members, lambda pair: ", ".join(pair[1].remarks))
+def _remarks(members: Sequence[_Member]) -> str:
+    """Joins the remarks of an entry's series, with their places unless all have the same remarks."""
+    by_remarks = grouped(members, lambda member: ", ".join(member.series.remarks))
     if len(by_remarks) == 1:
-        return next(iter(by_remarks))
-    return "; ".join(
-        f"{' and '.join(place for place, _ in own)}: {remarks}"
-        for remarks, own in by_remarks.items()
-        if remarks
-    )
+        return ", ".join(members[0].series.remarks)
+    parts: list[str] = []
+    for remarks, remarked in by_remarks.items():
+        if remarks:
+            places = " and ".join(member.place for member in remarked)
+            parts.append(f"{places}: {remarks}")
+    return "; ".join(parts)
 
 
 def line_style(series: Series, font_size: float) -> dict[str, Any]:
@@ -89,18 +104,19 @@ def arguments(
     """Returns the arguments of a legend that is at most `width` wide, with as many columns as fit.
 
     Args:
-      listed: its entries.
+      listed: the legend's entries.
       notes: the paragraphs of its title.
-      width: in points.
-      size: of its font, in points.
-      most_columns: a limit on their number.
+      width: the most that it may take, in points.
+      size: the size of its font, in points.
+      most_columns: a limit on the number of columns.
     """
-    width -= size  # its border
+    width -= size  # for its border
     beside_text = (_HANDLE + _PAD + _GAP) * size
     widest = max(text_width(entry.text, size) for entry in listed)
-    column = beside_text + min(widest, 22 * size)
-    columns = max(min(int((width + _GAP * size) // column), len(listed), most_columns), 1)
-    room = (width + _GAP * size) / columns - beside_text
+    column_width = beside_text + min(widest, 22 * size)  # Longer texts are wrapped.
+    available = width + _GAP * size  # The last column has no gap after it.
+    columns = max(min(int(available // column_width), len(listed), most_columns), 1)
+    room = available / columns - beside_text
     return {
         "handles": [Line2D([], [], **line_style(entry.series, size)) for entry in listed],
         "labels": [wrapped(entry.text, room, size) for entry in listed],
@@ -131,7 +147,9 @@ def wrapped(text: str, width: float, size: float) -> str:
         widest = max(text_width(line, size) for line in lines)
         if widest <= width:
             break
-        characters = max(min(characters - 1, int(max(map(len, lines)) * width / widest) + 2), 1)
+        # Estimate how many characters fit, and try at least one fewer than before.
+        fitting = int(max(len(line) for line in lines) * width / widest) + 2
+        characters = max(min(characters - 1, fitting), 1)
         parts = textwrap.wrap(text.replace(" = ", _EQUALS), characters, break_on_hyphens=False)
         lines = [part.replace(_EQUALS, " = ") for part in parts] or [""]
     return "\n".join(lines)

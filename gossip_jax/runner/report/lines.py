@@ -28,65 +28,79 @@ def runs(results: Results, is_public: bool = False) -> Lines:
     Lines that are `is_public` are for others: they hold no folders, and of a task's arguments only
     those that vary within their table.
     """
-    found = Lines()
-    for row, record, key, settings in _each(results, is_public):
-        mean = {f"mean_worker_{row.table.metric.name}": score_of(record, row.table.metric, "mean")}
-        outcome = record.result.flat() | mean
+    lines: Lines = []
+    for row, record, key, settings in _each_run(results, is_public):
+        metric = row.table.metric
+        outcome = record.result.flat() | {
+            f"mean_worker_{metric.name}": score_of(record, metric, "mean")
+        }
         if record.diverged:
             outcome = _without_scores(outcome, ("rank0_", "aggregate_", "worker_", "mean_worker_"))
-        outcome |= {"diverged": record.diverged, "diverged_seeds": row.diverged_seeds}
-        found.append(key | settings | outcome | origin(record))
-    return found
+        divergence = {"diverged": record.diverged, "diverged_seeds": row.diverged_seeds}
+        lines.append(key | settings | outcome | divergence | origin(record))
+    return lines
 
 
 def curves(results: Results, is_public: bool = False) -> Lines:
-    """Returns a line for each validation of those runs."""
-    found = Lines()
-    for _, record, key, _ in _each(results, is_public):
-        key |= {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
+    """Returns a line for each validation of the runs that `runs` lists."""
+    lines: Lines = []
+    for _, record, key, _ in _each_run(results, is_public):
+        for name in ("epochs", "train_examples", "seed"):
+            key[name] = record.settings[name]
         key["runs_at_once"] = record.runs_at_once
-        found += [key | _validation(metrics) for metrics in record.metrics]
-    return found
+        lines.extend(key | _validation(metrics) for metrics in record.metrics)
+    return lines
 
 
 def trials(results: Results, is_public: bool = False) -> Lines:
     """Returns a line for each run of every choice, with its last validation."""
-    every = _each(results, is_public, all_choices=True)
-    return [key | settings | _validation(record.metrics[-1]) for _, record, key, settings in every]
+    return [
+        key | settings | _validation(record.metrics[-1])
+        for _, record, key, settings in _each_run(results, is_public, all_choices=True)
+    ]
 
 
 def differences(results: Results) -> Lines:
     """Returns the paired difference of each row from its baseline, or else from each earlier row."""
-    found = Lines()
+    lines: Lines = []
     for table in results.tables:
         for rows in results.parts(table).values():
-            earlier = (pair[::-1] for pair in itertools.combinations(rows, 2))
-            for row, other in comparison.with_baselines(rows) if table.baselines else earlier:
-                key = _key(row) | {"baseline": other.row.label}
-                found += [key | {"of": of} | comparison.paired(row, other, of) for of in SCORES]
-    return found
+            if table.baselines:
+                pairs = comparison.with_baselines(rows)
+            else:
+                pairs = [(later, earlier) for earlier, later in itertools.combinations(rows, 2)]
+            for row, baseline in pairs:
+                key = _key(row) | {"baseline": baseline.row.label}
+                lines.extend(key | {"of": of} | comparison.paired(row, baseline, of) for of in SCORES)
+    return lines
 
 
 def columns(lines: Lines) -> list[str]:
-    """Returns the names that have a value in some line. Tables differ in theirs."""
-    filled = {name for line in lines for name, one in line.items() if repr(one) not in ("None", "[]")}
-    return [name for name in dict.fromkeys(name for line in lines for name in line) if name in filled]
+    """Returns the names that have a value in some line. Different tables have different names."""
+    names: dict[str, None] = {}  # an ordered set
+    filled: set[str] = set()
+    for line in lines:
+        for name, value in line.items():
+            names[name] = None
+            if repr(value) not in ("None", "[]"):
+                filled.add(name)
+    return [name for name in names if name in filled]
 
 
 def origin(record: Record) -> dict[str, Any]:
     """Returns when and where a run was made. A + after its commit marks uncommitted changes."""
     starts = record.provenance
     devices = Counter(device.partition(" ")[2] for device in starts[-1]["devices"])
-    releases = [one["versions"].get("gossip_jax", "unknown") for one in starts]
+    releases = [start["versions"].get("gossip_jax", "unknown") for start in starts]
     commit = starts[-1]["commit"] or ""
     return {
         "began": starts[0]["began"],
         "release": ", ".join(dict.fromkeys(releases)),
-        "processor": ", ".join(dict.fromkeys(one.get("processor") or "unknown" for one in starts)),
+        "processor": ", ".join(dict.fromkeys(start.get("processor") or "unknown" for start in starts)),
         "devices": ", ".join(f"{count} × {kind}" for kind, count in devices.items()),
         "placement": starts[-1]["placement"],
         "jax": starts[-1]["versions"]["jax"],
-        "commit": commit[:7] + "+" * ("+" in commit),
+        "commit": commit[:7] + ("+" if "+" in commit else ""),
         "seconds": record.metrics[-1].seconds,
         "runs_at_once": record.runs_at_once,
         "resumed": len(starts) - 1,
@@ -101,42 +115,49 @@ def model_of(record: Path) -> Path | None:
 
 def _validation(metrics: EpochMetrics) -> _Line:
     values = metrics.flat()
-    scores = "validation_", "worker_validation_"
-    return _without_scores(values, scores) if metrics.diverged else values
+    score_prefixes = "validation_", "worker_validation_"
+    return _without_scores(values, score_prefixes) if metrics.diverged else values
 
 
 def _without_scores(values: _Line, prefixes: tuple[str, ...]) -> _Line:
     """Sets a diverged run's scores to NaN. They may be finite, as the accuracy of a constant answer."""
-    scores = {name: one for name, one in values.items() if name.startswith(prefixes)}
-    return values | {name: np.full_like(one, np.nan, float).tolist() for name, one in scores.items()}
+    scores = {name: value for name, value in values.items() if name.startswith(prefixes)}
+    return values | {
+        name: np.full_like(value, np.nan, float).tolist() for name, value in scores.items()
+    }
 
 
-def _each(
+def _each_run(
     results: Results, is_public: bool, all_choices: bool = False
 ) -> Iterator[tuple[RowRuns, Record, _Line, _Line]]:
-    """Yields each run with its key, and with its settings and its kept model.
+    """Yields each run as its row, its record, the columns that identify it, and its settings.
 
-    Settings that it does not use are empty. One that tables share comes for each, with the same `run`.
+    The settings include its kept model, and those that it does not use are None. A run that tables
+    share is yielded for each of them, with the same value in the column `run`.
     """
     paths = {id(record): path for path, record in results.records.items()}
     for table in results.tables:
         rows = results.of(table)
         varied = _varied_task_arguments(rows) if is_public else None
         for best in rows:
-            for row in map(best.of_choice, best.tried) if all_choices else [best]:
+            choices = [best.of_choice(choice) for choice in best.tried] if all_choices else [best]
+            for row in choices:
                 for record in row.records:
                     path = paths[id(record)]
-                    run = results.public_path(path) if is_public else "/".join(path.parts[-3:])
-                    key = _key(row) | {"run": run}
-                    key |= {"chosen": row.choice == best.choice} if all_choices else {}
-                    is_named = not results.has_single_runs and run == "/".join(path.parts[-3:])
-                    model = model_of(path) if is_named else None  # its path repeats the folder's name
-                    kept = {"kept_model": model and os.path.relpath(model, results.directory)}
-                    yield row, record, key, _settings(row, record, varied) | kept
+                    full_name = "/".join(path.parts[-3:])
+                    name = results.public_path(path) if is_public else full_name
+                    key = _key(row) | {"run": name}
+                    if all_choices:
+                        key["chosen"] = row.choice == best.choice
+                    # The model's path repeats the folder's name, so an abridged name must hide it too.
+                    shows_model = not results.has_single_runs and name == full_name
+                    model = model_of(path) if shows_model else None
+                    kept_model = None if model is None else os.path.relpath(model, results.directory)
+                    yield row, record, key, _settings(row, record, varied) | {"kept_model": kept_model}
 
 
 def _settings(row: RowRuns, record: Record, varied: Collection[str] | None) -> _Line:
-    """Returns a run's settings. They are for others if the `varied` task arguments are given."""
+    """Returns a run's settings. If the `varied` task arguments are given, it omits what is private."""
     stored = record.settings
     if varied is not None:
         texts = keywords.by_name(stored["task_args"]).items()
@@ -151,22 +172,22 @@ def _settings(row: RowRuns, record: Record, varied: Collection[str] | None) -> _
 
 def _varied_task_arguments(rows: Sequence[RowRuns]) -> set[str]:
     """Returns the arguments that differ between the runs of a task."""
-    every = [record.settings for runs in rows for record in runs.trials]
+    all_settings = [record.settings for runs in rows for record in runs.trials]
     varied = set[str]()
-    for of_task in grouped(every, lambda settings: settings["task"]).values():
+    for of_task in grouped(all_settings, lambda settings: settings["task"]).values():
         first, *others = (keywords.by_name(settings["task_args"]) for settings in of_task)
         for other in others:
-            varied |= first.keys() ^ other.keys()
-            varied |= {
-                name
-                for name in first.keys() & other.keys()
-                if not keywords.is_spelling_of(first[name], other[name])
-            }
+            varied.update(first.keys() ^ other.keys())
+            for name in first.keys() & other.keys():
+                if not keywords.is_spelling_of(first[name], other[name]):
+                    varied.add(name)
     return varied
 
 
 def _key(row: RowRuns) -> _Line:
-    key = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
+    """Returns the columns that identify a row."""
+    key: _Line = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
     if row.row.sizes:
-        key |= {"method": row.row.method, "size": name_of(row.row.size)}
+        key["method"] = row.row.method
+        key["size"] = name_of(row.row.size)
     return key

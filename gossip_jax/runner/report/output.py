@@ -23,9 +23,9 @@ def write_report(
 
     Args:
       results: the runs of a whole folder, or single runs, which have no report but the `html`.
-      html: also write it as one page.
+      html: a file to which the report is also written as one page.
       exported: a directory for `export`.
-      build_report: builds that of tables.
+      build_report: builds the report of tables.
 
     Raises:
       ValueError: there is nothing to write.
@@ -48,14 +48,14 @@ def write_report(
 def write_markdown(document: Document, directory: Path) -> Path:
     """Writes the pages, `figures/*.png` and `tables/*.tex`, and returns the path of the first page.
 
-    The general report does not replace one with another title, such as a project's own. It then goes
+    The general report does not replace a report with another title, such as a project's. It then goes
     into the subfolder `general`. Files of an earlier report that this one lacks are removed.
     """
     first = document.pages.get(FIRST_PAGE)
     existing = directory / f"{FIRST_PAGE}.md"
     if first and first.title == GENERAL_TITLE and existing.is_file():
-        heading, *_ = existing.read_bytes().splitlines() or [b""]
-        if heading not in (b"", f"# {GENERAL_TITLE}".encode()):
+        existing_lines = existing.read_bytes().splitlines()
+        if existing_lines and existing_lines[0] not in (b"", f"# {GENERAL_TITLE}".encode()):
             directory /= "general"
     figures = {directory / figure_path(name): figure for name, figure in document.figures.items()}
     texts = {directory / f"tables/{name}.tex": grid.latex() for name, grid in document.latex.items()}
@@ -79,12 +79,17 @@ def export(document: Document, results: Results, directory: Path) -> None:
     """Writes each figure as PDF, and the `lines` as `runs.csv`, `curves.csv` and so on."""
     for name, figure in document.figures.items():
         static_charts.write_pdf(figure, directory / f"{name}.pdf")
-    of_runs = (lines.runs, lines.curves, lines.trials)
-    files = {kind.__name__: kind(results, is_public=True) for kind in of_runs}
-    for name, found in (files | {"differences": lines.differences(results)}).items():
+    lines_by_file = {
+        "runs": lines.runs(results, is_public=True),
+        "curves": lines.curves(results, is_public=True),
+        "trials": lines.trials(results, is_public=True),
+        "differences": lines.differences(results),
+    }
+    for name, file_lines in lines_by_file.items():
         text = io.StringIO()
-        columns = lines.columns(found)
+        columns = lines.columns(file_lines)
         writer = csv.writer(text, lineterminator="\n")
-        for cells in (columns, *(map(line.get, columns) for line in found)):
-            writer.writerow(map(escaping.csv_cell, cells))
+        writer.writerow(escaping.csv_cell(column) for column in columns)
+        for line in file_lines:
+            writer.writerow(escaping.csv_cell(line.get(column)) for column in columns)
         ownership.write(directory / f"{name}.csv", text.getvalue().encode())

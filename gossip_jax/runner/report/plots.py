@@ -1,7 +1,6 @@
 """`plot`, which charts any recorded quantity of rows over their progress or a setting."""
 
 import dataclasses
-import itertools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args
@@ -26,7 +25,7 @@ LeftOut = Mapping[str, Sequence[Row]]
 _PROGRESS = ("steps", "epochs", "examples", "units", "seconds", "bytes", "share")
 _NAMES = {"p": "communication probability p", "alpha": "moving rate α", "period": "period τ"}
 _LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide range get a log scale
-_OF_MODELS = ("model", "width", "context", "layers", "features", "task_args")
+_MODEL_SETTINGS = ("model", "width", "context", "layers", "features", "task_args")
 _MAX_TICKS = 9  # whose labels fit side by side
 _ROUNDING = 1e-4  # a consensus distance below this may be rounding error
 _TWO_DECADES = 100
@@ -38,7 +37,7 @@ _MANY = 4  # fewer rows may be close together by chance, so the gap must also be
 class Link(NamedTuple):
     """A network link of each worker, behind which to estimate a run's seconds."""
 
-    mbit: float  # a second, in each direction
+    mbit: float  # per second, in each direction
     latency_ms: float = 0.0  # of a round trip
     step_seconds: float | None = None  # of computing; None for the time that the run has recorded
 
@@ -48,10 +47,10 @@ class _Quantity(NamedTuple):
 
     label: str
     read: Callable[[Record, Mapping[str, Any]], Sequence[float]]
-    """Its value in a run's result or in a validation, and the lowest and the highest worker's."""
-    is_final: bool  # it is in a run's result, and not in its validations
-    metric: Metric | None = None  # of a score
-    of: str = ""
+    """Returns its value in a result or a validation, and the lowest and the highest worker's."""
+    is_final: bool  # whether it is in a run's result, and not in its validations
+    metric: Metric | None = None  # None unless it is a score
+    of: str = ""  # a key of SCORES, if it is a score
 
 
 class _Curve(NamedTuple):
@@ -59,7 +58,7 @@ class _Curve(NamedTuple):
 
     runs: RowRuns
     x: np.ndarray  # empty: the row has no place on the axis, and becomes a reference line
-    y: np.ndarray  # [3, T]
+    y: np.ndarray  # [3, T]: the mean, the lower edge and the upper edge
     least: np.ndarray  # [T], the value of the lowest seed
     published: float  # NaN if there is no comparable score
     is_point: bool  # it has only the end of training
@@ -86,59 +85,70 @@ def plot(
     Raises:
       ValueError: an argument is invalid, or no row has recorded the quantities.
     """
-    setting = "" if x in _PROGRESS else _setting(rows, x)
+    setting = "" if x in _PROGRESS else _full_setting_name(rows, x)
     is_tuned = any(len(runs.trials_along(setting)) > 1 for runs in rows)
     is_test = x == "share" or (bool(setting) and not is_tuned)
-    quantity = _quantity(rows, y or rows[0].table.metric.name, of, "test" if is_test else "validation")
+    quantity = _find_quantity(
+        rows, y or rows[0].table.metric.name, of, "test" if is_test else "validation"
+    )
     if band not in (None, *get_args(Band)) or (band == "workers" and not quantity.metric):
         raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
     if yscale not in (None, *get_args(Scale)):
         raise ValueError(f"yscale must be linear, log or None; got {yscale!r}")
     table = rows[0].table
+
+    # Select the rows that can be drawn, and note why the others cannot.
     omitted = dict(left_out or {})
     if y and not quantity.metric:  # such as a measurement of some protocols only
         recording = [runs for runs in rows if y in _at_end(runs.records[0])]
-        omitted[f"they do not record {quantity.label}"] = _others(rows, recording)
-        rows = recording or rows
-    is_timed = x == "seconds" if link is None else link.step_seconds is None
-    warnings = list[str]()
-    if is_timed or "second" in (y or ""):
-        timed, warnings = _timed_alike(rows, link)
-        omitted["they trained in groups"] = _others(rows, timed)
+        omitted[f"they do not record {quantity.label}"] = _rows_not_among(rows, recording)
+        if recording:
+            rows = recording
+    x_is_measured_time = x == "seconds" if link is None else link.step_seconds is None
+    timing_warnings: list[str] = []
+    if x_is_measured_time or "second" in (y or ""):
+        timed, timing_warnings = _comparable_in_time(rows, link)
+        omitted["they trained in groups"] = _rows_not_among(rows, timed)
         rows = timed
-    shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
-    axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x, link)
+    shown = [trial for runs in rows for trial in runs.trials_along(setting)] if is_tuned else rows
+
+    # Reduce each row to a curve, or to a point.
+    x_axis, x_value = _over_setting(shown, setting) if setting else _over_progress(rows, x, link)
     is_points = bool(setting) or quantity.is_final or x == "share"
-    curves = [_curve(runs, place, axis.is_log, quantity, band, is_points) for runs in shown]
+    curves = [_curve(runs, x_value, x_axis.is_log, quantity, band, is_points) for runs in shown]
     unknown = {curve.runs.row.label for curve in curves if np.isnan(curve.x[-1:]).any()}
     counted = x if x in ("examples", "units") else "bytes"
     omitted[f"their {counted} are unknown"] = [runs.row for runs in rows if runs.row.label in unknown]
     curves = [curve for curve in curves if curve.runs.row.label not in unknown]
-    if not any(len(one.x) for one in curves):
+    if not any(len(curve.x) for curve in curves):
         raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
-    note = _note(curves, band, is_points)
+    note = _band_note(curves, band, is_points)
     if band == "seeds" and any((curve.y[1] <= 0).any() for curve in curves) and _are_positive(curves):
         curves = [_above_lowest_seed(curve) for curve in curves]
         note += ", cut at the lowest seed"
-    y_axis = _y_axis(curves, quantity, yscale, is_late=not is_points and not axis.is_log)
-    free = _free(curves, setting, is_points)
+
+    # Arrange the curves in panels.
+    y_axis = _y_axis(curves, quantity, yscale, may_skip_start=not is_points and not x_axis.is_log)
+    free = _free_settings(curves, setting, is_points)
     if table.sizes:
         panels = _panels_of_sizes(curves, setting, free, in_panels)
     else:
         panels = _panels(curves, setting, free, in_panels)
-    absences = [
+
+    # Write the texts around the chart.
+    warnings = [
         f"Left out, since {reason}: {labels.listed(table, absent)}"
         for reason, absent in omitted.items()
         if absent
     ]
-    warnings = [*absences, *warnings]
+    warnings.extend(timing_warnings)
     remarks = list(warnings)
     if link is not None:
         computing = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
         remarks.append(f"The estimate is {computing}, and the transfers that the steps do not hide")
     if x in ("bytes", "share") and plotted_volume(rows) is results.NEEDED:
         remarks.append("Only the bytes that the protocol's contacts need are counted")
-    if is_tuned and any(runs.row.grid[1:] for runs in rows):
+    if is_tuned and any(len(runs.row.grid) > 1 for runs in rows):
         remarks.append("Other tuned settings have the values that were chosen")
     if any(runs.survivors and runs.diverged_seeds for runs in shown):
         remarks.append("Seeds that diverged are left out of the means")
@@ -146,28 +156,29 @@ def plot(
         remarks.append("After a seed has ended early, its curve is the mean of the others")
     if not all(runs.has_standard_data for runs in rows):
         remarks.append("These are not the standard images")
-    what = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {axis.label}"
+    subject = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {x_axis.label}"
     source = ". ".join([f"{table.title}; {labels.lengths(rows)}", *remarks])
-    caption = ". ".join([f"{what}; {note.rstrip('.')}", *remarks])
-    shares_x = bool(setting) or not table.sizes  # sizes may train for very different lengths
-    return Figure(chart(axis, y_axis, panels, note, shares_x), caption, source, tuple(warnings))
+    caption = ". ".join([f"{subject}; {note.rstrip('.')}", *remarks])
+    shares_x = bool(setting) or not table.sizes  # Sizes may train for very different lengths.
+    return Figure(chart(x_axis, y_axis, panels, note, shares_x), caption, source, tuple(warnings))
 
 
-def _others(rows: Sequence[RowRuns], kept: Sequence[RowRuns]) -> list[Row]:
-    """Returns the rows that are not among those `kept`."""
+def _rows_not_among(rows: Sequence[RowRuns], kept: Sequence[RowRuns]) -> list[Row]:
     kept_labels = {runs.row.label for runs in kept}
     return [runs.row for runs in rows if runs.row.label not in kept_labels]
 
 
-def _timed_alike(rows: Sequence[RowRuns], link: Link | None) -> tuple[Sequence[RowRuns], list[str]]:
+def _comparable_in_time(
+    rows: Sequence[RowRuns], link: Link | None
+) -> tuple[Sequence[RowRuns], list[str]]:
     """Returns the runs whose seconds can be compared, and a warning if some have trained in groups."""
-    if not any(one.runs_at_once > 1 for runs in rows for one in runs.records):
+    if not any(record.runs_at_once > 1 for runs in rows for record in runs.records):
         return rows, []
-    alone = [
-        dataclasses.replace(runs, records=records)
-        for runs in rows
-        if (records := tuple(one for one in runs.records if one.runs_at_once == 1))
-    ]
+    alone: list[RowRuns] = []
+    for runs in rows:
+        records = tuple(record for record in runs.records if record.runs_at_once == 1)
+        if records:
+            alone.append(dataclasses.replace(runs, records=records))
     if not alone:
         return rows, [
             "These runs trained in groups, and each has an equal share of its group's seconds"
@@ -183,63 +194,90 @@ def _at_end(record: Record) -> dict[str, Any]:
     return record.metrics[-1].flat() | record.result.flat()
 
 
-def _setting(rows: Sequence[RowRuns], x: str) -> str:
+def _full_setting_name(rows: Sequence[RowRuns], x: str) -> str:
     """Returns the full name of a setting: `weight_decay` may be `optimizer_args.weight_decay`."""
     used = {name for runs in rows for name, value in runs.settings.items() if value is not None}
-    found = [x] if x in used else sorted(name for name in used if x == name.partition(".")[2])
-    if len(found) != 1:
-        known = found or [*_PROGRESS, *sorted(used)]
+    matches = [x] if x in used else sorted(name for name in used if x == name.partition(".")[2])
+    if len(matches) != 1:
+        known = matches or [*_PROGRESS, *sorted(used)]
         raise ValueError(f"x must be one of {', '.join(known)}; got {x!r}")
-    return found[0]
+    return matches[0]
 
 
-def _quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Quantity:
+def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Quantity:
     """Finds a score, which is of `split` unless `y` says otherwise, or any other recorded number."""
     records = [record for runs in rows for record in runs.records]
-    metrics = {one.name: one for one in (*rows[0].config.task.metrics, rows[0].table.metric)}
-    splits = {"": split, "validation_": "validation", "test_": "test"}
-    scores = {start + name: (splits[start], one) for start in splits for name, one in metrics.items()}
-    if y not in scores:
-        during = {name: one for run in records for name, one in run.metrics[-1].flat().items()}
-        every = {name: one for run in records for name, one in run.result.flat().items()} | during
-        if not is_number(every.get(y)):
-            numbers = [name for name, one in every.items() if is_number(one)]
-            raise ValueError(f"y must be one of {', '.join([*scores, *numbers])}; got {y!r}")
-        if of is not None:
-            raise ValueError(f"`of` chooses among the scores of replicas, and {y} is no score")
-        label = y.replace("_", " ")
-        return _Quantity(label, lambda _, values: [values.get(y, math.nan)] * 3, y not in during)
-    split, metric = scores[y]
+    metrics = {metric.name: metric for metric in (*rows[0].config.task.metrics, rows[0].table.metric)}
+    scores: dict[str, tuple[str, Metric]] = {}  # the split and the metric, by each name that `y` may be
+    for prefix, prefix_split in (("", split), ("validation_", "validation"), ("test_", "test")):
+        for name, metric in metrics.items():
+            scores[prefix + name] = prefix_split, metric
+    if y in scores:
+        return _score_quantity(rows, *scores[y], of)
+
+    in_validations: dict[str, Any] = {}
+    in_results: dict[str, Any] = {}
+    for record in records:
+        in_validations.update(record.metrics[-1].flat())
+        in_results.update(record.result.flat())
+    recorded = in_results | in_validations
+    if not is_number(recorded.get(y)):
+        numbers = [name for name, value in recorded.items() if is_number(value)]
+        raise ValueError(f"y must be one of {', '.join([*scores, *numbers])}; got {y!r}")
+    if of is not None:
+        raise ValueError(f"`of` chooses among the scores of replicas, and {y} is no score")
+
+    def read(record: Record, values: Mapping[str, Any]) -> Sequence[float]:
+        value = values.get(y, math.nan)
+        return [value, value, value]  # It has no range over the workers.
+
+    return _Quantity(y.replace("_", " "), read, is_final=y not in in_validations)
+
+
+def _score_quantity(rows: Sequence[RowRuns], split: str, metric: Metric, of: str | None) -> _Quantity:
+    """Returns a "validation" or "test" score. Raises ValueError if the runs lack the one of `of`."""
     key = f"validation_{metric.name}"
-    keys = {"mean": f"{key}_mean", "aggregate": f"{key}_aggregate", "rank0": f"worker_{key}"}
-    keys["worst"] = f"{key}_{'min' if metric.is_higher_better else 'max'}"
-    recorded = set(keys.values()).intersection(*(run.metrics[0].flat() for run in records))
-    known = [one for one in SCORES if split == "test" or keys[one] in recorded]
-    whose = of or (rows[0].main_score if rows[0].main_score in known else "mean")
-    if whose not in known:
-        raise ValueError(f"these runs have their {split} scores of {', '.join(known)}; got of={of!r}")
+    validation_keys = {
+        "mean": f"{key}_mean",
+        "aggregate": f"{key}_aggregate",
+        "rank0": f"worker_{key}",
+        "worst": f"{key}_min" if metric.is_higher_better else f"{key}_max",
+    }
+    recorded = set(validation_keys.values())
+    for runs in rows:
+        for record in runs.records:
+            recorded.intersection_update(record.metrics[0].flat())
+    available = [name for name in SCORES if split == "test" or validation_keys[name] in recorded]
+    default = rows[0].main_score if rows[0].main_score in available else "mean"
+    whose = of or default
+    if whose not in available:
+        raise ValueError(
+            f"these runs have their {split} scores of {', '.join(available)}; got of={of!r}"
+        )
 
     def read(record: Record, values: Mapping[str, Any]) -> Sequence[float]:
         if split == "validation":
-            value = np.ravel(values[keys[whose]])[0]
+            value = np.ravel(values[validation_keys[whose]])[0]  # "rank0" reads a list of all workers.
             edges = values[f"{key}_min"], values[f"{key}_max"]
         else:
             workers = results.worker_scores(record, metric)
             value = results.score_of(record, metric, whose)
-            edges = (workers.min(), workers.max())
-        return [metric.scale * one for one in (value, *edges)]
+            edges = workers.min(), workers.max()
+        return [metric.scale * score for score in (value, *edges)]
 
-    return _Quantity(f"{split} {metric.heading}, {SCORES[whose]}", read, split == "test", metric, whose)
+    label = f"{split} {metric.heading}, {SCORES[whose]}"
+    return _Quantity(label, read, is_final=split == "test", metric=metric, of=whose)
 
 
-_Place = Callable[[RowRuns, Mapping[str, Any]], float | None]
+_XValue = Callable[[RowRuns, Mapping[str, Any]], float | None]
 """Returns the x of a row at a validation; None if the row does not use the setting."""
 
 
-def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[Axis, _Place]:
+def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[Axis, _XValue]:
+    """Returns the x axis for one of `_PROGRESS`, and the function that places a row on it."""
     volume = plotted_volume(rows)
     if link is not None:
-        latency = f", {link.latency_ms:g} ms" * bool(link.latency_ms)
+        latency = f", {link.latency_ms:g} ms" if link.latency_ms else ""
         axis = Axis(f"estimated seconds behind {link.mbit:,g} Mbit/s{latency} (log scale)", is_log=True)
         return axis, lambda runs, values: _seconds_behind(link, runs.config, values)
     if x == "examples":
@@ -257,7 +295,10 @@ def _over_progress(rows: Sequence[RowRuns], x: str, link: Link | None) -> tuple[
 
 
 def _examples(runs: RowRuns, values: Mapping[str, Any]) -> float:
-    """Before 0.10.0, examples were not recorded. They are known if every worker took every step."""
+    """Returns the examples that all workers have trained on up to a validation.
+
+    Before 0.10.0, they were not recorded. They are then known only if every worker took every step.
+    """
     config = runs.config
     skips = config.skips_steps or config["participation"] < 1 or config["balance"]
     is_known = not (skips or any(run.gone for run in runs.records))
@@ -270,43 +311,69 @@ def _seconds_behind(link: Link, config: Resolved, values: Mapping[str, Any]) -> 
     workers = config["workers"]
     computing = values["seconds"] if link.step_seconds is None else steps * link.step_seconds
     if config.spec.needs_schedule:  # each exchange is counted once for its two workers
-        messages = exchanges = min(2 * values["exchanges"] / workers, steps)
+        exchanges = min(2 * values["exchanges"] / workers, steps)
+        messages = exchanges
     else:  # a ring all-reduce
         exchanges = values["exchanges"]
-        messages = values["exchanges"] * (workers - 1)
+        messages = exchanges * (workers - 1)
     timing = Timing.of_link(link.mbit, link.latency_ms / 1000)
     transfers = timing.seconds(messages, values["bytes_sent_per_worker"])
     overlapped = steps if config["asynchronous"] else min(exchanges * config["overlap"], steps)
     return computing + float(np.maximum(transfers - computing * overlapped / steps, 0))
 
 
-def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:
-    """Numbers lie at their values, and a schedule among them nowhere. Other values are categories."""
+def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
+    """Returns the x axis for a setting, and the function that places a row on it.
+
+    Numbers lie at their values, and a schedule among numbers has no place. If there are no numbers, the
+    values are categories.
+    """
     periods = {runs.config["period"] for runs in rows if runs.settings.get("p") is not None}
     by_period = name == "p" and len(periods) > 1
 
-    def value(runs: RowRuns) -> Any:
-        found = runs.settings.get(name)
-        return found / runs.config["period"] if by_period and is_number(found) else found
+    def value_of(runs: RowRuns) -> Any:
+        value = runs.settings.get(name)
+        return value / runs.config["period"] if by_period and is_number(value) else value
+
+    def number_of(runs: RowRuns, _: Mapping[str, Any]) -> float | None:
+        value = value_of(runs)
+        return value if is_number(value) else None
 
     label = _NAMES.get(name, name.rpartition(".")[2].replace("_", " "))
-    values = [one for one in map(value, rows) if one is not None]
-    numbers = sorted(set(filter(is_number, values)))
+    values = [value_of(runs) for runs in rows]
+    numbers = sorted({value for value in values if is_number(value)})
     if not numbers:
-        places = {text: place for place, text in enumerate(dict.fromkeys(map(str, values)))}
-        axis = Axis(label, False, (-0.5, len(places) - 0.5), tuple(enumerate(places)))
-        return axis, lambda runs, _: places.get(str(value(runs)))
-    least = min((one for one in numbers if one or name != "p"), default=0)
+        categories = dict.fromkeys(str(value) for value in values if value is not None)
+        places = {text: place for place, text in enumerate(categories)}
+        axis = Axis(label, limits=(-0.5, len(places) - 0.5), ticks=tuple(enumerate(places)))
+        return axis, lambda runs, _: places.get(str(value_of(runs)))
+
+    # A row with p = 0 does not communicate. It becomes a horizontal line, and allows a log scale.
+    least = min((number for number in numbers if number != 0 or name != "p"), default=0)
     is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
-    text = {"p": fraction, "parameters": "{:,}".format}.get(name, "{:g}".format)
+    if by_period:
+        label += ", or 1 / period τ"
+    if is_log:
+        label += " (log scale)"
+    ticks = _setting_ticks(name, [number for number in numbers if number >= least], is_log)
+    return Axis(label, is_log, ticks=ticks), number_of
+
+
+def _setting_ticks(name: str, numbers: Sequence[float], is_log: bool) -> tuple[tuple[float, str], ...]:
+    """Returns ticks at a setting's sorted values. Of two that would collide, the shorter text stays."""
+
+    def text_of(number: Any) -> str:
+        if name == "p":
+            return fraction(number)
+        return f"{number:,}" if name == "parameters" else f"{number:g}"
+
     scaled = math.log if is_log else float
-    kept = list[float]()
-    gap = (scaled(numbers[-1]) - scaled(least)) / _MAX_TICKS
-    for one in sorted((one for one in numbers if one >= least), key=lambda one: len(text(one))):
-        kept += [one] * all(abs(scaled(one) - scaled(other)) >= gap for other in kept)
-    label += ", or 1 / period τ" * by_period + " (log scale)" * is_log
-    axis = Axis(label, is_log, ticks=tuple((one, text(one)) for one in sorted(kept)))
-    return axis, lambda runs, _: one if is_number(one := value(runs)) else None
+    min_gap = (scaled(numbers[-1]) - scaled(numbers[0])) / _MAX_TICKS
+    places: list[float] = []
+    for number in sorted(numbers, key=lambda number: len(text_of(number))):
+        if all(abs(scaled(number) - scaled(place)) >= min_gap for place in places):
+            places.append(number)
+    return tuple((place, text_of(place)) for place in sorted(places))
 
 
 _Point = list[tuple[Record, dict[str, Any]]]
@@ -314,39 +381,54 @@ _Point = list[tuple[Record, dict[str, Any]]]
 
 
 def _curve(
-    runs: RowRuns, place: _Place, is_log: bool, quantity: _Quantity, band: Band | None, is_point: bool
+    runs: RowRuns,
+    x_value: _XValue,
+    is_log: bool,
+    quantity: _Quantity,
+    band: Band | None,
+    is_point: bool,
 ) -> _Curve:
     """Reduces a row over the seeds that did not diverge. If all did, it is drawn up to there."""
     records = runs.survivors or runs.records
-    ends = [(run, _at_end(run) if quantity.is_final else run.metrics[-1].flat()) for run in records]
-    points = ([] if is_point else _validations(records, quantity)) or [ends]
-    x = [[place(runs, values) for _, values in point] for point in points]
+    points = [] if is_point else _validations(records, quantity)
+    if not points:
+        last_point: _Point = []
+        for record in records:
+            values = _at_end(record) if quantity.is_final else record.metrics[-1].flat()
+            last_point.append((record, values))
+        points = [last_point]
+
+    x_of_seeds = [[x_value(runs, values) for _, values in point] for point in points]
+    is_off_log_axis = is_log and not any(any(of_point) for of_point in x_of_seeds)  # all are 0
+    is_horizontal = x_of_seeds[0][0] is None or is_off_log_axis
+    x = np.array([] if is_horizontal else [np.array(of_point, float).mean() for of_point in x_of_seeds])
+
     if runs.has_identical_seeds and band != "workers":
         band = None
-    y = np.array([_reduced(point, quantity, band) for point in points]).T
-    is_level = x[0][0] is None or (is_log and not any(map(any, x)))
+    reduced = np.array([_reduced(point, quantity, band) for point in points]).T
+
     metric = runs.table.metric
-    is_comparable = quantity.is_final and quantity.metric == metric and runs.is_full and not is_level
-    published = getattr(runs.row.published, quantity.of) if is_comparable else None
-    places = np.array([] if is_level else [np.array(one, float).mean() for one in x])
-    return _Curve(
-        runs, places, y[:3], y[3], math.nan if published is None else metric.scale * published, is_point
+    is_comparable = (
+        quantity.is_final and quantity.metric == metric and runs.is_full and not is_horizontal
     )
+    score = getattr(runs.row.published, quantity.of) if is_comparable else None
+    published = math.nan if score is None else metric.scale * score
+    return _Curve(runs, x, y=reduced[:3], least=reduced[3], published=published, is_point=is_point)
 
 
 def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]:
     """Returns a point for each step at which all runs that had not ended measured the quantity."""
-    is_of_mean = (
+    needs_mean_replica = (
         quantity.of == "aggregate"
         or quantity.label.endswith(" aggregate")
         or quantity.label.startswith("consensus distance")
     )
     by_step: dict[int, _Point] = {}
-    for run in records:
-        for one in run.metrics:
-            if not (is_of_mean and one.mean_age):
-                by_step.setdefault(one.updates, []).append((run, one.flat()))
-    ends = [run.metrics[-1].updates for run in records]
+    for record in records:
+        for metrics in record.metrics:
+            if not (needs_mean_replica and metrics.mean_age):
+                by_step.setdefault(metrics.updates, []).append((record, metrics.flat()))
+    ends = [record.metrics[-1].updates for record in records]
     return [
         by_step[step]
         for step in sorted(by_step)
@@ -355,13 +437,16 @@ def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]
 
 
 def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[float]:
-    """Returns the mean of a point's runs, its band's edges, and the least; NaN if one has diverged."""
+    """Returns the mean of a point's runs, the edges of its band, and the lowest seed's value.
+
+    All four are NaN if a run has diverged.
+    """
     if any(values["diverged"] for _, values in point):
         return [math.nan] * 4
-    found = np.array([quantity.read(run, values) for run, values in point])
+    readings = np.array([quantity.read(record, values) for record, values in point])
     if band == "workers":
-        return [*found.mean(axis=0), found[:, 0].min()]
-    seeds = found[:, 0]
+        return [*readings.mean(axis=0), readings[:, 0].min()]
+    seeds = readings[:, 0]
     half = math.nan
     if band and len(seeds) > 1:
         half = results.half_interval(seeds) if band == "interval" else seeds.std(ddof=1)
@@ -378,36 +463,52 @@ def _above_lowest_seed(curve: _Curve) -> _Curve:
     return curve._replace(y=np.array([mean, np.maximum(low, curve.least), high]))
 
 
-def _free(curves: Sequence[_Curve], setting: str, is_points: bool) -> tuple[str, ...]:
+def _free_settings(curves: Sequence[_Curve], setting: str, is_points: bool) -> tuple[str, ...]:
     """Returns the settings in which the rows on one line may differ; none if each row is a curve."""
     if not is_points:
         return ()
     free = labels.FREQUENCY if setting in ("", "p") else (setting,)
     if setting == "parameters" or (not setting and _are_joined_by_size(curves)):
-        free = _sizes([curve.runs for curve in curves])
-    rows = curves[0].runs.table.rows
-    coupled = (names for row in rows for names in row.coupled if set(names) & set(free))
-    return tuple(dict.fromkeys(itertools.chain(free, *coupled)))
+        free = _size_settings([curve.runs for curve in curves])
+    # A setting that `expand` couples with a free one is free too.
+    names = list(free)
+    for row in curves[0].runs.table.rows:
+        for coupled in row.coupled:
+            if set(coupled) & set(free):
+                names.extend(coupled)
+    return tuple(dict.fromkeys(names))
 
 
 def _panels(
     curves: Sequence[_Curve], setting: str, free: tuple[str, ...], in_panels: bool
 ) -> list[Panel]:
-    """Groups curves by their workers and data, if `in_panels`. A single worker joins the fewest."""
+    """Gives each number of workers and each partition of the data a panel, if `in_panels`.
+
+    A single worker is drawn in the panel of the fewest workers.
+    """
     by_workers = in_panels and setting != "workers"
-    by_data = in_panels and setting not in labels.PARTITION
-    omit = ("workers",) * by_workers + labels.PARTITION * by_data
-    fewest = min({one.runs.config["workers"] for one in curves} - {1}, default=1)
+    by_partition = in_panels and setting not in labels.PARTITION
+    in_title: list[str] = []  # the settings that the legend can omit
+    if by_workers:
+        in_title.append("workers")
+    if by_partition:
+        in_title.extend(labels.PARTITION)
+    fewest = min({curve.runs.config["workers"] for curve in curves} - {1}, default=1)
 
-    def key(curve: _Curve) -> tuple[int, str]:
+    def panel_of(curve: _Curve) -> tuple[int, str]:
         config = curve.runs.config
-        return max(config["workers"], fewest) * by_workers, labels.partition(config) * by_data
+        workers = max(config["workers"], fewest) if by_workers else 0
+        partition = labels.partition(config) if by_partition else ""
+        return workers, partition
 
+    by_panel = grouped(curves, panel_of)
     panels = []
-    for (workers, data), some in sorted(grouped(curves, key).items(), key=lambda item: item[0][0]):
-        title = ", ".join(filter(None, (f"W = {workers}" * by_workers, data)))
-        lines = _lines(some, lambda row: labels.kind(row, free))
-        panels.append(Panel(title, _series(lines, setting, free, omit, in_panels)))
+    for workers, partition in sorted(by_panel, key=lambda key: key[0]):
+        title_parts = [f"W = {workers}"] if by_workers else []
+        if partition:
+            title_parts.append(partition)
+        lines = _lines(by_panel[workers, partition], lambda row: labels.kind(row, free))
+        panels.append(Panel(", ".join(title_parts), _series(lines, setting, free, in_title, in_panels)))
     return panels
 
 
@@ -416,18 +517,23 @@ def _panels_of_sizes(
 ) -> list[Panel]:
     """Gives each size a panel, or a dash in one panel. Sizes that differ in `free` share a line."""
 
-    def names(row: Row) -> list[str]:
-        fixed = ([entry for entry in size if not set(entry.settings) & set(free)] for size in row.sizes)
-        return list(dict.fromkeys(map(name_of, fixed)))
+    def titles_of(row: Row) -> list[str]:
+        """Names a row's panels: its sizes, without the entries that vary along a line."""
+        names: list[str] = []
+        for size in row.sizes:
+            names.append(name_of(entry for entry in size if not set(entry.settings) & set(free)))
+        return list(dict.fromkeys(names))
 
     table = curves[0].runs.table
-    titles = list(dict.fromkeys(name for row in table.rows for name in names(row)))
+    titles = list(dict.fromkeys(title for row in table.rows for title in titles_of(row)))
     joins_methods = bool(setting) and titles == table.sizes  # x is a setting in which they differ
     panels = []
     for title in titles:
-        some = [curve for curve in curves if title in names(curve.runs.row)]
-        if some:
-            lines = _lines(some, lambda row: labels.kind(row, free) if joins_methods else row.method)
+        panel_curves = [curve for curve in curves if title in titles_of(curve.runs.row)]
+        if panel_curves:
+            lines = _lines(
+                panel_curves, lambda row: labels.kind(row, free) if joins_methods else row.method
+            )
             panels.append(Panel(title, _series(lines, setting, free, (), in_panels)))
     if in_panels or len(panels) == 1:
         return panels
@@ -444,18 +550,20 @@ def _panels_of_sizes(
     return [Panel("", merged)]
 
 
-def _lines(curves: Sequence[_Curve], kind: Callable[[Row], object]) -> list[list[_Curve]]:
-    """Connects the points of rows of one kind, from left to right."""
+def _lines(curves: Sequence[_Curve], key_of: Callable[[Row], object]) -> list[list[_Curve]]:
+    """Connects the points of the rows with equal keys, from left to right. Other curves stay alone."""
 
-    def key(curve: _Curve) -> tuple[str, object]:
+    def line_of(curve: _Curve) -> tuple[str, object]:
         row = curve.runs.row
-        return ("kind", kind(row)) if curve.is_point and len(curve.x) else ("label", row.label)
+        return ("key", key_of(row)) if curve.is_point and len(curve.x) else ("label", row.label)
 
-    lines = []
-    for line in grouped(curves, key).values():  # repeated runs are at one place, and are not connected
-        is_function = len({one.x[-1] for one in line if len(one.x)}) == len(line)
-        parts = [line] if is_function else grouped(line, lambda one: one.runs.row.label).values()
-        lines += [sorted(part, key=lambda one: one.x[-1:].sum()) for part in parts]
+    lines: list[list[_Curve]] = []
+    for line in grouped(curves, line_of).values():
+        # Rows that repeat each other lie at the same x, and are not connected.
+        has_distinct_x = len({curve.x[-1] for curve in line if len(curve.x)}) == len(line)
+        parts = [line] if has_distinct_x else grouped(line, lambda curve: curve.runs.row.label).values()
+        for part in parts:
+            lines.append(sorted(part, key=lambda curve: curve.x[-1] if len(curve.x) else 0.0))
     return lines
 
 
@@ -469,34 +577,53 @@ def _series(
     """Names and styles the lines of a panel, and adds their published scores."""
     table = lines[0][0].runs.table
     is_points = lines[0][0].is_point
-    series = list[Series]()
-    rows = [list({one.runs.row.label: one.runs for one in line}.values()) for line in lines]
-    for line, own, name in zip(lines, rows, labels.legend_names(rows, omit), strict=True):
-        style = labels.styles(table, free * (len(own) > 1), in_panels)[own[0].row.label]
-        remarks = labels.incidents([one.runs for one in line])
+    series: list[Series] = []
+    rows_of_lines: list[list[RowRuns]] = []
+    for line in lines:
+        by_label = {
+            curve.runs.row.label: curve.runs for curve in line
+        }  # A tuned row has several points.
+        rows_of_lines.append(list(by_label.values()))
+    names = labels.legend_names(rows_of_lines, omit)
+    for line, rows, name in zip(lines, rows_of_lines, names, strict=True):
+        styles = labels.styles(table, free if len(rows) > 1 else (), in_panels)
+        style = styles[rows[0].row.label]
+        remarks = labels.incidents([curve.runs for curve in line])
         if any(curve.runs.survivors and not np.isfinite(curve.y[0, -1]) for curve in line):
             has_values = any(np.isfinite(curve.y[0]).any() for curve in line)
             remarks += (PARTLY_SHOWN if has_values else "not finite",)
-        x = np.hstack([one.x for one in line])
-        (y, low, high) = np.hstack([one.y for one in line])
+        x = np.hstack([curve.x for curve in line])
+        y, low, high = np.hstack([curve.y for curve in line])
+
         if not len(x):
-            taken = [one.dash for one in series if not len(one.x)]  # it has no markers to tell it by
-            dash = min((style.dash, *DASHES), key=taken.count)
-            name += " (sends nothing)" * (not setting)
+            # A horizontal line has no markers, so it takes the dash that such lines have used least.
+            used_dashes = [other.dash for other in series if not len(other.x)]
+            dash = min((style.dash, *DASHES), key=used_dashes.count)
+            if not setting:
+                name += " (sends nothing)"
             band = low[-1:], high[-1:]
             series.append(Series(name, (), y[-1:], style.color, dash, band=band, remarks=remarks))
             continue
-        notes = _notes(line, free) if is_points and not setting else ()
-        style = style._replace(dash=style.dash if len(x) > 1 else "")
-        series.append(Series(name, x, y, *style, (low, high), is_points, notes, remarks))
-        if np.isfinite(scores := [one.published for one in line]).any():
+
+        notes = _point_notes(line, free) if is_points and not setting else ()
+        if len(x) == 1:
+            style = style._replace(dash="")
+        series.append(
+            Series(
+                name, x, y, *style, band=(low, high), is_points=is_points, notes=notes, remarks=remarks
+            )
+        )
+        published = [curve.published for curve in line]
+        if np.isfinite(published).any():
             name += ": thesis" if table.is_from_thesis else ": published"
-            theirs = style._replace(dash=":" * (len(x) > 1), is_hollow=not style.is_hollow)
-            series.append(Series(name, x, scores, *theirs, is_points=True))
+            published_style = style._replace(
+                dash=":" if len(x) > 1 else "", is_hollow=not style.is_hollow
+            )
+            series.append(Series(name, x, published, *published_style, is_points=True))
     return series
 
 
-def _notes(line: Sequence[_Curve], free: Collection[str]) -> list[str]:
+def _point_notes(line: Sequence[_Curve], free: Collection[str]) -> list[str]:
     """Says of each point of a line over bytes what its size is, or else how often it communicates."""
     notes = []
     for curve in line:
@@ -507,45 +634,60 @@ def _notes(line: Sequence[_Curve], free: Collection[str]) -> list[str]:
 
 def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
     """Returns whether rows have several sizes, and no two differ only in how often they communicate."""
-    if len({one.runs.settings["parameters"] for one in curves} - {None}) < 2:
+    if len({curve.runs.settings["parameters"] for curve in curves} - {None}) < 2:
         return False
-    return len({labels.kind(one.runs.row, labels.FREQUENCY) for one in curves}) == len(curves)
+    return len({labels.kind(curve.runs.row, labels.FREQUENCY) for curve in curves}) == len(curves)
 
 
-def _sizes(rows: Sequence[RowRuns]) -> tuple[str, ...]:
+def _size_settings(rows: Sequence[RowRuns]) -> tuple[str, ...]:
     """Returns the settings of the model and the task that differ only with the number of parameters."""
-    names = {name for runs in rows for name in runs.settings if name.partition(".")[0] in _OF_MODELS}
-    equal = grouped(rows, lambda runs: runs.settings["parameters"]).values()
+    names = {
+        name for runs in rows for name in runs.settings if name.partition(".")[0] in _MODEL_SETTINGS
+    }
+    by_parameters = grouped(rows, lambda runs: runs.settings["parameters"])
+
+    def has_one_value(name: str, same_size: Sequence[RowRuns]) -> bool:
+        return len({repr(runs.settings.get(name)) for runs in same_size}) == 1
+
     return tuple(
         name
         for name in sorted(names)
-        if all(len({repr(runs.settings.get(name)) for runs in some}) == 1 for some in equal)
+        if all(has_one_value(name, same_size) for same_size in by_parameters.values())
     )
 
 
-def _note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> str:
+def _band_note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> str:
     """Says what the bands and bars mean."""
     seeds = labels.seeds_in_words(curve.runs for curve in curves)
     mean = seeds if seeds == "one seed" else f"mean of {seeds}"
-    if not any(np.isfinite(one.y[1]).any() for one in curves):
+    if not any(np.isfinite(curve.y[1]).any() for curve in curves):
         return mean
-    has_bands = not is_points or any(not len(one.x) for one in curves)
-    shapes = " and ".join(["bars"] * is_points + ["bands"] * has_bands)
+    if not is_points:
+        shapes = "bands"
+    elif any(not len(curve.x) for curve in curves):  # A horizontal line has a band.
+        shapes = "bars and bands"
+    else:
+        shapes = "bars"
     meanings = {"seeds": "± 1 s.d.", "interval": "95% interval", "workers": "worst to best worker"}
     return f"{mean}; {shapes}: {meanings[band or 'seeds']}"
 
 
-def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None, is_late: bool) -> Axis:
+def _y_axis(
+    curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None, may_skip_start: bool
+) -> Axis:
     """Returns the y axis. By default, it is logarithmic if the values span over two decades.
 
-    A row that has blown up does not count, unless all have.
+    A row that has blown up does not count, unless all have. With `may_skip_start`, a linear axis of a
+    score ignores the first fifth of training, in which all runs are far from their final scores.
 
     Raises:
       ValueError: a logarithmic axis is asked for, and no value is positive.
     """
     metric = quantity.metric
-    most = metric.scale if metric is not None and metric.is_share else math.inf
-    curves = [curve for curve in curves if not _has_blown_up(curve.runs, quantity)] or curves
+    ceiling = metric.scale if metric is not None and metric.is_share else math.inf
+    stable = [curve for curve in curves if not _has_blown_up(curve.runs, quantity)]
+    if stable:
+        curves = stable
     means = _finite([curve.y[0] for curve in curves])
     positive = means[means > 0]
     is_distance = quantity.label.startswith("consensus distance")
@@ -557,12 +699,14 @@ def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None,
         yscale = "log" if is_wide or is_distance else "linear"
     if yscale == "log":
         low, high = _log_limits(curves, _above_rounding(positive) if is_distance else positive)
-        return Axis(quantity.label, is_log=True, limits=(low, min(high, most)))
+        return Axis(quantity.label, is_log=True, limits=(low, min(high, ceiling)))
     if metric is not None:
         curves = _without_outliers(curves, metric)
-    skips_start = is_late and metric is not None  # in the first fifth of training, all runs are far off
-    late = [curve.y[:, (curve.y.shape[1] - 1) // 5 * skips_start :] for curve in curves]
-    values = _finite([*late, np.array([curve.published for curve in curves])])
+    fitted: list[np.ndarray] = []
+    for curve in curves:
+        start = (curve.y.shape[1] - 1) // 5 if may_skip_start and metric is not None else 0
+        fitted.append(curve.y[:, start:])
+    values = _finite([*fitted, np.array([curve.published for curve in curves])])
     if not len(values):
         return Axis(quantity.label)
     margin = _MARGIN * (np.ptp(values) or abs(values[0]) or 1)
@@ -570,7 +714,7 @@ def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, yscale: Scale | None,
     high = values.max() + margin
     if len(means) and means.min() >= 0 and low <= 0:
         low = means.min() / 2  # it also suits a logarithmic scale that a user sets later
-    return Axis(quantity.label, limits=(low, min(high, most)))
+    return Axis(quantity.label, limits=(low, min(high, ceiling)))
 
 
 def _finite(arrays: Sequence[np.ndarray]) -> np.ndarray:
@@ -588,7 +732,8 @@ def _has_blown_up(runs: RowRuns, quantity: _Quantity) -> bool:
     else:
         return False
     for record in runs.survivors or runs.records:
-        first, last = (record.metrics[index].flat().get(key, math.nan) for index in (0, -1))
+        first = record.metrics[0].flat().get(key, math.nan)
+        last = record.metrics[-1].flat().get(key, math.nan)
         if first > 0 and (last > _TWO_DECADES * first or record.diverged):
             return True
     return False
@@ -598,13 +743,15 @@ def _above_rounding(distances: np.ndarray) -> np.ndarray:
     """Leaves out consensus distances that are tiny and far below the others, as after averaging."""
     tiny = distances[distances <= _ROUNDING]
     others = distances[distances > _ROUNDING]
-    is_apart = len(tiny) and len(others) and others.min() > _TWO_DECADES * tiny.max()
-    return others if is_apart else distances
+    if len(tiny) and len(others) and others.min() > _TWO_DECADES * tiny.max():
+        return others
+    return distances
 
 
 def _log_limits(curves: Sequence[_Curve], means: np.ndarray) -> tuple[float, float]:
     """Returns limits for these positive means, and for their bands up to a decade below them."""
-    edges = _finite([*(curve.y[1:] for curve in curves), np.array([one.published for one in curves])])
+    published = np.array([curve.published for curve in curves])
+    edges = _finite([*(curve.y[1:] for curve in curves), published])
     powers = np.log10(np.hstack([means, edges[edges > means.min() / 10]]))
     margin = _MARGIN * (np.ptp(powers) or 1)
     low, high = 10 ** np.clip([powers.min() - margin, powers.max() + margin], -300, 300)
@@ -614,12 +761,16 @@ def _log_limits(curves: Sequence[_Curve], means: np.ndarray) -> tuple[float, flo
 def _without_outliers(curves: Sequence[_Curve], metric: Metric) -> list[_Curve]:
     """Leaves out a minority of rows that end far worse than the rest, such as a collapsed run."""
     sign = -1 if metric.is_higher_better else 1
-    losses = sign * np.array([one.y[0, -1] for one in curves])
+    losses = sign * np.array([curve.y[0, -1] for curve in curves])  # Lower is better.
     ranked = np.sort(losses[np.isfinite(losses)])
     bound = math.inf
-    for kept in range(len(ranked) - 1, len(ranked) // 2, -1):
-        worst = ranked[kept - 1]
-        gap = ranked[kept] - ranked[kept - 1]
-        if gap > _FAR * (worst - ranked[0]) > 0 and (kept >= _MANY or gap > abs(worst) / 2):
-            bound = worst
+    # Try each cut that keeps a majority. The last one that qualifies keeps the fewest rows.
+    for num_kept in range(len(ranked) - 1, len(ranked) // 2, -1):
+        worst_kept = ranked[num_kept - 1]
+        spread = worst_kept - ranked[0]
+        gap = ranked[num_kept] - worst_kept
+        is_far = spread > 0 and gap > _FAR * spread
+        if is_far and (num_kept >= _MANY or gap > abs(worst_kept) / 2):
+            bound = worst_kept
+    # A row that ends in NaN stays, since NaN is not greater than the bound.
     return [curve for curve, loss in zip(curves, losses, strict=True) if not loss > bound]

@@ -44,8 +44,15 @@ SCORES = {
 
 _ROUNDING = 1e-6  # runs whose numbers differ by a smaller share count as identical
 
-SYMBOLS = {"workers": "W", "graph": "graph", "dirichlet_alpha": "Dirichlet α", "p": "p", "period": "τ"}
-SYMBOLS |= {"alpha": "α", "participation": "C"}
+SYMBOLS = {
+    "workers": "W",
+    "graph": "graph",
+    "dirichlet_alpha": "Dirichlet α",
+    "p": "p",
+    "period": "τ",
+    "alpha": "α",
+    "participation": "C",
+}
 """The settings that have a column in a summary if they vary, with their headings."""
 
 
@@ -71,8 +78,9 @@ class RowRuns:
 
     @functools.cached_property
     def settings(self) -> dict[str, Any]:
-        """Its `flat_settings`, with None for those that it does not use; and its `parameters`."""
-        unused = (self.config.unused | self.config.idle) & set(names_of("result")) - {"epochs"}
+        """The row's `flat_settings`, with None for those that it does not use, and its `parameters`."""
+        may_be_unused = set(names_of("result")) - {"epochs"}
+        unused = (self.config.unused | self.config.idle) & may_be_unused
         stored = self.records[0].settings | controlled(self.config) | dict.fromkeys(unused)
         return flat_settings(stored) | {"parameters": self.records[0].result.parameters}
 
@@ -83,20 +91,26 @@ class RowRuns:
 
     def of_choice(self, choice: Choice) -> RowRuns:
         """Returns the runs of one choice from the grid."""
-        found = [one for one in self.trials if self.row.choice_of(one.settings) == choice]
-        found.sort(key=lambda record: record.settings["seed"])
-        return dataclasses.replace(self, row=self.row.at(choice), records=tuple(found), stopped=())
+        chosen = [record for record in self.trials if self.row.choice_of(record.settings) == choice]
+        chosen.sort(key=lambda record: record.settings["seed"])
+        return dataclasses.replace(self, row=self.row.at(choice), records=tuple(chosen), stopped=())
 
     def trials_along(self, name: str) -> list[RowRuns]:
-        """Returns the tuning run of each value of a tuned setting, at the others' best values."""
-        if name not in (names := list(dict(self.row.grid))):
+        """Returns the tuning run of each value of a setting, at the best values of the other settings.
+
+        If the row does not tune that setting, it returns these runs alone.
+        """
+        tuned_names = [tuned for tuned, _ in self.row.grid]
+        if name not in tuned_names:
             return [self]
-        at = names.index(name)
+        index = tuned_names.index(name)
         best = self.choice
-        along = [
-            self.of_choice(one) for one in self.tried if (*one[:at], best[at], *one[at + 1 :]) == best
-        ]
-        return [dataclasses.replace(runs, records=runs.records[:1]) for runs in along]
+        trials: list[RowRuns] = []
+        for choice in self.tried:
+            if choice[:index] == best[:index] and choice[index + 1 :] == best[index + 1 :]:
+                runs = self.of_choice(choice)
+                trials.append(dataclasses.replace(runs, records=runs.records[:1]))
+        return trials
 
     @property
     def choice(self) -> Choice:
@@ -120,12 +134,10 @@ class RowRuns:
     @property
     def num_ended_early(self) -> int:
         """The number of runs that a callback has ended before their last step."""
-        epochs = self.length.epochs
         steps = self.records[0].settings["steps"]
-        return sum(
-            run.result.updates < steps if steps else run.metrics[-1].epoch != epochs
-            for run in self.records
-        )
+        if steps:
+            return sum(record.result.updates < steps for record in self.records)
+        return sum(record.metrics[-1].epoch != self.length.epochs for record in self.records)
 
     @property
     def has_standard_data(self) -> bool:
@@ -145,7 +157,7 @@ class RowRuns:
 
     @property
     def missing_seeds(self) -> list[int]:
-        """The table's seeds below the highest one of whose runs nothing is known."""
+        """The table's seeds that neither finished nor diverged, though a higher seed did."""
         known = {*self.seeds, *self.stopped}
         planned = self.table.seeds or range(max(known))
         return [seed for seed in planned if seed < max(known) and seed not in known]
@@ -158,16 +170,20 @@ class RowRuns:
     @functools.cached_property
     def has_identical_seeds(self) -> bool:
         """Whether several seeds gave the same run, up to rounding. Their spread then says nothing."""
-        courses = [_course(record) for record in self.survivors]
-        return len(courses) > 1 and all(
-            course.shape == courses[0].shape and np.allclose(course, courses[0], _ROUNDING, atol=0)
-            for course in courses[1:]
+        histories = [_losses_and_scores(record) for record in self.survivors]
+        if len(histories) < 2:
+            return False
+        first, *others = histories
+        return all(
+            other.shape == first.shape and np.allclose(other, first, rtol=_ROUNDING, atol=0)
+            for other in others
         )
 
     @property
     def diverged_seeds(self) -> list[int]:
-        """The seeds that diverged, whether or not their runs went on."""
-        return sorted([*self.stopped, *(one.settings["seed"] for one in self.records if one.diverged)])
+        """The seeds that diverged, whether or not their runs continued."""
+        continued = [record.settings["seed"] for record in self.records if record.diverged]
+        return sorted([*self.stopped, *continued])
 
     @property
     def num_runs(self) -> int:
@@ -183,7 +199,7 @@ class RowRuns:
         return np.array([score_of(record, self.table.metric, of) for record in self.survivors], float)
 
 
-def _course(record: Record) -> np.ndarray:
+def _losses_and_scores(record: Record) -> np.ndarray:
     """Returns a run's training losses and all its test scores."""
     losses = [metrics.training_loss for metrics in record.metrics]
     return np.hstack([losses, *record.result.scores.values()], dtype=float)
@@ -196,9 +212,11 @@ def worker_scores(record: Record, metric: Metric) -> np.ndarray:
 
 def score_of(record: Record, metric: Metric, of: str) -> float:
     """Returns a run's test score, for a key of `SCORES`."""
-    if of not in ("worst", "mean"):
-        return record.result.scores[f"{of}_{metric.name}"]
-    return float((metric.worst if of == "worst" else np.mean)(worker_scores(record, metric)))
+    if of == "worst":
+        return float(metric.worst(worker_scores(record, metric)))
+    if of == "mean":
+        return float(np.mean(worker_scores(record, metric)))
+    return record.result.scores[f"{of}_{metric.name}"]
 
 
 def half_interval(samples: np.ndarray) -> np.ndarray:
@@ -229,7 +247,7 @@ NEEDED = Volume("needed", "bytes_needed_per_worker", "needed_share_of_all_reduce
 
 
 def volumes(rows: Sequence[RowRuns]) -> tuple[Volume, ...]:
-    """Returns both counts if they differ in some row."""
+    """Returns the counts of bytes to show: both if they differ in some row, and otherwise `SENT`."""
     return (SENT, NEEDED) if any(NEEDED.size(runs) < SENT.size(runs) for runs in rows) else (SENT,)
 
 
@@ -241,13 +259,14 @@ def plotted_volume(rows: Sequence[RowRuns]) -> Volume:
 
 def flat_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns settings with each entry of a list of arguments by itself, as `optimizer_args.b2`."""
-    found = dict(settings)
+    flat = dict(settings)
     for name in ("optimizer_args", "task_args", "protocol_args"):
-        entries = keywords.by_name(found.pop(name) or ())
-        found |= {f"{name}.{key}": keywords.parse_value(text) for key, text in entries.items()}
-    found.pop("derived_defaults", None)
-    found.pop("origin", None)
-    return found
+        arguments = flat.pop(name) or ()
+        for key, text in keywords.by_name(arguments).items():
+            flat[f"{name}.{key}"] = keywords.parse_value(text)
+    flat.pop("derived_defaults", None)
+    flat.pop("origin", None)
+    return flat
 
 
 def shown_settings(config: Resolved) -> dict[str, Any]:
@@ -301,18 +320,21 @@ class Results:
         self.tables = tuple(tables)
         groups = {table.group for table in tables}
         paths = _record_paths(directory) if groups or all_groups else []
-        paths = [path for path in paths if all_groups or _group(path) in groups]
+        paths = [path for path in paths if all_groups or _group_of(path) in groups]
         self.records = {path: _read(path) for path in paths}
         self.unused: list[Path] = []
-        self._by_row = defaultdict[tuple[str, str, str], list[Record]](list)
-        self._respelled = [respelled(table, self._folders(table.group).items()) for table in tables]
+        # The keys of `_by_row` and `_stopped` begin with a table's group and name, and a row's label.
+        self._by_row: dict[tuple[str, str, str], list[Record]] = defaultdict(list)
+        self._respelled = [
+            respelled(table, self._settings_by_folder(table.group).items()) for table in tables
+        ]
         self._candidates = functools.cache(self._candidates_of)
         for path in paths:
-            if _group(path) in groups:
+            if _group_of(path) in groups:
                 self._match(path)
-        for group in dict.fromkeys(_group(path) for path in paths if _group(path) not in groups):
+        for group in dict.fromkeys(_group_of(path) for path in paths if _group_of(path) not in groups):
             self._infer_tables(group)
-        self._stopped = defaultdict[tuple[str, str, str, Length], list[dict[str, Any]]](list)
+        self._stopped: dict[tuple[str, str, str, Length], list[dict[str, Any]]] = defaultdict(list)
         for group in groups:
             for note in sorted((directory / "runs" / group).glob(f"*/seed-*{records.DIVERGED}")):
                 if note.with_suffix(".json") not in self.records:
@@ -322,19 +344,22 @@ class Results:
     def of_folder(cls, directory: Path, tables: Sequence[Table] = ()) -> Results:
         """Reads all records, with the folder's copies of tables. `tables` replace their copies.
 
-        The copy of one that has since moved to another group stays, marked as an earlier version.
+        If a table has since moved to another group, its old copy stays, marked as an earlier version.
         """
-        given = {(table.group, table.name) for table in tables}
-        paths = table_file.copies(directory)
-        kept = [table_file.read_copy(one) for one in paths if (one.parent.name, one.stem) not in given]
+        replaced = {(table.group, table.name) for table in tables}
         names = {table.name for table in tables}
-        for number, table in enumerate(kept):
-            if table.name in names:
-                title = f"{table.title} (earlier version, in runs/{table.group})"
-                kept[number] = dataclasses.replace(table, title=title, is_from_thesis=False)
-        kept.sort(key=lambda table: (table.order, table.name))
-        tables = [table_file.with_stored_versions(table, directory) for table in tables]
-        return cls(directory, [*tables, *kept], all_groups=True)
+        copies: list[Table] = []
+        for path in table_file.copies(directory):
+            if (path.parent.name, path.stem) in replaced:
+                continue
+            copy = table_file.read_copy(path)
+            if copy.name in names:
+                title = f"{copy.title} (earlier version, in runs/{copy.group})"
+                copy = dataclasses.replace(copy, title=title, is_from_thesis=False)
+            copies.append(copy)
+        copies.sort(key=lambda table: (table.order, table.name))
+        versioned = [table_file.with_stored_versions(table, directory) for table in tables]
+        return cls(directory, [*versioned, *copies], all_groups=True)
 
     @classmethod
     def of_paths(cls, paths: Sequence[Path], tables: Sequence[Table] = ()) -> Results:
@@ -350,58 +375,78 @@ class Results:
             return cls.of_folder(paths[0], tables)
         if tables or not paths:
             raise ValueError(f"name a results folder or, without tables, runs; got {len(paths)} paths")
-        results = cls.of_runs({file: one for path in paths for file, one in _runs_in(path).items()})
+        by_path: dict[Path, Record] = {}
+        for path in paths:
+            by_path.update(_runs_in(path))
+        results = cls.of_runs(by_path)
         results.directory = paths[0]
         return results
 
     @classmethod
-    def of_runs(cls, found: Mapping[Path, Record]) -> Results:
-        """Makes one table of records, by their files. Raises ValueError if their metrics differ."""
-        folders = grouped(found, lambda path: os.path.abspath(path.parent))
-        common = os.path.commonpath(list(map(os.path.dirname, folders)))
-        rows = list[Row]()
-        for folder, (first, *_) in folders.items():
-            parts = (
-                _public_folder(one, found[first]) for one in Path(folder).relative_to(common).parts
-            )
-            rows.append(Row("/".join(parts) or ".", from_stored(found[first].settings)))
+    def of_runs(cls, by_path: Mapping[Path, Record]) -> Results:
+        """Makes one table of records, with a row for each folder.
+
+        Raises:
+          ValueError: the metrics of the records differ.
+        """
+        files_by_folder = grouped(by_path, lambda path: os.path.abspath(path.parent))
+        common = os.path.commonpath([os.path.dirname(folder) for folder in files_by_folder])
+        rows: list[Row] = []
+        for folder, files in files_by_folder.items():
+            record = by_path[files[0]]
+            parts = [_public_folder(part, record) for part in Path(folder).relative_to(common).parts]
+            rows.append(Row("/".join(parts) or ".", from_stored(record.settings)))
         metrics = dict.fromkeys(row.config.task.metric.label for row in rows)
         if len(metrics) > 1:
             raise ValueError(f"runs are compared by one metric; these have {' and '.join(metrics)}")
-        last = max(record.settings["seed"] for record in found.values())  # no earlier one is missing
-        table = Table("runs", "Runs", "runs", 0, tuple(rows), seeds=(last,))
-        results = cls(next(iter(found)).parent, ())
-        own = [list({file.name: file for file in files}.values()) for files in folders.values()]
-        results.records = {path: found[path] for files in own for path in files}
+        # The table names only the highest seed, so that no lower one counts as missing.
+        highest_seed = max(record.settings["seed"] for record in by_path.values())
+        table = Table("runs", "Runs", "runs", 0, tuple(rows), seeds=(highest_seed,))
+
+        # A file that was named by two different paths counts once.
+        files_of_rows: list[list[Path]] = []
+        for files in files_by_folder.values():
+            by_name = {file.name: file for file in files}
+            files_of_rows.append(list(by_name.values()))
+        first_path = next(iter(by_path))
+        results = cls(first_path.parent, tables=())
+        results.records = {path: by_path[path] for files in files_of_rows for path in files}
         results.has_single_runs = True
-        results._add_table(table, own)
+        results._add_table(table, files_of_rows)
         return results
 
     def runs(self, table: Table, row: Row) -> list[RowRuns]:
         """Returns a row's runs by length: the table's length first, then from the longest down."""
-        found = []
-        own = self._by_row[table.group, table.name, row.label]
-        for length, some in grouped(own, lambda record: Length.of(record.settings)).items():
-            first = [one for one in some if one.settings["seed"] == TUNING_SEED] or some[:1]
-            every = RowRuns(table, row, length, (), table.validation_scores(row, first), tuple(some))
-            best = every.of_choice(choice := best_choice(table.metric, every.tried))
-            only_tunes = bool(row.grid and table.seeds) and TUNING_SEED not in table.seeds
-            shown = [
-                one for one in best.records if not (only_tunes and one.settings["seed"] == TUNING_SEED)
-            ]
-            stopped = (
-                one["seed"] for one in self.stopped(table, row, length) if row.choice_of(one) == choice
+        row_records = self._by_row[table.group, table.name, row.label]
+        # The tuning seed counts in a tuned row's results only if it was asked for.
+        hides_tuning_seed = bool(row.grid and table.seeds) and TUNING_SEED not in table.seeds
+        by_length: list[RowRuns] = []
+        for length, trials in grouped(row_records, lambda record: Length.of(record.settings)).items():
+            tuning_runs = [record for record in trials if record.settings["seed"] == TUNING_SEED]
+            tried = table.validation_scores(row, tuning_runs or trials[:1])
+            choice = best_choice(table.metric, tried)
+            all_choices = RowRuns(table, row, length, records=(), tried=tried, trials=tuple(trials))
+            best = all_choices.of_choice(choice)
+            shown = best.records
+            if hides_tuning_seed:
+                shown = tuple(record for record in shown if record.settings["seed"] != TUNING_SEED)
+            if not shown:
+                continue
+            stopped = tuple(
+                settings["seed"]
+                for settings in self.stopped(table, row, length)
+                if row.choice_of(settings) == choice
             )
-            if shown:
-                found.append(dataclasses.replace(best, records=tuple(shown), stopped=tuple(stopped)))
-        return sorted(found, key=lambda runs: (runs.has_full_length, *_size(runs.length)), reverse=True)
+            by_length.append(dataclasses.replace(best, records=shown, stopped=stopped))
+        by_length.sort(key=lambda runs: (runs.has_full_length, *_length_key(runs.length)), reverse=True)
+        return by_length
 
     def stopped(self, table: Table, row: Row, length: Length) -> list[dict[str, Any]]:
         """Returns the settings of a row's runs that diverged and were stopped, without a record."""
         return self._stopped[table.group, table.name, row.label, length]
 
     def all_stopped(self, table: Table, length: Length | None) -> list[tuple[Row, int]]:
-        """Returns each row of a part that has diverged without a record, and its number of seeds."""
+        """Returns the rows of one of `parts` whose runs all stopped, with their numbers of seeds."""
         shown = {runs.row.label for runs in self.parts(table).get(length, ())}
         counts = []
         for row in table.rows:
@@ -421,46 +466,48 @@ class Results:
     def parts(self, table: Table) -> dict[Length | None, list[RowRuns]]:
         """Returns a table's runs of full length, under None, and then others from the longest down."""
         rows = self.of(table)
-        rows.sort(key=lambda one: (1,) if one.has_full_length else (0, _size(one.length)), reverse=True)
-        return grouped(rows, lambda runs: None if runs.has_full_length else runs.length)
+        full = [runs for runs in rows if runs.has_full_length]
+        others = [runs for runs in rows if not runs.has_full_length]
+        others.sort(key=lambda runs: _length_key(runs.length), reverse=True)
+        return grouped([*full, *others], lambda runs: None if runs.has_full_length else runs.length)
 
     def lengths(self, table: Table) -> list[Length]:
         """Returns the lengths of a table's runs, from the longest down."""
-        return sorted({runs.length for runs in self.of(table)}, key=_size, reverse=True)
+        return sorted({runs.length for runs in self.of(table)}, key=_length_key, reverse=True)
 
     def public_path(self, path: Path) -> str:
         """Names a record for others: by its group if it has one, its `_public_folder`, and its file."""
         name = f"{_public_folder(path.parent.name, self.records[path])}/{path.name}"
-        return name if self.has_single_runs else f"{_group(path)}/{name}"
+        return name if self.has_single_runs else f"{_group_of(path)}/{name}"
 
-    def _folders(self, group: str) -> dict[str, dict[str, Any]]:
+    def _settings_by_folder(self, group: str) -> dict[str, dict[str, Any]]:
         """Returns the settings of a run in each folder of a group."""
-        own = (path for path in self.records if _group(path) == group)
-        return {path.parent.name: self.records[path].settings for path in own}
+        paths = (path for path in self.records if _group_of(path) == group)
+        return {path.parent.name: self.records[path].settings for path in paths}
 
     def _add_table(self, table: Table, paths: Iterable[Sequence[Path]]) -> None:
         """Adds a table that was made from records, with the paths of those of each row."""
         self.tables += (table,)
-        for row, own in zip(table.rows, paths, strict=True):
-            for path in own:
+        for row, row_paths in zip(table.rows, paths, strict=True):
+            for path in row_paths:
                 records.require_scored(path, self.records[path], table.metric)
                 self._by_row[table.group, table.name, row.label].append(self.records[path])
 
     def _match(self, path: Path) -> None:
         """Adds a record to each row that it belongs to. Raises ValueError if only its name fits."""
         record = self.records[path]
-        errors = list[ValueError]()
+        errors: list[ValueError] = []
         is_used = False
         settings = record.settings
         protocol = path.parent.name.partition("-")[0]
-        by_name = self._candidates(_group(path), protocol, Length.of(settings))
-        of_jax = {name: settings[name] for name in numerics.STANDARD if name in settings}
+        by_name = self._candidates(_group_of(path), protocol, Length.of(settings))
+        jax_settings = {name: settings[name] for name in numerics.STANDARD if name in settings}
         for table, row, config, name in by_name.get(path.parent.name, []):
             if name != path.parent.name and path.parents[1] / name / path.name in self.records:
                 continue  # a later release trained this run again, under its present name
             try:
                 expected = expected_settings(config.with_seed(settings["seed"]), settings)
-                records.require_equal(path, settings, expected | of_jax)
+                records.require_equal(path, settings, expected | jax_settings)
                 records.require_scored(path, record, table.metric)
             except ValueError as error:
                 errors.append(ValueError(f"table {table.name}, row {row.label}: {error}"))
@@ -476,7 +523,9 @@ class Results:
         """Adds a stopped run to each row that still has its settings."""
         settings = records.read_divergence(note)
         name = note.parent.name
-        by_name = self._candidates(_group(note), name.partition("-")[0], length := Length.of(settings))
+        length = Length.of(settings)
+        protocol = name.partition("-")[0]
+        by_name = self._candidates(_group_of(note), protocol, length)
         for table, row, config, _ in by_name.get(name, []):
             if upgrade(expected_settings(config.with_seed(settings["seed"]), settings)) == settings:
                 self._stopped[table.group, table.name, row.label, length].append(settings)
@@ -484,34 +533,50 @@ class Results:
     def _candidates_of(
         self, group: str, protocol: str, length: Length
     ) -> dict[str, list[tuple[Table, Row, Resolved, str]]]:
-        """Returns the possible runs of a protocol and length, with their present names, by any name."""
-        found: dict[str, list[tuple[Table, Row, Resolved, str]]] = {}
+        """Returns the runs that the rows could have with a protocol and a length.
+
+        Returns:
+          For each folder name, present or earlier, the table, row, settings and present folder name of
+          each run that could be stored under it.
+        """
+        candidates: dict[str, list[tuple[Table, Row, Resolved, str]]] = {}
         for table in self._respelled:
-            for row in table.rows if table.group == group else ():
+            if table.group != group:
+                continue
+            for row in table.rows:
                 can_have_length = not (length.epochs and row.config.training.steps)
                 if row.config.spec.name != protocol or not can_have_length:
                     continue
-                for chosen in map(row.at, row.choices):
+                for choice in row.choices:
+                    chosen = row.at(choice)
                     if 0 < (length.total_examples or 0) < chosen.config["batch_size"]:
-                        continue
+                        continue  # The run would have no step.
                     config = chosen.run(0, *length)
-                    for name in (names := chosen.names(config)):
-                        found.setdefault(name, []).append((table, row, config, names[0]))
-        return found
+                    names = chosen.names(config)
+                    for name in names:
+                        candidates.setdefault(name, []).append((table, row, config, names[0]))
+        return candidates
 
     def _infer_tables(self, group: str) -> None:
         """Adds a table for the records of a group whose table is unknown; one for each metric."""
-        settings = {path: one.settings for path, one in self.records.items() if _group(path) == group}
+        settings = {
+            path: record.settings for path, record in self.records.items() if _group_of(path) == group
+        }
         by_metric = grouped(settings, lambda path: from_stored(settings[path]).task.metric)
-        for number, paths in enumerate(by_metric.values()):
-            longest = max((settings[path] for path in paths), key=lambda one: _size(Length.of(one)))
-            length = {name: longest[name] for name in Length._fields}
-            names = {path: _public_folder(path.parent.name, self.records[path]) for path in paths}
-            by_row = grouped(paths, lambda path, names=names: LENGTH_IN_NAME.sub("", names[path]))
-            configs = (from_stored(settings[own[-1]] | length) for own in by_row.values())
-            rows = tuple(map(Row, by_row, configs))
-            name = f"{group}-{number + 1}" if number else group
-            self._add_table(Table(slug(name), name, group, 1_000, rows), by_row.values())
+        for number, paths in enumerate(by_metric.values(), start=1):
+            # The longest run stands for the table's full length.
+            longest = max(paths, key=lambda path: _length_key(Length.of(settings[path])))
+            full_length = {name: settings[longest][name] for name in Length._fields}
+            paths_by_label: dict[str, list[Path]] = {}
+            for path in paths:
+                folder = _public_folder(path.parent.name, self.records[path])
+                paths_by_label.setdefault(LENGTH_IN_NAME.sub("", folder), []).append(path)
+            rows = tuple(
+                Row(label, from_stored(settings[row_paths[-1]] | full_length))
+                for label, row_paths in paths_by_label.items()
+            )
+            title = group if number == 1 else f"{group}-{number}"
+            self._add_table(Table(slug(title), title, group, 1_000, rows), paths_by_label.values())
 
 
 def _public_folder(name: str, record: Record) -> str:
@@ -523,13 +588,18 @@ def _public_folder(name: str, record: Record) -> str:
     return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
 
 
-def _size(length: Length) -> tuple[float, ...]:
-    """A sort key: by training examples, then by epochs, total examples or steps."""
-    amounts = length.epochs, length.total_examples, length.steps
-    return length.train_examples or float("inf"), *(one or 0 for one in amounts)
+def _length_key(length: Length) -> tuple[float, ...]:
+    """Returns a key that sorts by training examples, and then by epochs, total examples or steps."""
+    return (
+        length.train_examples or float("inf"),
+        length.epochs or 0,
+        length.total_examples or 0,
+        length.steps or 0,
+    )
 
 
-def _group(path: Path) -> str:
+def _group_of(path: Path) -> str:
+    """Returns the group of a file in runs/GROUP/NAME."""
     return path.parts[-3]
 
 
@@ -557,16 +627,19 @@ def _runs_in(path: Path) -> dict[Path, Record]:
     if run.has_config or run.has_result or not path.is_dir():
         return {path / "result.json": run.read_result()}
     files = files_below(path, follows_links=True)
-    found = {file: _read(file) for file in files if file.match("seed-*.json")}
-    kept = {model_path(file.absolute()) for file in found if len(file.absolute().parts) > 4}
-    for folder in (file.parent for file in files if file.name == "config.json"):
-        if RunDirectory(folder).has_result and folder.absolute() not in kept:
-            found |= _runs_in(folder)
-        elif exists(folder / "metrics.jsonl") and not RunDirectory(folder).has_result:
+    by_path = {file: _read(file) for file in files if file.match("seed-*.json")}
+    # A table's kept model is a run directory too, and must not count beside its record.
+    kept_models = {model_path(file.absolute()) for file in by_path if len(file.absolute().parts) > 4}
+    run_folders = [file.parent for file in files if file.name == "config.json"]
+    for folder in run_folders:
+        if RunDirectory(folder).has_result:
+            if folder.absolute() not in kept_models:
+                by_path.update(_runs_in(folder))
+        elif exists(folder / "metrics.jsonl"):
             progress.warning(f"{folder} has not finished, and is left out")
-    if not found:
+    if not by_path:
         raise ValueError(f"{path} holds no finished run of `table` or `train`")
-    return found
+    return by_path
 
 
 def _record_paths(directory: Path) -> list[Path]:

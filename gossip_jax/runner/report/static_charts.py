@@ -17,10 +17,18 @@ from matplotlib.axes import Axes
 from matplotlib.font_manager import FontProperties
 from matplotlib.layout_engine import ConstrainedLayoutEngine, TightLayoutEngine
 from matplotlib.ticker import NullLocator
-from matplotlib.transforms import Affine2D, Bbox, offset_copy
+from matplotlib.transforms import Affine2D, Bbox, Transform, offset_copy
 
 from gossip_jax.runner.report import legends
-from gossip_jax.runner.report.document import MARKS_PER_CURVE, Chart, Figure, Heatmaps, Panel, Series
+from gossip_jax.runner.report.document import (
+    MARKS_PER_CURVE,
+    Chart,
+    Figure,
+    Heatmaps,
+    Numbers,
+    Panel,
+    Series,
+)
 from gossip_jax.runner.storage.pictures import plot_shards
 from gossip_jax.runner.util import escaping, ownership
 
@@ -29,7 +37,7 @@ _REVISION = 3
 
 _DIGEST_KEY = "gossip_jax chart"
 _FONT_SIZE = 8  # in points, as in the captions of a paper
-_SMALL = 6.5  # of the notes beside points, and of the source
+_SMALL_FONT_SIZE = 6.5  # for the notes beside points, and for the source
 _STYLE = {
     "text.parse_math": False,  # a $ is text
     "pdf.fonttype": 42,  # publishers refuse Type 3 fonts
@@ -38,13 +46,17 @@ _STYLE = {
 }
 _DPI = 200
 _POINTS = 72  # in an inch
-_COLUMN_WIDTH = 3.3  # of a page with two columns, in inches as the next two
+# These three lengths are in inches.
+_COLUMN_WIDTH = 3.3  # of a page with two columns
 _PAGE_WIDTH = 6.8
 _PANEL_HEIGHT = 2.3
 _MOST_NARROW_LINES = 9  # a panel with a longer legend gets the page's width
 _PANELS_IN_A_ROW = {1: 1, 2: 2, 3: 3, 4: 2, 5: 3, 6: 3}
 _PAD = 3  # around texts, in points
 _NOTE_PLACES = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1.1, 0), (-1.1, 0), (0, 1.3), (0, -1.3)])
+"""The directions from a point in which its note may stand."""
+_OBSTACLE_WEIGHT = 50
+"""A note that covers the legend or another note counts like one that covers so many bits of lines."""
 
 
 def write_png(figure: Figure, path: Path) -> None:
@@ -56,12 +68,12 @@ def write_png(figure: Figure, path: Path) -> None:
     digest = hashlib.sha256(repr((_REVISION, figure.chart, figure.source)).encode()).hexdigest()
     if not (path.is_file() and f"{_DIGEST_KEY}\0{digest}".encode() in path.read_bytes()):
         metadata = {"Software": None, _DIGEST_KEY: digest}
-        ownership.write(path, encoded(_final(figure), "png", dpi=_DPI, metadata=metadata))
+        ownership.write(path, encoded(_draw_for_file(figure), "png", dpi=_DPI, metadata=metadata))
 
 
 def write_pdf(figure: Figure, path: Path) -> None:
     """Writes a figure as vector graphics."""
-    ownership.write(path, encoded(_final(figure), "pdf", metadata={"CreationDate": None}))
+    ownership.write(path, encoded(_draw_for_file(figure), "pdf", metadata={"CreationDate": None}))
 
 
 @contextlib.contextmanager
@@ -75,7 +87,8 @@ def _styled() -> Iterator[None]:
 @_styled()
 def encoded(drawn: matplotlib.figure.Figure, format: str, **options: Any) -> bytes:
     """Returns the content of a file. `options` are arguments of `savefig`."""
-    drawn.savefig(content := io.BytesIO(), format=format, **options)
+    content = io.BytesIO()
+    drawn.savefig(content, format=format, **options)
     return content.getvalue()
 
 
@@ -83,12 +96,12 @@ def encoded(drawn: matplotlib.figure.Figure, format: str, **options: Any) -> byt
 def draw(figure: Figure) -> matplotlib.figure.Figure:
     """Returns the matplotlib figure."""
     if isinstance(figure.chart, Heatmaps):
-        return plot_shards({title: np.array(one) for title, one in figure.chart.counts.items()})
+        return plot_shards({title: np.array(counts) for title, counts in figure.chart.counts.items()})
     return _draw_chart(figure.chart, figure.source)
 
 
 @_styled()
-def _final(figure: Figure) -> matplotlib.figure.Figure:
+def _draw_for_file(figure: Figure) -> matplotlib.figure.Figure:
     """Draws a figure for a file. A chart is laid out already, so saving need not repeat that."""
     drawn = draw(figure)
     if isinstance(figure.chart, Chart):
@@ -101,9 +114,9 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     listed = legends.entries(chart.panels)
     count = len(chart.panels)
     columns = _PANELS_IN_A_ROW.get(count, 4)
-    rows = -(-count // columns)
-    lines = sum(1 + len(entry.text) // 40 for entry in listed)
-    is_narrow = count == 1 and lines <= _MOST_NARROW_LINES
+    rows = math.ceil(count / columns)
+    legend_lines = sum(1 + len(entry.text) // 40 for entry in listed)
+    is_narrow = count == 1 and legend_lines <= _MOST_NARROW_LINES
     width = _COLUMN_WIDTH if is_narrow else _PAGE_WIDTH
     height = _PANEL_HEIGHT * (1.4 if count == 1 and not is_narrow else rows)
     drawn = matplotlib.figure.Figure((width, height), _DPI)
@@ -113,13 +126,14 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
         if number % columns:
             axes.set_ylabel("")
             axes.tick_params(labelleft=False)
+        # The constants allow for the labels and ticks around the axes.
         _wrap_labels(axes, _POINTS * (width - 0.7) / columns - 10, _POINTS * height / rows - 40)
-    titles = max(axes.get_title().count("\n") for axes in drawn.axes)
-    height += rows * titles * 1.2 * _FONT_SIZE / _POINTS
-    below = _add_legend_and_source(drawn, listed, chart.note, source)
-    drawn.set_size_inches(width, height + below)
-    share = below / (height + below)
-    drawn.set_layout_engine("constrained", rect=(0, share, 1, 1 - share))
+    extra_title_lines = max(axes.get_title().count("\n") for axes in drawn.axes)
+    height += rows * extra_title_lines * 1.2 * _FONT_SIZE / _POINTS
+    footer_height = _add_legend_and_source(drawn, listed, chart.note, source)
+    drawn.set_size_inches(width, height + footer_height)
+    footer_share = footer_height / (height + footer_height)
+    drawn.set_layout_engine("constrained", rect=(0, footer_share, 1, 1 - footer_share))
     _lay_out(drawn)
     _separate_ticks(drawn, drawn.axes)
     for axes, panel in zip(drawn.axes, chart.panels, strict=True):
@@ -130,12 +144,14 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
 def _add_legend_and_source(
     drawn: matplotlib.figure.Figure, listed: Sequence[legends.Entry], note: str, source: str
 ) -> float:
-    """Stacks both at the bottom of a figure, and returns their height in inches."""
+    """Stacks the legend and the source below the panels, and returns their height in inches."""
     inches = drawn.dpi_scale_trans
     pad = _PAD / _POINTS
     room = _POINTS * drawn.get_figwidth() - 2 * _PAD
-    text = legends.wrapped(escaping.one_line(source), room, _SMALL)
-    printed = drawn.text(pad, pad, text, transform=inches, va="bottom", size=_SMALL, color="0.3")
+    text = legends.wrapped(escaping.one_line(source), room, _SMALL_FONT_SIZE)
+    printed = drawn.text(
+        pad, pad, text, transform=inches, va="bottom", size=_SMALL_FONT_SIZE, color="0.3"
+    )
     top = printed.get_window_extent().y1 / drawn.dpi
     if listed:
         legend = drawn.legend(
@@ -151,7 +167,7 @@ def _add_legend_and_source(
 
 
 @matplotlib.rc_context({"text.parse_math": False})
-def draw_on(given: Any, figure: Figure) -> None:
+def draw_on(ax: Any, figure: Figure) -> None:
     """Draws a chart on a user's axes, with one legend: inside them if it hides nothing, or else below.
 
     Raises:
@@ -159,22 +175,26 @@ def draw_on(given: Any, figure: Figure) -> None:
     """
     chart = figure.chart
     assert isinstance(chart, Chart)
-    every: list[Axes] = list(np.ravel(given))
-    if len(every) != len(chart.panels) or not all(isinstance(one, Axes) for one in every):
+    all_axes: list[Axes] = list(np.ravel(ax))
+    if len(all_axes) != len(chart.panels) or not all(isinstance(axes, Axes) for axes in all_axes):
         titles = [panel.title for panel in chart.panels]
-        raise ValueError(f"ax must be one Axes, or one for each of the panels {titles}; got {given!r}")
-    root = cast(matplotlib.figure.Figure, every[0].get_figure(root=True))
-    for axes, panel in zip(every, chart.panels, strict=True):
+        raise ValueError(f"ax must be one Axes, or one for each of the panels {titles}; got {ax!r}")
+    root = cast(matplotlib.figure.Figure, all_axes[0].get_figure(root=True))
+    for axes, panel in zip(all_axes, chart.panels, strict=True):
         _draw_panel(axes, chart, panel)
         width, height = _size_in_points(axes)
         _wrap_labels(axes, 0.9 * width, 0.9 * height)
-    _lay_out(root, every)
-    _separate_ticks(root, every)
+    _lay_out(root, all_axes)
+    _separate_ticks(root, all_axes)
     listed = legends.entries(chart.panels)
     notes = [*chart.note.split("; "), *(f"{escaping.one_line(text)}." for text in figure.warnings)]
-    if listed and not any(_put_legend_inside(axes, listed, notes) for axes in every):
-        _put_legend_below(root, every, listed, notes)
-    for axes, panel in zip(every, chart.panels, strict=True):
+    if listed:
+        for axes in all_axes:
+            if _put_legend_inside(axes, listed, notes):
+                break
+        else:
+            _put_legend_below(root, all_axes, listed, notes)
+    for axes, panel in zip(all_axes, chart.panels, strict=True):
         _annotate(axes, panel)
 
 
@@ -202,57 +222,59 @@ def _put_legend_inside(axes: Axes, listed: Sequence[legends.Entry], notes: Seque
 
 def _put_legend_below(
     root: matplotlib.figure.Figure,
-    every: Sequence[Axes],
+    all_axes: Sequence[Axes],
     listed: Sequence[legends.Entry],
     notes: Sequence[str],
 ) -> None:
     """Adds a legend below the lowest axes. If that would halve their height, the figure grows."""
-    axes = min(every, key=lambda axes: round(axes.bbox.y0))
-    pixel = _POINTS / root.dpi
+    axes = min(all_axes, key=lambda axes: round(axes.bbox.y0))
+    points_per_pixel = _POINTS / root.dpi
     frame = cast(Bbox, axes.get_tightbbox(bbox_extra_artists=[]))
-    depth = (axes.bbox.y0 - frame.y0) * pixel + _PAD
-    beside = (axes.bbox.x0 - frame.x0) * pixel  # the width of the y axis's labels
+    depth = (axes.bbox.y0 - frame.y0) * points_per_pixel + _PAD
+    label_width = (axes.bbox.x0 - frame.x0) * points_per_pixel  # the width of the y axis's labels
     legend = axes.legend(
-        **legends.arguments(listed, notes, axes.bbox.width * pixel + beside - _PAD, _legend_size()),
+        **legends.arguments(
+            listed, notes, axes.bbox.width * points_per_pixel + label_width - _PAD, _legend_size()
+        ),
         loc="upper center",
         bbox_to_anchor=(0.5, 0),
-        bbox_transform=offset_copy(axes.transAxes, root, -beside / 2, -depth, units="points"),
+        bbox_transform=offset_copy(axes.transAxes, root, -label_width / 2, -depth, units="points"),
         borderaxespad=0,
         frameon=False,
     )
-    needed = legend.get_window_extent().height + _PAD / pixel
+    needed = legend.get_window_extent().height + _PAD / points_per_pixel
     lacking = needed - 0.3 * axes.bbox.height
     if lacking > 0:
         root.set_figheight(root.get_figheight() * (1 + lacking / axes.bbox.height))
     # A constrained layout starts from these positions, and gives up if the legend is far outside.
-    is_tight = isinstance(root.get_layout_engine(), TightLayoutEngine)
-    for other in () if is_tight else every:
-        if round(other.bbox.y0) == round(axes.bbox.y0):
-            _move(other, Bbox([(other.bbox.x0, other.bbox.y0 + needed), other.bbox.p1]))
-    _lay_out(root, every)
-    for other in every:
+    if not isinstance(root.get_layout_engine(), TightLayoutEngine):
+        for other in all_axes:
+            if round(other.bbox.y0) == round(axes.bbox.y0):
+                _move(other, Bbox([(other.bbox.x0, other.bbox.y0 + needed), other.bbox.p1]))
+    _lay_out(root, all_axes)
+    for other in all_axes:
         _wrap_labels(other, *_size_in_points(other))
-    _lay_out(root, every)
+    _lay_out(root, all_axes)
 
 
 def _legend_size() -> float:
     """Returns the size of a legend's font on a user's axes, in points."""
-    own = FontProperties(size=matplotlib.rcParams["legend.fontsize"]).get_size_in_points()
-    return min(own, FontProperties(size="small").get_size_in_points())
+    configured = FontProperties(size=matplotlib.rcParams["legend.fontsize"]).get_size_in_points()
+    return min(configured, FontProperties(size="small").get_size_in_points())
 
 
 def _size_in_points(axes: Axes) -> np.ndarray:
     return np.array(axes.bbox.size) * _POINTS / axes.figure.dpi
 
 
-def _lay_out(root: matplotlib.figure.Figure, every: Sequence[Axes] = ()) -> None:
+def _lay_out(root: matplotlib.figure.Figure, all_axes: Sequence[Axes] = ()) -> None:
     """Runs a figure's layout engine. Without one, these axes shrink until their labels are in it."""
     engine = root.get_layout_engine()
     if isinstance(engine, ConstrainedLayoutEngine | TightLayoutEngine):
         engine.execute(root)
         return
     page = root.bbox.padded(-_PAD * root.dpi / _POINTS)
-    for axes in every:
+    for axes in all_axes:
         frame = cast(Bbox, axes.get_tightbbox(for_layout_only=True))
         start = axes.bbox.p0 + np.maximum(np.subtract(page.p0, frame.p0), 0)
         end = axes.bbox.p1 - np.maximum(np.subtract(frame.p1, page.p1), 0)
@@ -275,22 +297,22 @@ def _wrap_labels(axes: Axes, width: float, height: float) -> None:
             text.set_text(legends.wrapped(text.get_text().replace("\n", " "), room, size))
 
 
-def _separate_ticks(root: matplotlib.figure.Figure, every: Sequence[Axes]) -> None:
+def _separate_ticks(root: matplotlib.figure.Figure, all_axes: Sequence[Axes]) -> None:
     """If tick labels of an x axis overlap, breaks those of all axes at spaces, or else turns them."""
-    if not any(map(_has_crowded_ticks, every)):
+    if not any(_has_crowded_ticks(axes) for axes in all_axes):
         return
-    for axes in every:
+    for axes in all_axes:
         texts = [label.get_text() for label in axes.get_xticklabels()]
         if any(" " in text for text in texts):
             lines = [text.replace(", " if ", " in text else " ", "\n") for text in texts]
             axes.set_xticks(axes.get_xticks(), lines)
-    if any(map(_has_crowded_ticks, every)):
-        for axes in every:
+    if any(_has_crowded_ticks(axes) for axes in all_axes):
+        for axes in all_axes:
             axes.tick_params("x", labelrotation=90)
-    _lay_out(root, every)
-    for axes in every:
+    _lay_out(root, all_axes)
+    for axes in all_axes:
         _wrap_labels(axes, *_size_in_points(axes))
-    _lay_out(root, every)
+    _lay_out(root, all_axes)
 
 
 def _has_crowded_ticks(axes: Axes) -> bool:
@@ -313,11 +335,11 @@ def _draw_panel(axes: Axes, chart: Chart, panel: Panel) -> None:
     axes.set(xlim=x.limits, ylim=chart.y.limits)
     if panel.title:
         axes.set_title(panel.title, parse_math=False)
-    for drawn, axis in ((axes.xaxis, x), (axes.yaxis, chart.y)):
-        drawn.set_label_text(axis.label, parse_math=False)
-        drawn.set_minor_locator(NullLocator())
+    for drawn_axis, axis in ((axes.xaxis, x), (axes.yaxis, chart.y)):
+        drawn_axis.set_label_text(axis.label, parse_math=False)
+        drawn_axis.set_minor_locator(NullLocator())
         if axis.ticks:
-            drawn.set_ticks([place for place, _ in axis.ticks], [text for _, text in axis.ticks])
+            drawn_axis.set_ticks([place for place, _ in axis.ticks], [text for _, text in axis.ticks])
     axes.grid(alpha=0.3)
     for number, series in enumerate(panel.series):
         _draw_series(axes, series, number, len(panel.series))
@@ -325,12 +347,12 @@ def _draw_panel(axes: Axes, chart: Chart, panel: Panel) -> None:
 
 def _draw_series(axes: Axes, series: Series, number: int, count: int) -> None:
     """Draws one of `count` series."""
-    every = 1 if series.is_points else max(round(len(series.x) / MARKS_PER_CURVE), 1)
+    stride = 1 if series.is_points else max(round(len(series.x) / MARKS_PER_CURVE), 1)
     axes.plot(
         series.x,
         series.y,
         label=series.label,  # for a user's own legend
-        markevery=(number % every, every),  # staggered, so that curves do not hide each other's
+        markevery=(number % stride, stride),  # staggered, so that curves do not hide each other's
         **legends.line_style(series, min(matplotlib.rcParams["font.size"], 10)),
     )
     if len(series.band[0]) and series.is_points:
@@ -342,44 +364,55 @@ def _draw_series(axes: Axes, series: Series, number: int, count: int) -> None:
 
 
 def _annotate(axes: Axes, panel: Panel) -> None:
-    """Puts each note beside its point, where it covers the least. Equal notes nearby are one."""
-    to_points = axes.transData + axes.figure.dpi_scale_trans.inverted() + Affine2D().scale(72)
-    if not any(note for one in panel.series for note in one.notes):
+    """Puts each note beside its point, where it covers the least. Equal notes nearby are shown once."""
+    if not any(note for series in panel.series for note in series.notes):
         return
-    taken = []
-    for one in panel.series:  # small boxes along each line and error bar
-        points, *edges = (
-            to_points.transform(list(zip(one.x, y, strict=False)) or np.empty((0, 2)))
-            for y in (one.y, *one.band)
-        )
-        ends = [(points, points), (points[:-1], points[1:]), *[edges] * one.is_points]
-        along = np.concatenate([np.linspace(start, end, 20).reshape(-1, 2) for start, end in ends])
-        taken += [Bbox([point - 1, point + 1]) for point in along if np.isfinite(point).all()]
+    to_points = axes.transData + axes.figure.dpi_scale_trans.inverted() + Affine2D().scale(_POINTS)
+    obstacles: list[Bbox] = []
+    for series in panel.series:
+        obstacles.extend(_boxes_along(series, to_points))
     legend = axes.get_legend()
     if legend is not None:
-        taken += [
-            legend.get_window_extent().transformed(Affine2D().scale(_POINTS / axes.figure.dpi))
-        ] * 50
+        pixels_to_points = Affine2D().scale(_POINTS / axes.figure.dpi)
+        obstacles.extend([legend.get_window_extent().transformed(pixels_to_points)] * _OBSTACLE_WEIGHT)
     frame = axes.viewLim.transformed(to_points)
-    placed = []
+
+    def cost(box: Bbox) -> int:
+        """Returns a number that is lower if a note there covers less, and lies within the axes."""
+        return box.count_overlaps(obstacles) - _OBSTACLE_WEIGHT * frame.count_contains(box.corners())
+
+    placed_notes: list[tuple[str, np.ndarray]] = []
     for series in panel.series:
-        for note, *point in zip(series.notes, series.x, series.y, strict=False):
-            at = to_points.transform(point)
-            if not note or not frame.contains(*at):
+        for note, x, y in zip(series.notes, series.x, series.y, strict=False):
+            anchor = to_points.transform([x, y])
+            if not note or not frame.contains(*anchor):
                 continue
-            if any(note == text and math.dist(at, near) < 25 for text, near in placed):
+            if any(note == text and math.dist(anchor, other) < 25 for text, other in placed_notes):
                 continue
-            half = np.array([0.29 * len(note), 0.5]) * _SMALL
-            centres = at + _NOTE_PLACES * (half + 4)
-            boxes = [Bbox([centre - half, centre + half]) for centre in centres]
-            box = min(
-                boxes,
-                key=lambda box: box.count_overlaps(taken) - 50 * frame.count_contains(box.corners()),
-            )
-            where = {"xytext": box.p0 + half - at, "textcoords": "offset points", "ha": "center"}
+            half_size = np.array([0.29 * len(note), 0.5]) * _SMALL_FONT_SIZE  # an estimate, in points
+            centres = anchor + _NOTE_PLACES * (half_size + 4)
+            box = min((Bbox([centre - half_size, centre + half_size]) for centre in centres), key=cost)
+            offset = box.p0 + half_size - anchor
+            where = {"xytext": offset, "textcoords": "offset points", "ha": "center"}
             printed = axes.annotate(
-                note, (point[0], point[1]), va="center", size=_SMALL, color="0.15", **where
+                note, (x, y), va="center", size=_SMALL_FONT_SIZE, color="0.15", **where
             )
             printed.set_in_layout(False)
-            taken += [box] * 50
-            placed.append((note, at))
+            obstacles.extend([box] * _OBSTACLE_WEIGHT)
+            placed_notes.append((note, anchor))
+
+
+def _boxes_along(series: Series, to_points: Transform) -> list[Bbox]:
+    """Returns small boxes that cover a series' markers, line and error bars, in points."""
+
+    def positions(y: Numbers) -> np.ndarray:
+        pairs = list(zip(series.x, y, strict=False))
+        return to_points.transform(pairs or np.empty((0, 2)))
+
+    points = positions(series.y)
+    segments = [(points, points), (points[:-1], points[1:])]  # the markers, and the line between them
+    if series.is_points:
+        below, above = series.band
+        segments.append((positions(below), positions(above)))
+    samples = np.concatenate([np.linspace(start, end, 20).reshape(-1, 2) for start, end in segments])
+    return [Bbox([sample - 1, sample + 1]) for sample in samples if np.isfinite(sample).all()]

@@ -33,11 +33,12 @@ class Figures(list["matplotlib.figure.Figure"]):
     def _repr_mimebundle_(self, include: object = None, exclude: object = None) -> dict[str, str]:
         from gossip_jax.runner.report import static_charts
 
-        encoded = (static_charts.encoded(one, "png", dpi=140) for one in self)
-        pictures = [base64.b64encode(one).decode() for one in encoded]
+        pictures = [
+            base64.b64encode(static_charts.encoded(figure, "png", dpi=140)).decode() for figure in self
+        ]
         bundle = {"image/png": pictures[0]} if pictures else {}
         if len(pictures) > 1:
-            tags = (f'<p><img src="data:image/png;base64,{one}" alt="A plot"></p>' for one in pictures)
+            tags = (f'<p><img src="data:image/png;base64,{png}" alt="A plot"></p>' for png in pictures)
             bundle["text/html"] = "".join(tags)
         return bundle
 
@@ -93,17 +94,17 @@ class TableResults:
         Raises:
           ValueError: there is no such run, or its model was not kept.
         """
-        runs, *others = _only(self._selected([row], table))
+        runs, *others = _of_only_table(self._selected([row], table))
         if others:
             raise ValueError(f"{row} was expanded: name one of its rows, such as {runs.row.label!r}")
         if seed not in runs.seeds:
             raise ValueError(f"row {row} has no run of seed {seed}; its seeds are {runs.seeds}")
         record = runs.records[runs.seeds.index(seed)]
-        (path,) = (path for path, one in self._results.records.items() if one is record)
-        found = lines.model_of(path)
-        if found is None:
+        (path,) = (path for path, stored in self._results.records.items() if stored is record)
+        folder = lines.model_of(path)
+        if folder is None:
             raise ValueError(f"row {row} has no model of seed {seed}: train it with keep_models=True")
-        return found
+        return folder
 
     def plot(
         self,
@@ -155,7 +156,7 @@ class TableResults:
         Raises:
           ValueError: an argument names nothing that these runs have.
         """
-        from gossip_jax.runner.report import build, plots, static_charts  # matplotlib is slow to import
+        from gossip_jax.runner.report import plots, static_charts  # matplotlib is slow to import
 
         texts = {"x": x, "y": y, "of": of, "band": band, "yscale": yscale, "table": table}
         for name, value in texts.items():
@@ -165,31 +166,38 @@ class TableResults:
         link = None if link_mbit is None else plots.Link(link_mbit, latency_ms or 0.0, step_seconds)
         options = x, y, of, yscale, rows, table, ax, link
         is_default = band == "seeds" and all(option is None for option in options)
-        if names and not is_default:
+        if is_default:
+            return self._report_figures(names)
+        if names:
             raise ValueError("plot takes the names of the report's figures or x, y and so on, not both")
-        if not is_default:
-            wanted = [rows] if isinstance(rows, str) else rows
-            groups = self._selected(wanted, table)
-            if yscale is None and any(map(_is_logarithmic, np.ravel(ax))):
-                yscale = "log"
 
-            def figure_of(shown: list[RowRuns]) -> "Figure":
-                in_panels = ax is None or np.size(ax) > 1
-                absent = self._absent(shown, wanted)
-                return plots.plot(shown, x or "steps", y, of, band, in_panels, link, yscale, absent)
+        wanted = [rows] if isinstance(rows, str) else rows
+        rows_of_tables = self._selected(wanted, table)
+        if yscale is None and any(_is_logarithmic(axes) for axes in np.ravel(ax)):
+            yscale = "log"
 
-            if ax is None:
-                return Figures(static_charts.draw(figure_of(shown)) for shown in groups)
-            static_charts.draw_on(ax, figure_of(_only(groups)))
-            return ax
+        def figure_of(shown: list[RowRuns]) -> "Figure":
+            in_panels = ax is None or np.size(ax) > 1
+            absent = self._absent_rows(shown, wanted)
+            return plots.plot(shown, x or "steps", y, of, band, in_panels, link, yscale, absent)
+
+        if ax is None:
+            return Figures(static_charts.draw(figure_of(shown)) for shown in rows_of_tables)
+        static_charts.draw_on(ax, figure_of(_of_only_table(rows_of_tables)))
+        return ax
+
+    def _report_figures(self, endings: Sequence[str]) -> Figures:
+        """Draws the report's figures whose names have these endings, or all if none are given."""
+        from gossip_jax.runner.report import build, static_charts
+
         with in_python():
             figures = build.build_any(self._results).figures
-            chosen = list[str]()
-        for name in names:
-            found = [one for one in figures if f"-{one}".endswith(f"-{name}")]
-            if not found:
-                raise ValueError(f"no figure's name ends in {name!r}; there are {', '.join(figures)}")
-            chosen += found
+        chosen: list[str] = []
+        for ending in endings:
+            matches = [name for name in figures if f"-{name}".endswith(f"-{ending}")]
+            if not matches:
+                raise ValueError(f"no figure's name ends in {ending!r}; there are {', '.join(figures)}")
+            chosen.extend(matches)
         return Figures(static_charts.draw(figures[name]) for name in chosen or figures)
 
     def report(
@@ -210,11 +218,14 @@ class TableResults:
         """
         from gossip_jax.runner.report import output
 
-        page, exported = (Path(os.path.expanduser(one)) if one else None for one in (html, export))
+        page = Path(os.path.expanduser(html)) if html else None
+        exported = Path(os.path.expanduser(export)) if export else None
         with in_python():
             results = self._results
             if not results.has_single_runs:  # the folder may hold other tables too
-                results = Results.of_folder(self.path, [one for one in results.tables if one.copy])
+                results = Results.of_folder(
+                    self.path, [table for table in results.tables if table.copy]
+                )
             first_page = output.write_report(results, page, exported)
         return page or first_page
 
@@ -231,7 +242,7 @@ class TableResults:
     def _repr_html_(self) -> str | None:
         return "".join(grid.html() for grid in comparison.overview(self._results)) or None
 
-    def _absent(self, shown: Sequence[RowRuns], wanted: Sequence[str] | None) -> "LeftOut":
+    def _absent_rows(self, shown: Sequence[RowRuns], wanted: Sequence[str] | None) -> "LeftOut":
         """Returns the wanted rows of a table that have no runs among those shown, by the reason."""
         first = shown[0]
         length = None if first.has_full_length else first.length
@@ -248,24 +259,27 @@ class TableResults:
         }
 
     def _selected(self, labels: Sequence[str] | None, name: str | None) -> list[list[RowRuns]]:
-        """Returns the first of the `parts` of each table that has runs of these rows."""
+        """Returns, for each table that has runs of these rows, those in the first `parts` with any."""
         tables = [table for table in self._results.tables if name in (None, table.name)]
         if not tables:
             known = ", ".join(table.name for table in self._results.tables)
             raise ValueError(f"there is no table {name!r}; there are {known}")
         rows = [runs.row for runs in self._results.of(*tables)]
-        run = {name for row in rows for name in row.aliases}
-        wanted = run if labels is None else set(labels)
-        groups = []
-        if not wanted or wanted - run:
+        with_runs = {alias for row in rows for alias in row.aliases}
+        wanted = with_runs if labels is None else set(labels)
+        missing = wanted - with_runs
+        if not wanted or missing:
             raise ValueError(
-                f"no runs of the rows {sorted(wanted - run)}; those with runs are {sorted(run)}"
+                f"no runs of the rows {sorted(missing)}; those with runs are {sorted(with_runs)}"
             )
+        rows_of_tables: list[list[RowRuns]] = []
         for table in tables:
-            parts = self._results.parts(table).values()
-            chosen = ([one for one in part if one.row.aliases & wanted] for part in parts)
-            groups += list(filter(None, chosen))[:1]
-        return groups
+            for part in self._results.parts(table).values():
+                chosen = [runs for runs in part if runs.row.aliases & wanted]
+                if chosen:
+                    rows_of_tables.append(chosen)
+                    break
+        return rows_of_tables
 
 
 def _check_link(x: str | None, **numbers: float | None) -> None:
@@ -285,18 +299,19 @@ def _is_logarithmic(axes: object) -> bool:
     return isinstance(axes, Axes) and axes.get_yscale() == "log"
 
 
-def _only(groups: Sequence[list[RowRuns]]) -> list[RowRuns]:
-    if len(groups) > 1:
-        names = ", ".join(rows[0].table.name for rows in groups)
+def _of_only_table(rows_of_tables: Sequence[list[RowRuns]]) -> list[RowRuns]:
+    """Returns the rows of the one selected table, or raises ValueError if there are several."""
+    if len(rows_of_tables) > 1:
+        names = ", ".join(rows[0].table.name for rows in rows_of_tables)
         raise ValueError(f"choose a table: table= one of {names}")
-    return groups[0]
+    return rows_of_tables[0]
 
 
-def _frame(found: lines.Lines) -> "pandas.DataFrame":
+def _frame(frame_lines: lines.Lines) -> "pandas.DataFrame":
     try:
         pandas: Any = importlib.import_module("pandas")
     except ImportError as error:
         raise ModuleNotFoundError(
             "results are DataFrames, which need pandas: pip install pandas", name="pandas"
         ) from error
-    return pandas.DataFrame(found, columns=lines.columns(found))
+    return pandas.DataFrame(frame_lines, columns=lines.columns(frame_lines))

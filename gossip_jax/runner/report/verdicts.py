@@ -14,15 +14,15 @@ _MOST_NAMED = 3
 
 def paragraphs(rows: Sequence[RowRuns]) -> list[str]:
     """Returns a verdict in Markdown for each size of a table, or one on all its rows."""
-    texts = [_paragraph(size, some) for size, some in comparison.of_each_size(rows).items()]
+    texts = [_paragraph(size, compared) for size, compared in comparison.of_each_size(rows).items()]
     texts[-1] += comparison.optimizer_warning(rows)
     return [escaping.markdown(text) for text in texts]
 
 
 def _paragraph(size: str, rows: Sequence[RowRuns]) -> str:
     """Returns the verdict on the rows of which no seed diverged, and names the others."""
-    own_names = labels.legend_names([[runs] for runs in rows])
-    names = {runs.row.label: name for runs, name in zip(rows, own_names, strict=True)}
+    legend_names = labels.legend_names([[runs] for runs in rows])
+    names = {runs.row.label: name for runs, name in zip(rows, legend_names, strict=True)}
     healthy = [runs for runs in rows if not runs.diverged_seeds]
     text = _verdict(healthy, names, size) if healthy else "No row has trained with all its seeds."
     diverged = [
@@ -46,31 +46,33 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> st
     """Calls the leading row the best only if its lead shows, and its paired intervals exclude 0."""
     metric = rows[0].table.metric
     of = rows[0].main_score
-    first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
-    if not np.isfinite(first.scores(of)).all():
+    leader = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
+    if not np.isfinite(leader.scores(of)).all():
         return f"No row has a finite test {metric.label} with all its seeds."
-    others = [runs for runs in rows if runs is not first]
-    close = list[str]()
+    others = [runs for runs in rows if runs is not leader]
+    close_rivals: list[str] = []
     for runs in others:
-        lead = comparison.paired(first, runs, of)
+        lead = comparison.paired(leader, runs, of)
         is_significant = lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0
-        is_visible = comparison.score_text(runs, of) != comparison.score_text(first, of)
+        is_visible = comparison.score_text(runs, of) != comparison.score_text(leader, of)
         if not (is_significant and is_visible):
-            close.append(names[runs.row.label])
-    score = comparison.score_text(first, of) + "%" * metric.is_share
-    volume = plotted_volume([first])
+            close_rivals.append(names[runs.row.label])
+    score = comparison.score_text(leader, of)
+    if metric.is_share:
+        score += "%"
+    volume = plotted_volume([leader])
     text = (
-        f"{names[first.row.label]} has a test {metric.label} of {score} after {first.length} "
-        f"({SCORES[of]}, n = {len(first.records)}). "
-        f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(first))}."
+        f"{names[leader.row.label]} has a test {metric.label} of {score} after {leader.length} "
+        f"({SCORES[of]}, n = {len(leader.records)}). "
+        f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(leader))}."
     )
     if not others:
         return text
     among = f"Among {_scope(rows, size)},"
-    if close:
-        doubt = f"these runs do not separate it from {_listed(close)}"
+    if close_rivals:
+        doubt = f"these runs do not separate it from {_listed(close_rivals)}"
         return f"{text} {among} none has a better mean, but {doubt}."
-    if first.missing_seeds:  # earlier releases left no note of a diverged seed
+    if leader.missing_seeds:  # earlier releases left no note of a diverged seed
         return f"{text} {among} none has a better mean, but some of its seeds are missing."
     return f"{text} {among} it is the best: its paired 95% interval against each other row excludes 0."
 
