@@ -4,10 +4,8 @@ import contextlib
 import hashlib
 import http.server
 import threading
-from types import SimpleNamespace
 
 import numpy as np
-import pooch.core
 
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import published
@@ -59,7 +57,7 @@ def serving(root, monkeypatch):
         examples = Examples(rng.integers(0, 256, (20, 28, 28, 1), np.uint8), np.arange(20) % 10)
         test_idx.write(root / name, {"train": examples, "test": examples}, ".gz")
     publish(root, monkeypatch.setitem)
-    monkeypatch.setattr(pooch.core, "time", SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr(published, "_PAUSES", (0,) * len(published._PAUSES))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.root, server.requested, server.answer = root, [], Handler.send
         monkeypatch.setenv(published.MIRROR, f"http://me:secret@127.0.0.1:{server.server_port}/")

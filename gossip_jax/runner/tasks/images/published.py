@@ -1,14 +1,18 @@
 """Downloads the files in which MNIST, Fashion-MNIST and CIFAR-10 were published."""
 
+import contextlib
 import dataclasses
 import gzip
+import hashlib
+import io
 import os
 import re
 import ssl
 import tempfile
 import threading
+import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rich.filesize import decimal
 
@@ -18,8 +22,11 @@ from gossip_jax.runner.util.files import brief, checksum, make_directory, reason
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import Reporter, progress
 
+if TYPE_CHECKING:
+    import requests
+
 _TIMEOUT = 20.0  # seconds without a byte, after which a connection counts as stalled
-_RETRIES = 5  # pooch pauses for 1, 2, ... seconds before them
+_PAUSES = (1, 2, 3, 4, 5)  # seconds before each retry
 _TEMPORARY_REFUSALS = {408, 425, 429}  # of the HTTP codes from 400 to 499
 _UNCOMPRESSED = {"Accept-Encoding": "identity"}  # asks for the bytes of the file itself
 
@@ -39,7 +46,7 @@ class File(NamedTuple):
 
 @dataclasses.dataclass
 class Control:
-    """How another thread follows a download, and ends it."""
+    """Lets another thread follow a download, and stop it."""
 
     stop: threading.Event = dataclasses.field(default_factory=threading.Event)
     trouble: str = ""  # why the last attempt failed; empty once bytes arrive again
@@ -78,7 +85,7 @@ FILES = {
 
 
 def download(dataset: str, data_dir: Path | None = None, control: Control | None = None) -> Path:
-    """Gives DATA_DIR/DATASET the published files, and returns that folder.
+    """Downloads the published files that DATA_DIR/DATASET lacks, and returns that folder.
 
     Nothing there changes until all files are verified. Then any file that has one of their names, or
     that would be read in their place, is set aside. Several processes may do this at once.
@@ -87,15 +94,16 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
       ValueError: `data_dir` is a URL.
       OSError: a file cannot be fetched or stored, or is not the published one.
     """
-    make_directory(folder := (data_dir or tfds.default_dir(dataset)) / dataset, flag("data_dir"))
+    folder = (data_dir or tfds.default_dir(dataset)) / dataset
+    make_directory(folder, flag("data_dir"))
     mirror = os.environ.get(MIRROR)
-    contents = dict[File, bytes]()
+    contents: dict[File, bytes] = {}
     address = f"{mirror.rstrip('/')}/{dataset}" if mirror else ADDRESSES[dataset]
     for file in FILES[dataset]:
         url = f"{address}/{file.name}"
         try:
             if not file.is_in(folder):
-                tempfile.TemporaryFile(dir=folder).close()  # before a long download
+                tempfile.TemporaryFile(dir=folder).close()  # a read-only folder fails before a download
                 contents[file] = _fetch(url, file, control or Control())
         except OSError as error:
             raise OSError(
@@ -115,44 +123,48 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
     return folder
 
 
+class _RetryableError(OSError):
+    """An attempt to download has failed, but another attempt may succeed."""
+
+
 def _fetch(url: str, file: File, control: Control) -> bytes:
     """Returns a file's verified content. Raises OSError if that fails, or the download is stopped."""
-    import pooch  # slow to import
-    import requests
+    for pause in _PAUSES:
+        with contextlib.suppress(_RetryableError):
+            return _fetch_once(url, file, control)
+        time.sleep(pause)
+    return _fetch_once(url, file, control)
 
-    pooch.get_logger().setLevel("WARNING")  # it would print a mirror's password
 
-    def attempt(url: str, path: str, _: object) -> None:
-        _require_running(control)
-        progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
-        size = 0
-        report = Reporter()
-        try:
-            response = requests.get(url, headers=_UNCOMPRESSED, stream=True, timeout=_TIMEOUT)
-            with response, open(path, "wb") as copy:
-                _require_success(response)
-                # Some servers give a .gz file this header, and requests would then unpack the file.
-                response.raw.headers.discard("Content-Encoding")
-                for chunk in response.iter_content(2**16):
-                    _require_running(control)
-                    size = size + copy.write(chunk)
-                    if size > file.size:
-                        raise OSError("it is longer than the published file")
-                    control.trouble = ""
-                    report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
-        except requests.RequestException as error:
-            control.trouble = _cause(error)
-            progress.info(f"{file.name}: {control.trouble}")
-            raise
+def _fetch_once(url: str, file: File, control: Control) -> bytes:
+    """Requests a file from its beginning, and verifies it."""
+    import requests  # slow to import
 
-    with tempfile.TemporaryDirectory() as staging:  # pooch would overwrite a user's file
-        source = pooch.Pooch(Path(staging), "", {file.name: file.sha256}, {file.name: url}, _RETRIES)
-        try:
-            return Path(source.fetch(file.name, downloader=attempt)).read_bytes()  # pyright: ignore
-        except requests.RequestException as error:
-            raise OSError(control.trouble) from error
-        except ValueError as error:
-            raise OSError("it has another SHA-256 than the published file") from error
+    _require_running(control)
+    progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
+    report = Reporter()
+    buffer = io.BytesIO()
+    size = 0
+    try:
+        with requests.get(url, headers=_UNCOMPRESSED, stream=True, timeout=_TIMEOUT) as response:
+            _require_success(response)
+            # Some servers give a .gz file this header, and requests would then unpack the file.
+            response.raw.headers.discard("Content-Encoding")
+            for chunk in response.iter_content(2**16):
+                _require_running(control)
+                size += buffer.write(chunk)
+                if size > file.size:
+                    raise OSError("it is longer than the published file")
+                control.trouble = ""
+                report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
+    except (requests.RequestException, ValueError) as error:  # some malformed URLs raise ValueError
+        control.trouble = _cause(error)
+        progress.info(f"{file.name}: {control.trouble}")
+        raise _RetryableError(control.trouble) from error
+    content = buffer.getvalue()
+    if hashlib.sha256(content).hexdigest() != file.sha256:
+        raise _RetryableError("it has another SHA-256 than the published file")
+    return content
 
 
 def _require_running(control: Control) -> None:
@@ -160,19 +172,26 @@ def _require_running(control: Control) -> None:
         raise OSError("the download was stopped")
 
 
-def _require_success(response: Any) -> None:
-    """Raises a plain OSError, which ends pooch's attempts, if a server does not want another soon."""
+def _require_success(response: requests.Response) -> None:
+    """Raises an error if a server has refused a request.
+
+    Raises:
+      OSError: the server does not want another request soon, so there is no retry.
+      requests.HTTPError: a retry may succeed.
+    """
     status = response.status_code
-    pause = response.headers.get("Retry-After", "0")
-    is_final = 400 <= status < 500 and status not in _TEMPORARY_REFUSALS
-    if is_final or (status >= 400 and pause not in ("0", "1")):
-        wish = f", and the server asks to retry after {pause}{' s' * pause.isdecimal()}"
-        raise OSError(f"HTTP {status} {response.reason}{wish * (not is_final)}")
+    refusal = f"HTTP {status} {response.reason}"
+    if 400 <= status < 500 and status not in _TEMPORARY_REFUSALS:
+        raise OSError(refusal)
+    pause = response.headers.get("Retry-After", "0")  # seconds, or a date
+    if status >= 400 and pause not in ("0", "1"):
+        unit = " s" if pause.isdecimal() else ""
+        raise OSError(f"{refusal}, and the server asks to retry after {pause}{unit}")
     response.raise_for_status()
 
 
 def _cause(error: BaseException) -> str:
-    """One line for a failed request. requests wraps the cause in several exceptions."""
+    """Describes a failed request in one line. requests wraps the cause in several exceptions."""
     response = getattr(error, "response", None)
     if response is not None and not response.ok:
         return f"HTTP {response.status_code} {response.reason}"
