@@ -22,7 +22,7 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import progress
 
 MAX_BYTES = 2**35
-"""The size of a dataset in memory. It is also limited to a quarter of the machine's memory."""
+"""The largest size of a dataset in memory. The limit is also a quarter of the machine's memory."""
 
 MAX_CLASSES = 100_000
 
@@ -35,7 +35,7 @@ _SPLIT_NAMES = SPLIT_WORDS | {
     "validation": (*SPLIT_WORDS["validation"], "dev", "eval", "evaluation"),
     "test": (*SPLIT_WORDS["test"], "holdout", "heldout"),
 }
-"""The names of each split, with those that are no sign of one within a longer name."""
+"""The whole names of each split. Unlike `SPLIT_WORDS`, they do not count as part of a longer name."""
 
 _TEST_SHARE = 5  # without a test set, one example in five is held out
 _BLOCK = 2**20  # numbers converted at once, which bounds temporary memory
@@ -51,9 +51,12 @@ _PARTIAL_SPLITS = {
 
 
 def split_named(name: str) -> str | None:
-    """Returns the split of which this is a usual name, such as "validation" for dev."""
+    """Returns the split that a usual name refers to, such as "validation" for dev, or None."""
     word = re.sub(r"[^a-z0-9]", "", name.lower())
-    return next((split for split, names in _SPLIT_NAMES.items() if word in names), None)
+    for split, names in _SPLIT_NAMES.items():
+        if word in names:
+            return split
+    return None
 
 
 def check_size(num_bytes: int, remedy: str = "") -> None:
@@ -74,13 +77,14 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
       name: the dataset's name, for `about`.
       splits: "train", and optionally "validation" and "test". A validation set replaces a missing test
         set; if both are missing, a fixed fifth of the training set is held out.
-      is_partial: select models by a copy of the test set if given one, as `Reader.PARTIAL` does.
+      is_partial: whether a validation set that copies the test set may select models, as with
+        `Reader.PARTIAL`.
 
     Raises:
       ValueError: the arrays are no classification dataset; the message says why.
     """
-    labels, classes = _class_indices({split: one.label for split, one in splits.items()})
-    inputs, white = _as_images({split: one.image for split, one in splits.items()})
+    labels, classes = _class_indices({split: examples.label for split, examples in splits.items()})
+    inputs, white = _as_images({split: examples.image for split, examples in splits.items()})
     for split in splits:
         if len(inputs[split]) != len(labels[split]):
             raise ValueError(
@@ -106,8 +110,13 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
     if unseen.size:
         progress.warning(f"{name} has no training example of the class {classes[unseen[0]]!r}")
     mean, std = _statistics(train.image, white)
-    about = {"dataset": name, "examples": len(train.label), "shape": list(train.image.shape[1:])}
-    about |= {"classes": len(classes), "sha256": data.checksum((*train, *test, *(validation or ())))}
+    about = {
+        "dataset": name,
+        "examples": len(train.label),
+        "shape": list(train.image.shape[1:]),
+        "classes": len(classes),
+        "sha256": data.checksum((*train, *test, *(validation or ()))),
+    }
     return Images(
         train,
         test,
@@ -122,7 +131,7 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
 
 
 def _class_indices(labels: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray], list[str | int]]:
-    """Numbers the classes from 0, in the natural order of their labels."""
+    """Returns the class indices of each split, and the label of each class, in natural order."""
     columns = {split: _label_column(split, np.asarray(array)) for split, array in labels.items()}
     if len({column.dtype.kind for column in columns.values()}) > 1:
         raise ValueError("its labels are strings in one set and numbers in another")
@@ -139,36 +148,38 @@ def _class_indices(labels: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarr
 
 def _label_column(split: str, labels: np.ndarray) -> np.ndarray:
     """Returns int64 or string labels [n]."""
-    what = f"the labels of the {split} set"
+    subject = f"the labels of the {split} set"
     if labels.size == 0 or labels.ndim == 0:
         raise ValueError(f"the {split} set is empty")
     if labels.dtype.kind not in "biufSU":
-        raise ValueError(f"{what} must be integers, strings or one-hot rows; got {labels.dtype}")
+        raise ValueError(f"{subject} must be integers, strings or one-hot rows; got {labels.dtype}")
     if labels.dtype.kind == "f" and not np.isfinite(labels).all():
-        raise ValueError(f"{what} hold NaN or infinity")
+        raise ValueError(f"{subject} hold NaN or infinity")
     is_string = labels.dtype.kind in "SU"
     rows = labels.reshape(len(labels), -1)
-    if (
+    is_one_hot = (
         rows.shape[1] > 1
         and not is_string
         and ((rows == 1).sum(1) == 1).all()
         and rows.sum() == len(rows)
-    ):
+    )
+    if is_one_hot:
         return rows.argmax(axis=1).astype(np.int64)
     if 1 not in rows.shape:
         raise ValueError(
-            f"{what} have the shape {labels.shape}, but are not one-hot; each example needs one class"
+            f"{subject} have the shape {labels.shape}, but are not one-hot; each example needs one "
+            f"class"
         )
     column = labels.ravel()
     if is_string:
         return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
-    if (
-        column.dtype.kind == "f"
-        and (bad := column[(column % 1 != 0) | (abs(column) > np.float64(2**53))]).size
-    ):
-        raise ValueError(
-            f"{what} must be classes; got {bad[0]:g}. For regression, write a {flag('task')}"
-        )
+    if column.dtype.kind == "f":
+        non_integers = column[(column % 1 != 0) | (abs(column) > np.float64(2**53))]
+        if non_integers.size:
+            raise ValueError(
+                f"{subject} must be classes; got {non_integers[0]:g}. For regression, write a "
+                f"{flag('task')}"
+            )
     return column.astype(np.int64)
 
 
@@ -187,18 +198,18 @@ def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray],
                 f"an input has the shape {inputs['train'].shape[1:]} in the train set, but "
                 f"{inputs[split].shape[1:]} in the {split} set"
             )
-    # One scale for all sets, unless some were saved as bytes and others as floats.
+    # All splits have the same scale, unless some were saved as bytes and others as floats.
     floats = [array for array in arrays.values() if array.dtype.kind in "bf"]
-    scale = 255 if all(map(_in_unit_range, floats)) else 1
+    scale = 255 if all(_in_unit_range(array) for array in floats) else 1
     pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
     if all(array is not None for array in pixels.values()):
         arrays = {split: array for split, array in pixels.items() if array is not None}
         white = 255
     else:
-        arrays = {split: _as_floats(split, array) for split, array in arrays.items()}
+        arrays = {split: _as_finite_floats(split, array) for split, array in arrays.items()}
         white = 1
     if len(shape) == 1:
-        shape = _unflattened(arrays["train"])
+        shape = _shape_of_flat_inputs(arrays["train"])
     return {split: array.reshape(-1, *shape) for split, array in arrays.items()}, white
 
 
@@ -218,7 +229,10 @@ def _in_unit_range(array: np.ndarray) -> bool:
 
 
 def _as_bytes(array: np.ndarray, float_scale: int) -> np.ndarray | None:
-    """Returns the bytes that these numbers were made from, or None if they are no such numbers."""
+    """Returns an array as uint8 pixels, or None if its values were not made from bytes.
+
+    Floats and booleans are first multiplied by `float_scale`.
+    """
     if array.dtype == np.uint8:
         return array
     if not (array.min() >= 0 and array.max() <= 255):
@@ -232,11 +246,12 @@ def _as_bytes(array: np.ndarray, float_scale: int) -> np.ndarray | None:
         if np.abs(scaled - rounded).max() > tolerance:
             return None
         out[...] = rounded
-    # Small numbers round to zero, whatever they are.
-    return result if result.any() or not array.any() else None
+    if not result.any() and array.any():  # tiny numbers round to zero, although they are no pixels
+        return None
+    return result
 
 
-def _as_floats(split: str, array: np.ndarray) -> np.ndarray:
+def _as_finite_floats(split: str, array: np.ndarray) -> np.ndarray:
     with np.errstate(over="ignore"):
         array = array.astype(np.float32, copy=False)
     if not np.isfinite([array.min(), array.max()]).all():
@@ -245,10 +260,14 @@ def _as_floats(split: str, array: np.ndarray) -> np.ndarray:
     return array
 
 
-def _unflattened(train: np.ndarray) -> tuple[int, int, int]:
-    """The shape of flat inputs. Features become channels, so that each is normalised by itself."""
+def _shape_of_flat_inputs(train: np.ndarray) -> tuple[int, int, int]:
+    """Returns the image shape for flat inputs [n, size].
+
+    Pixels become a square or a row. Other features become channels, so that each feature is normalised
+    separately.
+    """
     size = train.shape[1]
-    side = math.isqrt(train.shape[1])
+    side = math.isqrt(size)
     are_pixels = size >= 64 and (_in_unit_range(train) or len(np.unique(next(_blocks(train)))) <= 256)
     if not are_pixels:
         return 1, 1, size
@@ -256,7 +275,7 @@ def _unflattened(train: np.ndarray) -> tuple[int, int, int]:
 
 
 def _statistics(images: np.ndarray, white: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """The mean and standard deviation of each channel. A constant channel gets a deviation of 1."""
+    """Returns each channel's mean and standard deviation. A constant channel gets a deviation of 1."""
     channels = images.shape[-1]
     origin = images[0, 0, 0].astype(np.float64)[:, None]  # avoids cancellation if the mean is large
     total = np.zeros(channels)
@@ -273,12 +292,13 @@ def _statistics(images: np.ndarray, white: int) -> tuple[tuple[float, ...], tupl
 
 
 def _blocks(array: np.ndarray) -> Iterator[np.ndarray]:
+    """Yields views of consecutive examples, with about `_BLOCK` numbers in each view."""
     rows = max(_BLOCK * len(array) // array.size, 1)
     return (array[start : start + rows] for start in range(0, len(array), rows))
 
 
 def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
-    """Returns the arrays of each split in an .npz file, without unpickling, and checking sizes first.
+    """Returns the arrays of each split in an .npz file. It checks sizes first, and never unpickles.
 
     The keys are x_train, y_train, x_test, y_test and optionally x_val, y_val, or common variants such
     as X_train and train_images. Other arrays, such as class names, are ignored, unless they look like
@@ -291,38 +311,51 @@ def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
     """
     try:
         with zipfile.ZipFile(path) as archive:
-            members = _members(archive.namelist(), _PARTIAL_SPLITS if is_partial else _NPZ_SPLITS)
-            headers = {
-                name: _header(archive, name, is_input=name == inputs)
-                for inputs, labels in members.values()
-                for name in (inputs, labels)
-            }
-            for name in () if is_partial else sorted(set(archive.namelist()) - headers.keys()):
-                _check_unused(archive, name, headers[members["train"][0]][0])
+            split_names = _PARTIAL_SPLITS if is_partial else _NPZ_SPLITS
+            members = _array_names(archive.namelist(), split_names)
+            headers: dict[str, tuple[tuple[int, ...], np.dtype]] = {}
+            for inputs, labels in members.values():
+                headers[inputs] = _header(archive, inputs, is_input=True)
+                headers[labels] = _header(archive, labels, is_input=False)
+            if not is_partial:
+                train_inputs, _ = members["train"]
+                train_shape, _ = headers[train_inputs]
+                for name in sorted(set(archive.namelist()) - headers.keys()):
+                    _check_unused(archive, name, train_shape)
             size = sum(math.prod(shape) * dtype.itemsize for shape, dtype in headers.values())
             check_size(size, "use fewer examples, or save images as uint8")
 
-            def array(name: str) -> np.ndarray:
+            def read_array(name: str) -> np.ndarray:
+                _, dtype = headers[name]
                 with archive.open(name) as stream, np.errstate(over="ignore"):
-                    return np.lib.format.read_array(stream).astype(headers[name][1], copy=False)
+                    return np.lib.format.read_array(stream).astype(dtype, copy=False)
 
-            return {split: Examples(*map(array, names)) for split, names in members.items()}
+            return {
+                split: Examples(read_array(inputs), read_array(labels))
+                for split, (inputs, labels) in members.items()
+            }
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
         raise ValueError(
             f"it is not a complete .npz file, as numpy.savez writes: {brief(error)}"
         ) from error
 
 
-def _members(names: list[str], known: Mapping[str, tuple[str, ...]]) -> dict[str, tuple[str, str]]:
-    """The names of each split's inputs and labels in the archive."""
-    keys = {re.sub(r"[^a-z0-9]", "", name.lower().removesuffix(".npy")): name for name in names}
+def _array_names(
+    names: list[str], split_names: Mapping[str, tuple[str, ...]]
+) -> dict[str, tuple[str, str]]:
+    """Returns the names under which an archive holds each split's inputs and labels."""
+    by_spelling = {re.sub(r"[^a-z0-9]", "", name.lower().removesuffix(".npy")): name for name in names}
 
-    def find(roles: tuple[str, ...], splits: tuple[str, ...]) -> str | None:
-        spellings = (key for split in splits for role in roles for key in (role + split, split + role))
-        return next((keys[key] for key in spellings if key in keys), None)
+    def find(roles: tuple[str, ...], split_words: tuple[str, ...]) -> str | None:
+        for word in split_words:
+            for role in roles:
+                for spelling in (role + word, word + role):
+                    if spelling in by_spelling:
+                        return by_spelling[spelling]
+        return None
 
     members = {}
-    for split, words in known.items():
+    for split, words in split_names.items():
         inputs = find(_INPUTS, words)
         labels = find(_LABELS, words)
         if inputs and labels:
@@ -336,7 +369,7 @@ def _members(names: list[str], known: Mapping[str, tuple[str, ...]]) -> dict[str
     return members
 
 
-def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -> None:
+def _check_unused(archive: zipfile.ZipFile, name: str, train_shape: tuple[int, ...]) -> None:
     """Refuses an array that is not read, if it has the shape or the name of inputs."""
     key = name.removesuffix(".npy")
     try:
@@ -344,9 +377,10 @@ def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -
     except ValueError:  # such as a pickled description
         return
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]", key)
-    is_named = len(shape) == len(train) and any(word.lower() in _INPUTS for word in words)
-    is_alike = math.prod(shape[1:]) == math.prod(train[1:]) > 1
-    if dtype.kind in "biuf" and shape[:1] > (1,) and (is_named or is_alike):
+    is_named = len(shape) == len(train_shape) and any(word.lower() in _INPUTS for word in words)
+    is_alike = math.prod(shape[1:]) == math.prod(train_shape[1:]) > 1
+    has_several_rows = len(shape) > 0 and shape[0] > 1
+    if dtype.kind in "biuf" and has_several_rows and (is_named or is_alike):
         raise ValueError(
             f"{key} looks like inputs, but is not its training, validation or test set; name the "
             f"arrays x_train, y_train, x_val, y_val, x_test and y_test, and leave out other examples"
@@ -354,7 +388,7 @@ def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -
 
 
 def _header(archive: zipfile.ZipFile, name: str, is_input: bool) -> tuple[tuple[int, ...], np.dtype]:
-    """Returns the shape of an array, and the type in which it is held."""
+    """Returns the shape of an array in an archive, and the dtype that it will have in memory."""
     key = name.removesuffix(".npy")
     npy = np.lib.format
     try:
@@ -372,5 +406,6 @@ def _header(archive: zipfile.ZipFile, name: str, is_input: bool) -> tuple[tuple[
         )
     if not dtype.itemsize or math.prod(shape) * dtype.itemsize != size:
         raise ValueError(f"{key} is damaged: its size does not match its shape {shape}")
-    is_wide = is_input and dtype.kind in "iuf" and dtype.itemsize > 4
-    return shape, np.dtype(np.float32) if is_wide else dtype.newbyteorder("=")
+    if is_input and dtype.kind in "iuf" and dtype.itemsize > 4:
+        return shape, np.dtype(np.float32)
+    return shape, dtype.newbyteorder("=")

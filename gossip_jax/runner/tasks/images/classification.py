@@ -44,7 +44,7 @@ def classification(
       model: a Flax module from images [B, height, width, channels] and `train` to logits.
       dataset: gives the shape and the normalisation of the images.
       augment: whether to crop and flip training images at random.
-      dtype: of the training images, which the model computes in. It is scored in float32.
+      dtype: the dtype in which the model computes during training. It is scored in float32.
 
     Raises:
       ValueError: a label is out of range, which would make the loss NaN.
@@ -56,11 +56,12 @@ def classification(
             raise ValueError(
                 f"classes must be from 0 to {dataset.num_classes - 1}; got {low} to {high}"
             )
-    # Copied out, so that the closures below do not keep the dataset in memory.
+    # These are copied, so that the closures below do not hold the dataset in memory.
     white = dataset.white
     shape = dataset.train.image.shape[1:]
-    # Of rank 4, so that no implicit rank promotion is needed.
-    mean, std = (jnp.asarray(one).reshape(1, 1, 1, -1) for one in (dataset.mean, dataset.std))
+    # The statistics have rank 4, so that no implicit rank promotion is needed.
+    mean = jnp.asarray(dataset.mean).reshape(1, 1, 1, -1)
+    std = jnp.asarray(dataset.std).reshape(1, 1, 1, -1)
 
     def normalise(image: Array) -> Array:
         return (image.astype(jnp.float32) / white - mean) / std
@@ -110,13 +111,17 @@ def own_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
     return _task(name, load, datasets.may_be_prepared(dataset), (*reads, "reader"))
 
 
-def _make(dataset: Images, model: str, augment: bool, dtype: str, **of_mlp: Any) -> Learner:
+def _make_learner(
+    dataset: Images, model: str, augment: bool, dtype: str, **mlp_options: Any
+) -> Learner:
     from gossip_jax.runner.tasks.images.models import make_model  # Flax is slow to import
 
     if 1 in dataset.train.image.shape[1:3] and (augment or model != "mlp"):
         setting = flag("augment", True) if augment else flag("model", model)
         raise ValueError(f"{setting} needs images, but the inputs of this dataset are flat features")
-    return classification(make_model(model, dataset.num_classes, **of_mlp), dataset, augment, dtype)
+    return classification(
+        make_model(model, dataset.num_classes, **mlp_options), dataset, augment, dtype
+    )
 
 
 def _task(
@@ -127,7 +132,7 @@ def _task(
         metrics=(ACCURACY,),
         models=("mlp", *FIXED_WIDTH_MODELS),
         load=load,
-        make=_make,
+        make=_make_learner,
         options=("model", "width", "dropout", "augment", "dtype"),
         reads=reads,
         uses_data_dir=uses_data_dir,
@@ -135,12 +140,14 @@ def _task(
     )
 
 
-TASKS = tuple(
-    _task(name, functools.partial(datasets.load, name), uses_data_dir=False)
-    if name == "digits"
-    else _task(name, functools.partial(datasets.load, name), uses_data_dir=True, reads=("download",))
-    for name in datasets.NAMES
-)
+def _built_in_task(name: str) -> TaskSpec:
+    load = functools.partial(datasets.load, name)
+    if name == "digits":  # it is part of the package
+        return _task(name, load, uses_data_dir=False)
+    return _task(name, load, uses_data_dir=True, reads=("download",))
+
+
+TASKS = tuple(_built_in_task(name) for name in datasets.NAMES)
 """A task for each built-in image dataset."""
 
 
@@ -166,7 +173,7 @@ def random_crop_and_flip(key: Array, images: Array, padding: int = 4) -> Array:
     def augment(image: Array, offset: Array, flip: Array) -> Array:
         if axis.is_on_cpu() or axis.is_on_gpu():
             image = lax.dynamic_slice(image, (*offset, 0), images.shape[1:])
-        else:  # under vmap that is a gather, which a TPU may run as a loop over the images
+        else:  # under vmap, a dynamic slice is a gather, which a TPU may run as a loop over the images
             for side, size in enumerate(images.shape[1:3]):
                 shifts = [
                     lax.slice_in_dim(image, i, i + size, axis=side) for i in range(2 * padding + 1)

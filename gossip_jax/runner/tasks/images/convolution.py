@@ -41,10 +41,11 @@ _B_T = np.array(
 _G = np.array([[6, 0, 0], [-4, -4, -4], [-4, 4, -4], [1, 2, 4], [1, -2, 4], [0, 0, 24]]) / 24
 _A_T = np.array([[1, 1, 1, 1, 1, 0], [0, 1, -1, 2, -2, 0], [0, 1, 1, 4, 4, 0], [0, 1, -1, 8, -8, 1]])
 _A = np.pad(_A_T.T, [(0, 0), (1, 1)])  # for the inner 4 x 4 of a tile
-# The same on both axes of a flattened tile.
-_KERNEL, _OUTPUT = (np.kron(one, one).astype(np.float32) for one in (_G, _A_T))
+# These apply G and Aᵀ to both axes of a flattened tile.
+_KERNEL = np.kron(_G, _G).astype(np.float32)
+_OUTPUT = np.kron(_A_T, _A_T).astype(np.float32)
 
-_MOST_ROWS = 512  # `_tiles` takes time quadratic in the height; beyond this it saves nothing
+_MAX_ROWS = 512  # `_tiles` takes time quadratic in the height; beyond this it saves nothing
 _TILES_AT_ONCE = 128  # enough rows for fast products, and few enough to stay in the cache
 
 
@@ -68,43 +69,51 @@ def convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding, 
     # Below these sizes, moving the data costs more than the multiplications that it saves.
     is_large = min(kernel.shape[2:]) >= 64 and x.size * kernel.shape[3] >= 2**25
     if max(strides) > 1 and (is_large or kernel.shape[:2] == (1, 1)):
-        return _by_patches(x, kernel, strides, padding)
-    is_usual = (kernel.shape[:2], strides, padding) == ((3, 3), (1, 1), ((1, 1), (1, 1)))
-    has_tiles = min(x.shape[1:3]) >= 4 and x.shape[1] <= _MOST_ROWS
+        return _convolve_by_patches(x, kernel, strides, padding)
+    is_usual = kernel.shape[:2] == (3, 3) and strides == (1, 1) and padding == ((1, 1), (1, 1))
+    has_tiles = min(x.shape[1:3]) >= 4 and x.shape[1] <= _MAX_ROWS
     if is_large and is_usual and has_tiles and x.dtype == kernel.dtype == jnp.float32:
         return _winograd(x, kernel)
     return _convolve(x, kernel, strides, padding)
 
 
-def _by_patches(x: Array, kernel: Array, strides: Sequence[int], padding: Padding) -> Array:
-    """One matrix product. The gradients of a strided convolution would multiply inserted zeros."""
+def _convolve_by_patches(x: Array, kernel: Array, strides: Sequence[int], padding: Padding) -> Array:
+    """Convolves by one matrix product of the image patches with the kernel.
+
+    The gradients of an ordinary strided convolution would multiply inserted zeros.
+    """
     x = jnp.pad(x, [(0, 0), *padding, (0, 0)])
-    (n, height, width, channels) = x.shape
-    (down, across) = strides
+    n, height, width, channels = x.shape
+    down, across = strides
     rows = (height - kernel.shape[0]) // down + 1
     columns = (width - kernel.shape[1]) // across + 1
-    # The gradient of each strided slice would be as large as the images. That of a phase is not.
+    # A phase holds the pixels whose row and column have the same remainders modulo the strides. The
+    # gradient of each strided slice would be as large as the images, but that of a phase is smaller.
     x = jnp.pad(x, [(0, 0), (0, -height % down), (0, -width % across), (0, 0)])
     x = x.reshape(n, x.shape[1] // down, down, -1, across, channels)
-    phases = [jnp.unstack(one, axis=3) for one in jnp.unstack(x, axis=2)]
-    windows = [
-        phases[i % down][j % across][:, i // down :, j // across :][:, :rows, :columns]
-        for i, j in np.ndindex(kernel.shape[:2])
-    ]
+    phases = [jnp.unstack(row_phase, axis=3) for row_phase in jnp.unstack(x, axis=2)]
+    windows = []
+    for i, j in np.ndindex(kernel.shape[:2]):
+        phase = phases[i % down][j % across]
+        shifted = phase[:, i // down :, j // across :]
+        windows.append(shifted[:, :rows, :columns])
     patches = jnp.concatenate(windows, -1)
-    found = patches.reshape(-1, patches.shape[-1]) @ kernel.reshape(-1, kernel.shape[-1])
-    return found.reshape(*patches.shape[:3], -1)
+    outputs = patches.reshape(-1, patches.shape[-1]) @ kernel.reshape(-1, kernel.shape[-1])
+    return outputs.reshape(*patches.shape[:3], -1)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(2, 3))
-def _convolve(x: Array, kernel: Array, strides: Any, padding: Any) -> Array:
+def _convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding) -> Array:
     return _without_swap(x, kernel, strides, padding, (1, 1))
 
 
 def _without_swap(
     x: Array, kernel: Array, strides: Sequence[int], padding: Padding, dilation: Sequence[int]
 ) -> Array:
-    """Pads images that are smaller than the kernel. XLA would swap the two, and run naive loops."""
+    """Convolves, but first pads images that are smaller than the kernel.
+
+    XLA would otherwise swap the images with the kernel, and run naive loops.
+    """
     if math.prod(x.shape[1:3]) < math.prod(kernel.shape[:2]):
         spatial = [(*ends, step - 1) for ends, step in zip(padding, dilation, strict=True)]
         x = lax.optimization_barrier(lax.pad(x, x.dtype.type(0), [(0, 0, 0), *spatial, (0, 0, 0)]))
@@ -119,17 +128,15 @@ def _forward(x: Array, kernel: Array, strides: Any, padding: Any) -> tuple[Array
 
 def _backward(strides: Any, padding: Any, residuals: Any, out: Array) -> tuple[Array, Array]:
     x, kernel = residuals
-    # For each spatial axis: the sizes of image, kernel and dilated output, and the leading padding.
-    sizes = [
-        (x.shape[axis], kernel.shape[axis - 1], (out.shape[axis] - 1) * stride + 1, before)
-        for axis, stride, (before, _) in zip((1, 2), strides, padding, strict=True)
-    ]
-    pad_output = [
-        (size - 1 - before, image - dilated + before) for image, size, dilated, before in sizes
-    ]
-    pad_images = [
-        (before, size - 1 - image - before + dilated) for image, size, dilated, before in sizes
-    ]
+    # These paddings give the two convolutions below the sizes of the images and of the kernel.
+    pad_output = []
+    pad_images = []
+    for axis, stride, (before, _) in zip((1, 2), strides, padding, strict=True):
+        image_size = x.shape[axis]
+        kernel_size = kernel.shape[axis - 1]
+        dilated_size = (out.shape[axis] - 1) * stride + 1
+        pad_output.append((kernel_size - 1 - before, image_size - dilated_size + before))
+        pad_images.append((before, kernel_size - 1 - image_size - before + dilated_size))
     # The image's gradient: convolve with the kernel, flipped and with its in and out channels swapped.
     flipped = lax.rev(kernel, (0, 1)).swapaxes(2, 3)
     image_gradient = _without_swap(out, flipped, (1, 1), pad_output, strides)
@@ -152,12 +159,14 @@ _convolve.defvjp(_forward, _backward)
 def _winograd(x: Images, kernel: Float[Array, "3 3 channels features"]) -> Images:
     """Convolves float32 images with stride 1 and padding 1."""
     weights = _transformed(_KERNEL, kernel)
-    found = lax.map(lambda part: _images(_tiles(_B_T, part) @ weights, part.shape), _parts(x))
-    return _joined(found, x.shape)
+    outputs = lax.map(
+        lambda part: _output_images(_tiles(_B_T, part) @ weights, part.shape), _split_batch(x)
+    )
+    return _join_batch(outputs, x.shape)
 
 
 def _winograd_backward(residuals: tuple[Images, Array], cotangent: Images) -> tuple[Images, Array]:
-    """Both gradients share the tiles of the cotangent.
+    """Returns the gradients of the images and of the kernel, which share the tiles of the cotangent.
 
     The images' gradient is its convolution with the flipped kernel. That kernel's gradient is the one
     that the same convolution would have if the images were its cotangent.
@@ -166,21 +175,23 @@ def _winograd_backward(residuals: tuple[Images, Array], cotangent: Images) -> tu
     weights = _transformed(_KERNEL.reshape(36, 9)[:, ::-1], kernel)
 
     def add_part(total: Array, parts: tuple[Images, Images]) -> tuple[Array, Images]:
-        images = parts[0]
-        tiles = _tiles(_B_T, parts[1])
+        images, cotangent_part = parts
+        tiles = _tiles(_B_T, cotangent_part)
         total += jnp.einsum("ptc,ptk->pck", _tiles(_A, images), tiles)
-        return total, _images(jnp.einsum("ptk,pck->ptc", tiles, weights), images.shape)
+        return total, _output_images(jnp.einsum("ptk,pck->ptc", tiles, weights), images.shape)
 
-    zeros = jnp.zeros_like(cotangent, shape=weights.shape)  # which vary over the same mesh axes
-    total, found = lax.scan(add_part, zeros, (_parts(x), _parts(cotangent)))
-    return _joined(found, x.shape), _transformed(_KERNEL.T[::-1], total).reshape(kernel.shape)
+    zeros = jnp.zeros_like(cotangent, shape=weights.shape)  # they vary over the cotangent's mesh axes
+    total, image_gradient_parts = lax.scan(add_part, zeros, (_split_batch(x), _split_batch(cotangent)))
+    image_gradient = _join_batch(image_gradient_parts, x.shape)
+    kernel_gradient = _transformed(_KERNEL.T[::-1], total).reshape(kernel.shape)
+    return image_gradient, kernel_gradient
 
 
 _winograd.defvjp(lambda x, kernel: (_winograd(x, kernel), (x, kernel)), _winograd_backward)
 
 
-def _parts(x: Images) -> Float[Array, "parts n height width channels"]:
-    """Splits the batch. Zeros fill the last part, and the last tile of each side."""
+def _split_batch(x: Images) -> Float[Array, "parts n height width channels"]:
+    """Splits the batch into equal parts. Zeros fill the last part, and the last tile of each side."""
     n, height, width, _ = x.shape
     tiles = n * math.ceil(height / 4) * math.ceil(width / 4)
     count = min(max(tiles // _TILES_AT_ONCE, 1), n)
@@ -188,8 +199,8 @@ def _parts(x: Images) -> Float[Array, "parts n height width channels"]:
     return x.reshape(count, -1, *x.shape[1:])
 
 
-def _joined(parts: Array, shape: tuple[int, ...]) -> Images:
-    """Inverts `_parts`."""
+def _join_batch(parts: Array, shape: tuple[int, ...]) -> Images:
+    """Inverts `_split_batch`."""
     return parts.reshape(-1, *parts.shape[2:])[: shape[0], : shape[1], : shape[2]]
 
 
@@ -212,17 +223,18 @@ def _tiles(matrix: np.ndarray, x: Images) -> Tiles:
     x = x.reshape(n, 6, height // 4, width // 4, 4, channels).swapaxes(0, 1)[:, None]
     inner = jnp.unstack(x, axis=5)
     columns = zip(matrix.T, [_shifted(inner[3], 1), *inner, _shifted(inner[0], -1)], strict=True)
-    terms = [factors.reshape(1, 6, 1, 1, 1, 1) * one for factors, one in columns if factors.any()]
+    terms = [factors.reshape(1, 6, 1, 1, 1, 1) * column for factors, column in columns if factors.any()]
     return functools.reduce(jnp.add, terms).reshape(36, -1, channels)
 
 
 def _shifted(x: Float[Array, "... tiles channels"], by: int) -> Array:
     """Moves values to a neighbouring tile. Zeros take their place."""
-    return lax.pad(x, np.float32(0), [*[(0, 0, 0)] * (x.ndim - 2), (by, -by, 0), (0, 0, 0)])
+    unpadded = [(0, 0, 0)] * (x.ndim - 2)
+    return lax.pad(x, np.float32(0), [*unpadded, (by, -by, 0), (0, 0, 0)])
 
 
-def _images(tiles: Tiles, shape: tuple[int, ...]) -> Images:
+def _output_images(tiles: Tiles, shape: tuple[int, ...]) -> Images:
     """Returns Aᵀ m A for each tile, as images of this size."""
     n, height, width, _ = shape
-    found = _transformed(_OUTPUT, tiles).reshape(4, 4, n, height // 4, width // 4, -1)
-    return found.transpose(2, 3, 0, 4, 1, 5).reshape(n, height, width, -1)
+    outputs = _transformed(_OUTPUT, tiles).reshape(4, 4, n, height // 4, width // 4, -1)
+    return outputs.transpose(2, 3, 0, 4, 1, 5).reshape(n, height, width, -1)

@@ -1,6 +1,5 @@
 """Loads the classification dataset that `--dataset` names: built in, a file, a folder or from tfds."""
 
-import contextlib
 import difflib
 import hashlib
 import importlib.util
@@ -29,7 +28,7 @@ class _Constants(NamedTuple):
     std: tuple[float, ...]
 
 
-# Those of MNIST and CIFAR-10 are from the thesis. Fashion-MNIST has the usual statistics of its
+# The constants of MNIST and CIFAR-10 are from the thesis. Fashion-MNIST has the usual statistics of its
 # training set.
 _STANDARD = {
     "mnist": _Constants(8_800, (0.1307,), (0.3081,)),
@@ -37,7 +36,7 @@ _STANDARD = {
     "cifar10": _Constants(5_200, (0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010)),
 }
 
-# What `_describe` gives for the published files.
+# The checksums that `_describe` gives for the published files.
 _UNORDERED_SHA256 = {
     "mnist": "a60139b3965bb2a3ccd5ffefb5820fc182c91761c469e4805da21f2710964391",
     "cifar10": "0b985309ea176b03935cd04b62e81518f7eb6e90a2485d9619efd43c27b99776",
@@ -67,13 +66,18 @@ def load(name: str, data_dir: Path | None = None, download: bool = False) -> Ima
     """
     if name == "digits":
         return _load_digits()
-    found = None
-    with contextlib.suppress(ValueError) if download else contextlib.nullcontext():
-        found = _read(name, *_find(name, data_dir))
-    if found is None:
-        archive = published.FILES[name][0].name if name == "cifar10" else ""
-        found = _read(name, published.download(name, data_dir) / archive, standard.read)
-    train, test, about = found
+    loaded = None
+    try:
+        loaded = _read(name, *_find(name, data_dir))
+    except ValueError:
+        if not download:
+            raise
+    if loaded is None:
+        place = published.download(name, data_dir)
+        if name == "cifar10":
+            place = place / published.FILES[name][0].name  # the archive is read without unpacking it
+        loaded = _read(name, place, standard.read)
+    train, test, about = loaded
     if about.get("is_standard") is False:
         progress.warning(
             f"this copy of {name} does not hold the standard images and labels, so results differ from "
@@ -86,29 +90,31 @@ def load(name: str, data_dir: Path | None = None, download: bool = False) -> Ima
 def blank(name: str) -> Images:
     """Returns black images in the shapes of a published dataset, to size a run before its download."""
     count, shape = (50_000, (32, 32, 3)) if name == "cifar10" else (60_000, (28, 28, 1))
-    train, test = (
-        Examples(np.zeros((size, *shape), np.uint8), np.arange(size, dtype=np.int32) % 10)
-        for size in (count, 10_000)
-    )
+
+    def black_images(size: int) -> Examples:
+        return Examples(np.zeros((size, *shape), np.uint8), np.arange(size, dtype=np.int32) % 10)
+
+    train = black_images(count)
+    test = black_images(10_000)
     return Images(train, test, num_classes=10, white=255, **_STANDARD[name]._asdict())
 
 
 def _find(name: str, data_dir: Path | None) -> tuple[Path, _Read]:
     """Returns where a standard dataset is, and the function that reads it there."""
-    where = data_dir or tfds.default_dir(name)
+    directory = data_dir or tfds.default_dir(name)
     is_cifar = name == "cifar10"
-    version = tfds.find(name, where)
-    found = standard.find(name, where)
-    if is_cifar and not (found or version or data_dir):
+    version_folder = tfds.find(name, directory)
+    published_files = standard.find(name, directory)
+    if is_cifar and not (published_files or version_folder or data_dir):
         keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
-        found = standard.find(name, Path(keras, "datasets"))
+        published_files = standard.find(name, Path(keras, "datasets"))
     # The published files need no extra, and give the same examples in the same order.
-    if found and not (version and importlib.util.find_spec("tensorflow_datasets")):
-        return found, standard.read
-    if version:
-        return version, prepared.read
+    if published_files and not (version_folder and importlib.util.find_spec("tensorflow_datasets")):
+        return published_files, standard.read
+    if version_folder:
+        return version_folder, prepared.read
     raise ValueError(
-        f"the dataset {name} is not in {where}. Add {flag('download', True)} to fetch it, or point "
+        f"the dataset {name} is not in {directory}. Add {flag('download', True)} to fetch it, or point "
         f"{flag('data_dir')} at a directory that holds {_ARCHIVES if is_cifar else _IDX_FILES}, or a "
         f"copy prepared by `tfds build`"
     )
@@ -117,7 +123,8 @@ def _find(name: str, data_dir: Path | None) -> tuple[Path, _Read]:
 def _read(name: str, place: Path, read: _Read) -> tuple[Examples, Examples, dict[str, str | bool]]:
     """Returns the training set, the test set and the description of a standard dataset."""
     with errors_named(f"{name} in {place}"):
-        if "test" not in (splits := read(name, place)):
+        splits = read(name, place)
+        if "test" not in splits:
             raise ValueError(f"it has no test set; give another {flag('data_dir')}")
     about = _describe(name, splits["train"], splits["test"])
     if name != "mnist" and about["unordered_sha256"] == _UNORDERED_SHA256["mnist"]:
@@ -129,7 +136,10 @@ def _read(name: str, place: Path, read: _Read) -> tuple[Examples, Examples, dict
 
 
 def _describe(name: str, *splits: Examples) -> dict[str, str | bool]:
-    """Returns checksums of the examples, in their order and in any, and whether they are standard."""
+    """Returns two checksums of the examples, and whether the examples are the standard ones.
+
+    Only `sha256` depends on the order of the examples.
+    """
     ordered = hashlib.sha256()
     unordered = hashlib.sha256()
     for images, labels in splits:
@@ -139,8 +149,11 @@ def _describe(name: str, *splits: Examples) -> dict[str, str | bool]:
         ]
         ordered.update(hashlib.sha256(b"".join(digests)).digest())
         unordered.update(hashlib.sha256(b"".join(sorted(digests))).digest())
-    about: dict[str, str | bool] = {"dataset": name, "sha256": ordered.hexdigest()}
-    about["unordered_sha256"] = unordered.hexdigest()
+    about: dict[str, str | bool] = {
+        "dataset": name,
+        "sha256": ordered.hexdigest(),
+        "unordered_sha256": unordered.hexdigest(),
+    }
     if name in _UNORDERED_SHA256:
         about["is_standard"] = unordered.hexdigest() == _UNORDERED_SHA256[name]
     return about
@@ -177,20 +190,22 @@ def load_own(
     """
     path = paths.locate(Path(dataset), task_dir)
     is_name = may_be_prepared(dataset)
-    where = data_dir or tfds.default_dir(dataset)
+    directory = data_dir or tfds.default_dir(dataset)
     is_partial = reader <= Reader.PARTIAL
-    version = tfds.find(dataset, where) if is_name and (data_dir or not os.path.lexists(path)) else None
-    if version is None:
+    version_folder = None
+    if is_name and (data_dir or not os.path.lexists(path)):
+        version_folder = tfds.find(dataset, directory)
+    if version_folder is None:
         with errors_named(dataset):
             is_there = exists(path)
-            version = tfds.version_in(path)
+            version_folder = tfds.version_in(path)
         if not is_there:
-            raise ValueError(_not_found(dataset, where, built_in))
+            raise ValueError(_not_found(dataset, directory, built_in))
         if is_name and data_dir:
             progress.warning(f"{flag('data_dir')} has no effect: the dataset is read from {path}")
-    with errors_named(f"{dataset} in {version}" if version else dataset):
-        if version:
-            splits = prepared.read(dataset, version, image_size, is_partial)
+    with errors_named(f"{dataset} in {version_folder}" if version_folder else dataset):
+        if version_folder:
+            splits = prepared.read(dataset, version_folder, image_size, is_partial)
         elif path.is_dir():
             splits = folder.read(path, image_size, is_partial)
         else:
@@ -198,21 +213,23 @@ def load_own(
         return arrays.to_dataset(path.name, splits, is_partial)
 
 
-def _not_found(dataset: str, where: Path, built_in: Sequence[str]) -> str:
+def _not_found(dataset: str, directory: Path, built_in: Sequence[str]) -> str:
     message = f"{flag('dataset', dataset)}: there is no such file or folder"
     if not may_be_prepared(dataset):
         return message
-    message += f", and no such dataset is built in ({', '.join(built_in)}) or prepared in {where}"
+    message += f", and no such dataset is built in ({', '.join(built_in)}) or prepared in {directory}"
     close = difflib.get_close_matches(dataset.lower(), built_in, n=1, cutoff=0.75)
     if close:
         message += f". Did you mean {close[0]}? Otherwise"
     else:
         message += ". To use one of tensorflow-datasets"
-    return f"{message}, give {flag('data_dir')}, or prepare it: {tfds.how_to_prepare(dataset, where)}"
+    return (
+        f"{message}, give {flag('data_dir')}, or prepare it: {tfds.how_to_prepare(dataset, directory)}"
+    )
 
 
 def _load_digits() -> Images:
-    """1,797 handwritten digits of 8 x 8 pixels (see digits.NOTICE), with a fixed test set of 360."""
+    """Loads 1,797 handwritten digits of 8 x 8 pixels (see digits.NOTICE). A fixed 360 are for tests."""
     rows = np.loadtxt(Path(__file__).with_name("digits.csv.gz"), np.uint8, delimiter=",")
     everything = Examples(rows[:, :-1].reshape(-1, 8, 8, 1), rows[:, -1].astype(np.int32))
     with jax.threefry_partitionable(True):  # the split must not depend on the user's setting

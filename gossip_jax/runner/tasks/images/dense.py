@@ -29,7 +29,7 @@ def multiply(x: Array, kernel: Array, *_: Any, **__: Any) -> Array:
     return x @ kernel
 
 
-# With a `custom_vjp`, workers that share the kernel would each form a gradient of their own.
+# With a `custom_vjp`, each of the workers that share the kernel would form a separate gradient.
 @jax.custom_jvp
 def _multiply(x: Array, kernel: Array) -> Array:
     return x @ kernel

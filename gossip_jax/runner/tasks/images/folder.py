@@ -3,7 +3,6 @@
 import concurrent.futures
 import contextlib
 import hashlib
-import itertools
 import math
 import os
 import re
@@ -30,7 +29,6 @@ MAX_PIXELS = 2**27
 
 _FORMATS = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
 
-
 _SUFFIXES = {
     *(".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".avif"),
     *(".ppm", ".pgm", ".pbm", ".pnm"),
@@ -49,32 +47,37 @@ def read(folder: Path, image_size: int | None, is_partial: bool = False) -> dict
     Args:
       folder: holds CLASS/IMAGE, or train/CLASS/IMAGE and optionally test/ and val/.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
-      is_partial: as `Reader.PARTIAL`: 8 bits, and without what it cannot use.
+      is_partial: whether to read 8 bits only and skip unusable images, as `Reader.PARTIAL` does.
 
     Raises:
       ValueError: there are no classes, an image is damaged or unusable, or a size is past its limit.
       OSError: a file cannot be read.
     """
-    splits = _splits(folder, is_partial)
-    files = [file for found in splits.values() for file, _ in found]
+    splits = _files_by_split(folder, is_partial)
+    files = [file for labelled in splits.values() for file, _ in labelled]
     key = [pixels.REVISION, PIL.__version__, image_size, is_partial, paths.fingerprint(files)]
     name = f"folder-{hashlib.sha256(bytes(folder.resolve())).hexdigest()[:16]}"
     cached = cache.arrays(name, key, lambda: {"images": _decode(files, image_size, is_partial)})
-    parts = np.split(cached["images"], np.cumsum([len(found) for found in splits.values()])[:-1])
-    return {
-        split: Examples(part, np.array([label for _, label in found]))
-        for (split, found), part in zip(splits.items(), parts, strict=True)
-    }
+    ends = np.cumsum([len(labelled) for labelled in splits.values()])
+    images_by_split = np.split(cached["images"], ends[:-1])
+    examples = {}
+    for (split, labelled), images in zip(splits.items(), images_by_split, strict=True):
+        examples[split] = Examples(images, np.array([label for _, label in labelled]))
+    return examples
 
 
 class _Header(NamedTuple):
-    size: pixels.Size  # upright
+    """What is known of an image before its pixels are decoded."""
+
+    size: pixels.Size  # after the image is rotated upright
     is_grey: bool
-    needs_survey: bool
+    needs_survey: bool  # it is deep or transparent; see `pixels.survey`
     has_frames: bool
 
 
 def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.ndarray:
+    """Returns the images of all files as one array [n, height, width, channels]."""
+
     def upright(image: Image.Image) -> Picture:
         if pixels.is_deep_coloured(image) and not is_partial:
             return pixels.deep_colours(image)
@@ -82,36 +85,40 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
         return np.asarray(image)[..., None] if pixels.is_deep_grey(image) else image
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of broken metadata, and of sizes that `_opened` checks
-        sizes, greys, to_survey, have_frames = zip(*map(_header, files), strict=True)
-        several = list(itertools.compress(files, have_frames))
-        if several and not is_partial:
+        warnings.simplefilter("ignore")  # Pillow warns of bad metadata, and of sizes that we check
+        headers = {file: _header(file) for file in files}
+        animated = [file for file in files if headers[file].has_frames]
+        if animated and not is_partial:
             raise ValueError(
-                f"{len(several)} file(s) hold several frames, such as {several[0]}; save the frames "
+                f"{len(animated)} file(s) hold several frames, such as {animated[0]}; save the frames "
                 f"that are examples as files of their own, or stacks of frames in an .npz file"
             )
+        sizes = [headers[file].size for file in files]
         size = pixels.common_size(sizes, image_size)
-        channels = 1 if all(greys) else 3
+        channels = 1 if all(header.is_grey for header in headers.values()) else 3
         # Threads pay only for large images, but very large ones must not be in memory together.
         largest = max(width * height for width, height in sizes)
         threads = min(os.cpu_count() or 1, 8, MAX_PIXELS // largest) if largest > 2**14 else 1
-        surveyed = list(itertools.compress(files, to_survey))
-        tones = Shades.of(_each(lambda one: pixels.survey(upright(one)), surveyed, threads), is_partial)
+        surveyed = [file for file in files if headers[file].needs_survey]
+        surveys = _map_images(lambda image: pixels.survey(upright(image)), surveyed, threads)
+        shades = Shades.of(surveys, is_partial)
         shape = len(files), size[1], size[0], channels
-        arrays.check_size(math.prod(shape) * tones.dtype.itemsize)
+        arrays.check_size(math.prod(shape) * shades.dtype.itemsize)
 
         def decode(image: Image.Image) -> np.ndarray:
             image.draft(None, (2 * max(size), 2 * max(size)))  # a JPEG decodes faster if smaller
-            return pixels.to_array(tones.apply(upright(image)), size, channels)
+            return pixels.to_array(shades.apply(upright(image)), size, channels)
 
-        images = np.empty(shape, tones.dtype)
-        for index, image in enumerate(_each(decode, files, threads)):
+        images = np.empty(shape, shades.dtype)
+        for index, image in enumerate(_map_images(decode, files, threads)):
             images[index] = image
-    is_grey_in_colour = channels == 3 and all((one == one[..., :1]).all() for one in images)
+    is_grey_in_colour = channels == 3 and all((image == image[..., :1]).all() for image in images)
     return images[..., :1].copy() if is_grey_in_colour else images
 
 
-def _each[T](function: Callable[[Image.Image], T], files: list[Path], threads: int) -> Iterator[T]:
+def _map_images[T](
+    function: Callable[[Image.Image], T], files: list[Path], threads: int
+) -> Iterator[T]:
     """Yields the result of a function for the image of each file, and shows progress."""
 
     def of_file(file: Path) -> T:
@@ -119,7 +126,8 @@ def _each[T](function: Callable[[Image.Image], T], files: list[Path], threads: i
             return function(image)
 
     with concurrent.futures.ThreadPoolExecutor(threads) as pool:
-        yield from counted((pool.map if threads > 1 else map)(of_file, files), len(files))
+        results = pool.map(of_file, files) if threads > 1 else map(of_file, files)
+        yield from counted(results, len(files))
 
 
 def _header(file: Path) -> _Header:
@@ -128,7 +136,7 @@ def _header(file: Path) -> _Header:
             pixels.is_deep_grey(image) or pixels.is_deep_coloured(image) or image.has_transparency_data
         )
         # Without the first test, Pillow would decode every PNG to look for the tag.
-        orientation = "exif" in image.info and image.getexif().get(ExifTags.Base.Orientation)
+        orientation = image.getexif().get(ExifTags.Base.Orientation) if "exif" in image.info else None
         size = (image.height, image.width) if orientation in (5, 6, 7, 8) else image.size
         # The further frames of a photo (MPO) are previews or depth maps.
         has_frames = getattr(image, "is_animated", False) and image.format != "MPO"
@@ -138,6 +146,7 @@ def _header(file: Path) -> _Header:
 
 @contextlib.contextmanager
 def _opened(file: Path) -> Iterator[Image.Image]:
+    """Opens an image file. Raises ValueError if the image is damaged or too large."""
     try:
         # Given a path, Pillow maps an uncompressed TIFF into memory, and scrambles it if it is turned.
         with file.open("rb") as stream, Image.open(stream, formats=_FORMATS) as image:
@@ -155,7 +164,7 @@ def _opened(file: Path) -> Iterator[Image.Image]:
         raise ValueError(f"{file} is not a valid image ({cause}); remove or replace it") from error
 
 
-def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path, str]]]:
+def _files_by_split(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path, str]]]:
     """Returns the image files of each split, with their classes.
 
     With `is_partial`, images that cannot be used are skipped, as by `Reader.PARTIAL`.
@@ -164,70 +173,80 @@ def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path
       ValueError: there are no classes, the splits are ambiguous, or an image has no place in them.
     """
     folder = folder.resolve()
-    while (
-        len(inner := _subfolders(folder)) == 1 and not inner[0].is_symlink() and _subfolders(inner[0])
-    ):
-        folder = inner[0]  # unpacking an archive often adds an enclosing folder
+    while True:  # unpacking an archive often adds enclosing folders
+        inner = _subfolders(folder)
+        if len(inner) != 1 or inner[0].is_symlink() or not _subfolders(inner[0]):
+            break
+        folder = inner[0]
     roots = _split_folders(folder)
     if not roots or (len(roots) == 1 and not _subfolders(roots["train"])):
         roots = {"train": folder}  # a class may be called "train"
         if not is_partial:
-            _check_classes(folder)
+            _refuse_splits_as_classes(folder)
     elif not is_partial:
         roots = _with_other_folders(folder, roots)
-    # Only a repeated name, as in test/test/CLASS, encloses: a split may have a single class.
-    roots = {
-        split: root / root.name if _subfolders(root) == [root / root.name] else root
-        for split, root in roots.items()
-    }
-    found = {split: _labelled_files(root, is_partial) for split, root in roots.items()}
-    if not found["train"]:
+    # A split may have a single class, so only a repeated name (test/test/CLASS) is an enclosing folder.
+    for split, root in roots.items():
+        if _subfolders(root) == [root / root.name]:
+            roots[split] = root / root.name
+    labelled = {split: _labelled_files(root, is_partial) for split, root in roots.items()}
+    if not labelled["train"]:
         raise ValueError(
             f"{roots['train']} has no images in subfolders; it needs a subfolder for each class, such "
             f"as cat/1.png and dog/1.jpg"
         )
-    for root in () if is_partial else roots.values():
-        loose = [path for path in paths.entries(root) if _is_image(path) and path.is_file()]
-        if loose:
-            raise ValueError(
-                f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a subfolder "
-                f"for their class, or away"
-            )
-    return {split: files for split, files in found.items() if files}
+    if not is_partial:
+        for root in roots.values():
+            loose = [path for path in paths.entries(root) if _is_image(path) and path.is_file()]
+            if loose:
+                raise ValueError(
+                    f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a "
+                    f"subfolder for their class, or away"
+                )
+    return {split: files for split, files in labelled.items() if files}
 
 
 def _split_folders(folder: Path) -> dict[str, Path]:
-    """Finds folders such as train, or such as training_set if they have subfolders."""
+    """Returns the folder of each split, or nothing if there is no folder of training images.
+
+    A folder counts if it has the split's name, such as train, or if it has subfolders and a similar
+    name, such as training_set.
+    """
     inner = _subfolders(folder)
-    found = {}
     by_name = {path.name.lower(): path for path in inner}
+    candidates: dict[str, list[Path]] = {}
     for split, names in arrays.SPLIT_WORDS.items():
         exact = [by_name[name] for name in names if name in by_name]
         similar = [path for path in inner if _split_named_in(path) == split and _subfolders(path)]
-        if exact or similar:
-            found[split] = exact[-1:] or similar
-    # Alone among other classes, train_station/day and train_station/night are one class.
-    if "train" not in found or (
-        len(found) == 1 and by_name.keys().isdisjoint(arrays.SPLIT_WORDS["train"])
-    ):
+        if exact:
+            candidates[split] = [exact[-1]]
+        elif similar:
+            candidates[split] = similar
+    if "train" not in candidates:
         return {}
-    for split, (first, *others) in found.items():
+    # Without a second split, a folder such as train_station with day/ and night/ is just a class.
+    if len(candidates) == 1 and by_name.keys().isdisjoint(arrays.SPLIT_WORDS["train"]):
+        return {}
+    roots = {}
+    for split, (first, *others) in candidates.items():
         if others:
             raise ValueError(f"{first} and {others[0]} could both be the {split} set; name one {split}")
-    return {split: first for split, (first,) in found.items()}
+        roots[split] = first
+    return roots
 
 
 def _with_other_folders(folder: Path, roots: dict[str, Path]) -> dict[str, Path]:
     """Adds splits such as holdout, and refuses any other folder of images."""
     roots = dict(roots)
     for path in _subfolders(folder):
-        if path in roots.values() or not any(map(_is_image, paths.files(path))):
+        if path in roots.values() or not any(_is_image(file) for file in paths.files(path)):
             continue
         split = arrays.split_named(path.name)
         if split is None or split in roots:
+            root_names = ", ".join(root.name for root in roots.values())
             raise ValueError(
-                f"{path} holds images beside {', '.join(one.name for one in roots.values())}; merge it "
-                f"into train, val or test, or move it away"
+                f"{path} holds images beside {root_names}; merge it into train, val or test, or move "
+                f"it away"
             )
         roots[split] = path
     return {split: roots[split] for split in arrays.SPLIT_WORDS if split in roots}
@@ -241,7 +260,7 @@ def _split_named_in(path: Path) -> str | None:
     return named[0] if len(named) == 1 else None
 
 
-def _check_classes(folder: Path) -> None:
+def _refuse_splits_as_classes(folder: Path) -> None:
     """Refuses subfolders that are more likely to be splits than classes."""
     classes = _subfolders(folder)
     named = {_split_named_in(path) for path in classes}
@@ -250,8 +269,12 @@ def _check_classes(folder: Path) -> None:
             f"{', '.join(path.name for path in classes)} in {folder} are splits, not classes; it needs "
             f"train/CLASS/IMAGE, and optionally val/ and test/"
         )
-    inner = [{path.name for path in _subfolders(one)} for one in classes]
-    shared = sorted(inner[0] & inner[1]) if len(inner) > 1 else []
+    if len(classes) < 2:
+        return
+    inner_names = []
+    for class_folder in classes:
+        inner_names.append({path.name for path in _subfolders(class_folder)})
+    shared = sorted(inner_names[0] & inner_names[1])
     if len(shared) > 1 and arrays.split_named(folder.name) != "train":
         raise ValueError(
             f"{classes[0].name} and {classes[1].name} in {folder} both hold {shared[0]} and "
@@ -266,17 +289,19 @@ def _subfolders(folder: Path) -> list[Path]:
 
 def _labelled_files(root: Path, is_partial: bool) -> list[tuple[Path, str]]:
     """Returns the images of a split with their classes, and refuses those that would be left out."""
-    found = []
+    labelled = []
     for folder in _subfolders(root):
         label = unicodedata.normalize("NFC", os.fsencode(folder.name).decode(errors="replace"))
         files = list(paths.files(folder, frozenset([root.resolve()])))
-        found += [(file, label) for file in files if _is_image(file)]
+        labelled += [(file, label) for file in files if _is_image(file)]
+        if is_partial:
+            continue
         # A raw file or a drawing may lie beside the image that was made from it.
         converted = {file.with_suffix("") for file in files if _is_image(file)}
-        for file in () if is_partial else files:
+        for file in files:
             if file.suffix.lower() in _UNSUPPORTED and file.with_suffix("") not in converted:
                 raise ValueError(f"{file}: {file.suffix} is not supported; convert it to JPEG or PNG")
-    return found
+    return labelled
 
 
 def _is_image(path: Path) -> bool:

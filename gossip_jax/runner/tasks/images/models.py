@@ -26,7 +26,7 @@ _uniform_by_fan_in = nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform"
 
 
 class MLP(nn.Module):
-    """Three hidden ReLU layers, each with `dropout`. The input has that rate too, but at most 0.2.
+    """Three hidden ReLU layers, each with `dropout`. The input's dropout rate is at most 0.2.
 
     Weights start He-normal (fan-in, not truncated), biases uniform(±1/√fan_in). With a width of 1024
     and MNIST's images it has 2,913,290 parameters.
@@ -137,17 +137,21 @@ class EvoNormS0(nn.Module):
         channels = x.shape[-1]
         dtype = x.dtype
         x = at_least_float32(x)
-        v, scale = (self.param(name, nn.initializers.ones, (channels,)) for name in ("v", "scale"))
+        v = self.param("v", nn.initializers.ones, (channels,))
+        scale = self.param("scale", nn.initializers.ones, (channels,))
         bias = self.param("bias", nn.initializers.zeros, (channels,))
         groups = x.reshape(*x.shape[:-1], min(_GROUPS, channels), -1)
         deviation = jnp.sqrt(groups.var(axis=(1, 2, 4), keepdims=True) + 1e-5)
-        v, scale, bias = (one.reshape(1, 1, 1, channels) for one in (v, scale, bias))
+        v, scale, bias = (vector.reshape(1, 1, 1, channels) for vector in (v, scale, bias))
         normed = (groups / deviation).reshape(x.shape)
         return (normed * nn.sigmoid(v * x) * scale + bias).astype(dtype)
 
 
 def _normed_relu(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
-    """A new batch norm and ReLU. Unlike in PyTorch, the running variance has no factor n / (n - 1)."""
+    """Applies a new batch norm and ReLU.
+
+    Unlike in PyTorch, the running variance has no factor n / (n - 1).
+    """
     norm = nn.BatchNorm(not train, momentum=0.9, epsilon=1e-5, dtype=x.dtype, scale_init=scale_init)
     return nn.relu(norm(x))
 
@@ -207,9 +211,8 @@ def _dense(x: Array, features: int, init: Initializer = _he_normal) -> Array:
     def uniform(key: Array, shape: tuple[int, ...], dtype: jax.typing.DTypeLike = jnp.float32) -> Array:
         return jax.random.uniform(key, shape, dtype, -bound, bound)
 
-    return nn.Dense(features, dtype=x.dtype, kernel_init=init, bias_init=uniform, dot_general=multiply)(
-        x
-    )
+    layer = nn.Dense(features, dtype=x.dtype, kernel_init=init, bias_init=uniform, dot_general=multiply)
+    return layer(x)
 
 
 # The thesis kept the defaults of PyTorch 0.3.1, in which a batch norm's scale starts uniform(0, 1).

@@ -24,7 +24,7 @@ MAX_KEPT_SIDE = 128
 DEFAULT_SIDE = 64
 
 REVISION = 3
-"""Of the decoding of images: a new one invalidates cached arrays."""
+"""The version of the decoding of images. Increasing it invalidates the cached arrays."""
 
 Size = tuple[int, int]  # width, height
 
@@ -35,16 +35,21 @@ _FULL_SCALES = (1, 255, 65_535)
 _LIGHT, _DARK = 208, 47  # mean values of content that vanishes on white, and on black
 _RESOLUTION = 2**-20  # of the range: float32 keeps 16 shades of an image that spans this much
 
-_SWAPPED = {"16B": "16L", "16L": "16B", "16N": "16B" if sys.byteorder == "little" else "16L"}
+_OTHER_BYTE_ORDER = {"16B": "16L", "16L": "16B", "16N": "16B" if sys.byteorder == "little" else "16L"}
 
 
 def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
-    """Returns the size to train on: `image_size`, that of most images if it is small, or a square."""
+    """Returns the size to train on.
+
+    That is a square of `image_size` if it is given, or the size of most images if that is small, or
+    else a square of at most `DEFAULT_SIDE`.
+    """
     if image_size is not None:
         return image_size, image_size
     ((size, count),) = collections.Counter(sizes).most_common(1)
     if 2 * count <= len(sizes) or max(size) > MAX_KEPT_SIDE:
-        side = min(statistics.median_low(map(min, sizes)), DEFAULT_SIDE)
+        shorter_sides = [min(other) for other in sizes]
+        side = min(statistics.median_low(shorter_sides), DEFAULT_SIDE)
         size = side, side
     if any(other != size for other in sizes):
         progress.info(
@@ -56,10 +61,10 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
 def to_array(image: Picture, size: Size, channels: int) -> np.ndarray:
     """Returns an opaque image as [height, width, channels], scaled and centre-cropped."""
 
-    def fitted(one: Image.Image) -> np.ndarray:
-        return np.asarray(
-            one if one.size == size else ImageOps.fit(one, size, Image.Resampling.BILINEAR)
-        )
+    def fitted(picture: Image.Image) -> np.ndarray:
+        if picture.size != size:
+            picture = ImageOps.fit(picture, size, Image.Resampling.BILINEAR)
+        return np.asarray(picture)
 
     if isinstance(image, np.ndarray):
         bands = [fitted(Image.fromarray(band)) for band in np.moveaxis(image, -1, 0)]
@@ -68,13 +73,13 @@ def to_array(image: Picture, size: Size, channels: int) -> np.ndarray:
 
 
 class Survey(NamedTuple):
-    """What an image needs in order to keep its content."""
+    """The properties of an image from which `Shades` chooses a conversion that preserves content."""
 
     kind: str | None = None  # "integer" or "float" if it has more than 8 bits
     low: float = 0.0
     high: float = 0.0
-    is_light: bool = False  # what is drawn on its transparent background
-    is_dark: bool = False
+    is_light: bool = False  # whether the content on its transparent background is nearly white
+    is_dark: bool = False  # whether that content is nearly black
 
 
 def survey(image: Picture) -> Survey:
@@ -109,21 +114,21 @@ class Shades:
         Raises:
           ValueError: no range does.
         """
-        found = list(surveys)
+        surveys = list(surveys)
         ranges = {}
         for kind in ("integer", "float"):
-            spans = [(one.low, one.high) for one in found if one.kind == kind]
+            spans = [(image.low, image.high) for image in surveys if image.kind == kind]
             if spans:
-                ranges[kind] = _range(kind, spans, 0 if rounds else _RESOLUTION)
+                ranges[kind] = _value_range(kind, spans, 0 if rounds else _RESOLUTION)
         background = "white"
-        if any(one.is_light for one in found):
-            background = "grey" if any(one.is_dark for one in found) else "black"
+        if any(image.is_light for image in surveys):
+            background = "grey" if any(image.is_dark for image in surveys) else "black"
             progress.info(f"transparent pixels become {background}, since some images are light")
         return cls(ranges, background, rounds)
 
     @property
     def dtype(self) -> np.dtype:
-        """The type that holds all shades of the dataset."""
+        """The dtype that can hold all shades of the dataset."""
         return np.dtype(np.float32 if self.ranges and not self.rounds else np.uint8)
 
     def apply(self, image: Picture) -> Picture:
@@ -135,7 +140,7 @@ class Shades:
             if self.rounds:
                 return Image.fromarray(np.rint(values[..., 0]).astype(np.uint8))
             alpha = image[..., 3:]
-            if alpha.any():  # it too may use only some of its bits
+            if alpha.any():  # the alpha channel may also use only some of its bits
                 opacity = alpha / alpha.max()
                 behind = ImageColor.getrgb(self.background)[0]
                 values = values * opacity + behind * (1 - opacity)
@@ -150,23 +155,32 @@ def _kind(values: np.ndarray) -> str:
     return "float" if values.dtype.kind == "f" else "integer"
 
 
-def _range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tuple[float, float]:
-    """Returns a usual full scale if the values fill half of it, and otherwise their own range."""
+def _value_range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tuple[float, float]:
+    """Returns the values that become 0 and 255, given the least and greatest value of each image.
+
+    These are a usual full scale if the values fill half of it, and otherwise the range of the values.
+
+    Raises:
+      ValueError: an image spans less than `resolution` of that range, and so would lose its content.
+    """
     lows, highs = np.array(spans).T
     low = float(lows.min())
     high = float(highs.max())
-    fitting = [scale for scale in _FULL_SCALES if low >= 0 and scale / 2 < high - low and high <= scale]
     if kind == "integer" and 0 <= low <= high <= 255:
         return 0, 255
-    if fitting or low == high:
-        low, high = (0, fitting[0]) if fitting else (low, low + max(abs(low), 1))
+    fitting = [scale for scale in _FULL_SCALES if low >= 0 and scale / 2 < high - low and high <= scale]
+    if fitting:
+        low = 0
+        high = fitting[0]
+    elif low == high:
+        high = low + max(abs(low), 1)
     else:
         progress.info(f"pixel values from {low:g} to {high:g} are scaled to the range 0 to 255")
-    flat = np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution))
-    if flat:
+    num_flat = np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution))
+    if num_flat:
         raise ValueError(
-            f"its pixels range from {low:g} to {high:g}, beside which the content of {flat} image(s) "
-            f"vanishes; if such a value marks missing data, replace it by NaN"
+            f"its pixels range from {low:g} to {high:g}, beside which the content of {num_flat} "
+            f"image(s) vanishes; if such a value marks missing data, replace it by NaN"
         )
     return low, high
 
@@ -183,7 +197,8 @@ def is_deep_coloured(image: Any) -> bool:
     if image.format == "TIFF":
         return 16 in image.tag_v2.get(ExifTags.Base.BitsPerSample, ())
     if image.format == "PPM":
-        return isinstance(layout := image.tile[0].args, tuple) and layout[-1] > 255
+        layout = image.tile[0].args  # its last entry is the largest value
+        return isinstance(layout, tuple) and layout[-1] > 255
     return image.format == "PNG" and any(tile.args.endswith(";16B") for tile in image.tile)
 
 
@@ -198,16 +213,18 @@ def deep_colours(image: Any) -> np.ndarray:
     """
     first = image.tile[0]
     rawmode = first.args if isinstance(first.args, str) else first.args[0]
-    bands, _, order = ("RGB;16B" if first.codec_name == "ppm" else rawmode).partition(";")
+    if first.codec_name == "ppm":
+        rawmode = "RGB;16B"
+    bands, _, order = rawmode.partition(";")
     has_planes = image.format == "TIFF" and image.tag_v2.get(ExifTags.Base.PlanarConfiguration) == 2
-    if bands not in ("RGB", "RGBX", "RGBA", "LA") or order not in _SWAPPED or has_planes:
+    if bands not in ("RGB", "RGBX", "RGBA", "LA") or order not in _OTHER_BYTE_ORDER or has_planes:
         raise ValueError("16-bit colours are read only as interleaved, binary RGB or RGBA")
     image.fp.seek(0)
     content = image.fp.read()
 
     def decoded(rawmode: str) -> np.ndarray:
         copy: Any = Image.open(io.BytesIO(content), formats=[image.format])
-        if first.codec_name == "ppm":  # which would scale to 8 bits
+        if first.codec_name == "ppm":  # this codec would scale to 8 bits
             copy.tile = [first._replace(codec_name="raw", args=rawmode)]
         copy.tile = [
             tile._replace(args=rawmode if isinstance(tile.args, str) else (rawmode, *tile.args[1:]))
@@ -216,6 +233,8 @@ def deep_colours(image: Any) -> np.ndarray:
         ImageOps.exif_transpose(copy, in_place=True)
         return np.asarray(copy)
 
-    if bands == "LA":  # its two values are four bytes
+    if bands == "LA":  # the four bytes of a grey value and an alpha value are decoded as RGBA
         return decoded("RGBA").view(">u2").astype(np.uint16)[..., [0, 0, 0, 1]]
-    return decoded(f"{bands};{order}").astype(np.uint16) << 8 | decoded(f"{bands};{_SWAPPED[order]}")
+    upper_bytes = decoded(f"{bands};{order}").astype(np.uint16)
+    lower_bytes = decoded(f"{bands};{_OTHER_BYTE_ORDER[order]}")
+    return upper_bytes << 8 | lower_bytes

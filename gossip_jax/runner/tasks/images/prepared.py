@@ -31,31 +31,38 @@ def read(
       name: the dataset's name.
       folder: the folder of its version.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
-      is_partial: as `Reader.PARTIAL`: only those three names, and scaled in 8 bits.
+      is_partial: whether to accept only those three names and scale in 8 bits, as `Reader.PARTIAL`.
 
     Raises:
       ValueError: it is damaged, too large, or no classification dataset.
       OSError: a file cannot be read.
     """
     key = [pixels.REVISION, image_size, is_partial, paths.fingerprint(paths.files(folder))]
-    cached = re.sub(r"[^\w.-]", "_", name)
-    found = cache.arrays(cached, key, lambda: _decode(Prepared(name, folder), image_size, is_partial))
+    cache_name = re.sub(r"[^\w.-]", "_", name)
+    decoded = cache.arrays(
+        cache_name, key, lambda: _decode(Prepared(name, folder), image_size, is_partial)
+    )
     return {
-        split: Examples(found[f"{split}_image"], found[f"{split}_label"])
+        split: Examples(decoded[f"{split}_image"], decoded[f"{split}_label"])
         for split in arrays.SPLIT_WORDS
-        if f"{split}_image" in found
+        if f"{split}_image" in decoded
     }
 
 
 def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict[str, np.ndarray]:
+    """Returns the arrays SPLIT_image and SPLIT_label of each split that has labels."""
     sizes = {name: split.num_examples for name, split in dataset.info.splits.items()}
     if "train" not in sizes:
         raise ValueError(f"it has no split train, only {list(sizes)}; give another {flag('data_dir')}")
     inputs, labels = _feature_names(dataset.info)
-    named = {} if is_partial else {arrays.split_named(one): one for one in sizes}
-    named |= {split: split for split in arrays.SPLIT_WORDS if split in sizes}
-    # The stored name of each split, such as dev for validation.
-    splits = {split: named[split] for split in arrays.SPLIT_WORDS if split in named}
+    # `splits` gives the stored name of each split, such as dev for validation.
+    synonyms = {} if is_partial else {arrays.split_named(stored): stored for stored in sizes}
+    splits: dict[str, str] = {}
+    for split in arrays.SPLIT_WORDS:
+        if split in sizes:
+            splits[split] = split
+        elif split in synonyms:
+            splits[split] = synonyms[split]
     others = ", ".join(stored for stored in sizes if stored not in splits.values())
     if others:
         if len(splits) == 1 and not is_partial:
@@ -68,42 +75,49 @@ def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict
         return counted(dataset.examples(stored), sizes[stored])
 
     feature = dataset.info.features[inputs]
-    found = {}
     shape, dtype = _input_type(dataset, inputs, image_size)
     is_opaque_bytes = feature.np_dtype == np.uint8 and feature.shape[-1:] in ((1,), (3,))
-    surveyed = () if feature.shape == shape or is_opaque_bytes else splits.values()
-    pictures = (_picture(one[inputs]) for stored in surveyed for one in examples(stored))
-    tones = Shades.of(map(pixels.survey, pictures), is_partial)
-    dtype = tones.dtype if dtype == np.uint8 else dtype
+    surveys: list[pixels.Survey] = []
+    if feature.shape != shape and not is_opaque_bytes:
+        for stored in splits.values():
+            surveys += [pixels.survey(_picture(example[inputs])) for example in examples(stored)]
+    shades = Shades.of(surveys, is_partial)
+    if dtype == np.uint8:
+        dtype = shades.dtype
     total = sum(sizes[stored] for stored in splits.values())
     arrays.check_size(total * math.prod(shape) * dtype.itemsize)
+    decoded = {}
     for split, stored in splits.items():
-        image = np.empty((sizes[stored], *shape), dtype)
+        images = np.empty((sizes[stored], *shape), dtype)
         label = np.empty(sizes[stored], np.int32)
         for index, example in enumerate(examples(stored)):
-            one = np.asarray(example[inputs])
-            if one.shape != shape or (len(shape) == 3 and one.dtype != dtype):
-                one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])
-            image[index] = one
+            values = np.asarray(example[inputs])
+            if values.shape != shape or (len(shape) == 3 and values.dtype != dtype):
+                values = pixels.to_array(shades.apply(_picture(values)), (shape[1], shape[0]), shape[2])
+            images[index] = values
             label[index] = example[labels]
         if split != "train" and (label == -1).all():  # the labels of some test sets are secret
             continue
         if not 0 <= label.min() <= label.max() < dataset.info.features[labels].num_classes:
             raise ValueError(f"{split} has labels from {label.min()} to {label.max()}")
-        found |= {f"{split}_image": image, f"{split}_label": label}
-    return found
+        decoded[f"{split}_image"] = images
+        decoded[f"{split}_label"] = label
+    return decoded
 
 
 def _feature_names(info: Any) -> tuple[str, str]:
-    """The features that hold the inputs and the labels."""
+    """Returns the names of the features that hold the inputs and the labels."""
     features = dict(info.features.items()) if hasattr(info.features, "items") else {}
     kinds = {key: type(feature).__name__ for key, feature in features.items()}
     usual = [key for key in (*(info.supervised_keys or ()), "image", "label") if isinstance(key, str)]
 
-    def choose(*wanted: str) -> str | None:
-        candidates = [key for key, kind in kinds.items() if kind in wanted]
-        preferred = [key for key in usual if key in candidates]
-        return (preferred or candidates)[0] if preferred or len(candidates) == 1 else None
+    def choose(wanted_kind: str) -> str | None:
+        """Returns the feature of this kind that has a usual name, or that is the only one."""
+        candidates = [key for key, kind in kinds.items() if kind == wanted_kind]
+        for key in usual:
+            if key in candidates:
+                return key
+        return candidates[0] if len(candidates) == 1 else None
 
     inputs = choose("Image") or choose("Tensor")
     labels = choose("ClassLabel")
@@ -117,6 +131,7 @@ def _feature_names(info: Any) -> tuple[str, str]:
 
 
 def _input_type(dataset: Prepared, inputs: str, side: int | None) -> tuple[tuple[int, ...], np.dtype]:
+    """Returns the shape and dtype of one input, after images are scaled to a common size."""
     feature = dataset.info.features[inputs]
     if type(feature).__name__ != "Image":
         return feature.shape, np.dtype(feature.np_dtype)

@@ -66,7 +66,7 @@ _CIFAR_PLACES = (
     "cifar-10-batches-py-target_archive",
 )
 
-# What the pickle of an array names, in any version of Python and NumPy.
+# The functions and classes that the pickle of an array names, in any version of Python and NumPy.
 _ARRAY_PARTS = re.compile(
     r"numpy\.(ndarray|dtype|_?core\.(multiarray\._reconstruct|numeric\._frombuffer))|_codecs\.encode"
 )
@@ -80,72 +80,84 @@ class _File(NamedTuple):
 def find(dataset: str, data_dir: Path) -> Path | None:
     """Returns the archive or the folder with most of a dataset's files. `data_dir` may be either."""
     is_cifar = dataset == "cifar10"
-    names = list(chain(*(_BATCHES if is_cifar else IDX).values()))
+    files_by_split = _BATCHES if is_cifar else IDX
+    names = list(chain(*files_by_split.values()))
 
-    def count(place: Path) -> int:
-        return len(names) if is_cifar and os.path.isfile(place) else len(_paths_in(place, names))
+    def num_files(place: Path) -> int:
+        if is_cifar and os.path.isfile(place):  # an archive is assumed to be complete
+            return len(names)
+        return len(_paths_in(place, names))
 
     within = _CIFAR_PLACES if is_cifar else ("raw", "")
     places = [data_dir / folder / place for folder in _FOLDERS[dataset] for place in within]
-    return max(filter(count, places), key=count, default=None)
+    best = max(places, key=num_files)
+    return best if num_files(best) else None
 
 
 def read(dataset: str, place: Path) -> dict[str, Examples]:
     """Reads both splits, as uint8 images and int32 labels, in the order of tensorflow-datasets.
 
-    A run therefore gives the same result from either source, and can be resumed with the other.
+    A run therefore gives the same result from either form, and can be resumed with the other.
 
     Raises:
       ValueError: a file is missing or damaged, or does not match the others.
       OSError: a file cannot be read.
     """
-    parts, decode = (_BATCHES, _from_batches) if dataset == "cifar10" else (IDX, _from_idx)
-    names = list(chain(*parts.values()))
-    files = dict(_in_folder(place, names) if place.is_dir() else _in_archive(place, names))
+    files_by_split, decode = (_BATCHES, _from_batches) if dataset == "cifar10" else (IDX, _from_idx)
+    names = list(chain(*files_by_split.values()))
+    files = dict(_read_folder(place, names) if place.is_dir() else _read_archive(place, names))
     missing = [name for name in names if name not in files]
     if missing:
         raise ValueError(f"{missing[0]} is missing")
     splits = {}
-    for split in parts:
-        images, labels = decode(*map(files.pop, parts[split]))
+    for split in files_by_split:
+        split_files = [files.pop(name) for name in files_by_split[split]]
+        images, labels = decode(*split_files)
         order = tfds.order(split, len(labels))
         splits[split] = Examples(np.ascontiguousarray(images[order]), labels[order].astype(np.int32))
     return splits
 
 
 def _paths_in(folder: Path, names: list[str]) -> dict[str, Path]:
-    """Finds files under any of their spellings. Of several, the last one counts."""
-    paths = [
-        (name, folder / f"{stem}{ending}")
-        for name in names
-        for stem in (name.replace("-idx", ".idx"), name)
-        for ending in (".gz", "", ".bin")
-    ]
-    return {name: path for name, path in paths if os.path.isfile(path)}
+    """Returns the paths of the files that a folder has. If it has several spellings, the last wins."""
+    paths = {}
+    for name in names:
+        for stem in (name.replace("-idx", ".idx"), name):
+            for ending in (".gz", "", ".bin"):
+                path = folder / f"{stem}{ending}"
+                if os.path.isfile(path):
+                    paths[name] = path
+    return paths
 
 
-def _in_folder(folder: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
-    """Decompresses a file if it is gzipped, whatever its name."""
+def _read_folder(folder: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
+    """Yields the files with these names. A gzipped file is decompressed, whatever its name."""
     for name, path in _paths_in(folder, names).items():
         with path.open("rb") as stream:
-            source = gzip.GzipFile(fileobj=stream) if stream.peek(2).startswith(b"\x1f\x8b") else stream
+            unpacked = (
+                gzip.GzipFile(fileobj=stream) if stream.peek(2).startswith(b"\x1f\x8b") else stream
+            )
             with prefixed(f"{path.name} is damaged", gzip.BadGzipFile, EOFError, zlib.error):
-                yield name, _limited(path.name, source)
+                yield name, _read_limited(path.name, unpacked)
 
 
-def _in_archive(path: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
+def _read_archive(path: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
     try:
         with tarfile.open(path) as archive:
             for member in archive:
-                name = (stored := PurePosixPath(member.name).name).removesuffix(".bin")
-                if name in names and member.isfile() and (stream := archive.extractfile(member)):
-                    yield name, _limited(stored, stream)
+                stored_name = PurePosixPath(member.name).name
+                name = stored_name.removesuffix(".bin")
+                if name not in names or not member.isfile():
+                    continue
+                stream = archive.extractfile(member)
+                if stream is not None:
+                    yield name, _read_limited(stored_name, stream)
             archive.fileobj.read(MAX_BYTES)  # gzip verifies its checksum at the end
     except (tarfile.TarError, gzip.BadGzipFile, EOFError, zlib.error, lzma.LZMAError) as error:
         raise ValueError(f"it is damaged, or is no tar archive: {brief(error)}") from error
 
 
-def _limited(name: str, stream: IO[bytes] | gzip.GzipFile) -> _File:
+def _read_limited(name: str, stream: IO[bytes] | gzip.GzipFile) -> _File:
     content = stream.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise ValueError(f"{name} holds more than {MAX_BYTES >> 20} MiB, which is the limit")
@@ -157,7 +169,7 @@ def _from_idx(image_file: _File, label_file: _File) -> Examples:
     labels = _idx_array(*label_file, 1)
     if images.shape[1:] != (28, 28):
         raise ValueError(
-            f"{image_file.name} has images of {_times(images.shape[1:])} pixels instead of 28 × 28"
+            f"{image_file.name} has images of {_shape_text(images.shape[1:])} pixels instead of 28 × 28"
         )
     if not 0 < len(images) == len(labels):
         raise ValueError(
@@ -174,28 +186,32 @@ def _idx_array(name: str, content: bytes, num_dimensions: int) -> np.ndarray:
     wanted = bytes([0, 0, 8, num_dimensions])
     header = 4 * (1 + num_dimensions)
     if content[:4] != wanted:
+        noun = "dimensions" if num_dimensions > 1 else "dimension"
         raise ValueError(
             f"{name} begins with {content[:4].hex() or 'nothing'} instead of {wanted.hex()}: it "
-            f"is not an IDX file of bytes in {num_dimensions} dimension{'s' * (num_dimensions > 1)}"
+            f"is not an IDX file of bytes in {num_dimensions} {noun}"
         )
     size = len(content) - header
     if size < 0:
         raise ValueError(f"{name} has {len(content)} bytes, less than its header of {header}")
-    if size != math.prod(shape := struct.unpack(f">{num_dimensions}I", content[4:header])):
-        raise ValueError(f"{name} has {size} bytes after its header, which gives {_times(shape)}")
+    shape = struct.unpack(f">{num_dimensions}I", content[4:header])
+    if size != math.prod(shape):
+        raise ValueError(f"{name} has {size} bytes after its header, which gives {_shape_text(shape)}")
     return np.frombuffer(content, np.uint8, offset=header).reshape(shape)
 
 
-def _times(sizes: tuple[int, ...]) -> str:
+def _shape_text(sizes: tuple[int, ...]) -> str:
     return " × ".join(map(str, sizes))
 
 
 def _from_batches(*files: _File) -> Examples:
-    rows, labels = map(np.concatenate, zip(*(_batch(*file) for file in files), strict=True))
+    batches = [_decode_batch(file.name, file.content) for file in files]
+    rows = np.concatenate([batch_rows for batch_rows, _ in batches])
+    labels = np.concatenate([batch_labels for _, batch_labels in batches])
     return Examples(rows.reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1), labels)
 
 
-def _batch(name: str, content: bytes) -> tuple[np.ndarray, np.ndarray]:
+def _decode_batch(name: str, content: bytes) -> tuple[np.ndarray, np.ndarray]:
     """Returns the images [n, 3072] and the labels of the batch in a file."""
     if name.endswith(".bin"):
         if not content or len(content) % (1 + _IMAGE_BYTES):
@@ -216,7 +232,7 @@ def _batch(name: str, content: bytes) -> tuple[np.ndarray, np.ndarray]:
 
 
 class _Call:
-    """Stands in for each function and class of a pickle, and only keeps what it is given."""
+    """Stands in for each function and class of a pickle, and only records its arguments and state."""
 
     state: object = None
 
@@ -227,20 +243,21 @@ class _Call:
         self.state = state
 
 
-class _Unpickler(pickle._Unpickler):  # the one in C allocates as much memory as a damaged index says
+class _Unpickler(pickle._Unpickler):  # the C version allocates as much memory as a damaged index says
     def find_class(self, module: str, name: str) -> type[_Call]:
-        if not _ARRAY_PARTS.fullmatch(named := f"{module}.{name}"):
-            raise ValueError(f"it names {named!r:.80}, and only plain values and arrays are read")
+        full_name = f"{module}.{name}"
+        if not _ARRAY_PARTS.fullmatch(full_name):
+            raise ValueError(f"it names {full_name!r:.80}, and only plain values and arrays are read")
         return _Call
 
 
 def _unpickled(name: str, content: bytes) -> Iterator[np.ndarray]:
-    """Yields the data and the labels of a pickled batch. It imports and calls nothing that it names."""
+    """Yields the data and the labels of a pickled batch, without running what the pickle names."""
     try:
-        found = _Unpickler(io.BytesIO(content), encoding="latin1").load()
+        batch = _Unpickler(io.BytesIO(content), encoding="latin1").load()
     except Exception as error:  # a damaged pickle raises many kinds
         raise ValueError(f"{name} cannot be unpickled: {brief(error)}") from error
-    values = {_bytes(key): value for key, value in found.items()} if isinstance(found, dict) else {}
+    values = {_bytes(key): value for key, value in batch.items()} if isinstance(batch, dict) else {}
     for key in ("data", "labels"):
         try:
             yield _array(values.get(key.encode()))
@@ -249,6 +266,7 @@ def _unpickled(name: str, content: bytes) -> Iterator[np.ndarray]:
 
 
 def _array(value: object) -> np.ndarray:
+    """Rebuilds an integer array from a list, or from the `_Call` that stands for a NumPy array."""
     match value:
         case list() if all(type(item) is int for item in value):
             return np.array(value, np.int64)
