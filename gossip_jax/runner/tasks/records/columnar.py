@@ -17,7 +17,7 @@ _MAX_BATCH_ROWS = 256
 
 
 def records(member: containers.Member) -> Iterator[tuple[str, object]]:
-    """Yields each row as its place, for messages, and a dict like that of the same record in JSON.
+    """Yields each row's place, for messages, and a dict like that of the same record in JSON.
 
     Raises:
       ValueError: the file is damaged or past a limit.
@@ -26,7 +26,7 @@ def records(member: containers.Member) -> Iterator[tuple[str, object]]:
     expanded = 0
     with contextlib.ExitStack() as stack:
         path = member.file
-        if path is None:  # Parquet's index is at its end
+        if path is None:  # Parquet's index is at the end of the file, so a stream is copied to disk
             copy = stack.enter_context(tempfile.NamedTemporaryFile())
             copy.writelines(member.chunks)
             copy.flush()
@@ -40,10 +40,8 @@ def records(member: containers.Member) -> Iterator[tuple[str, object]]:
                 columns = [_values(column) for column in batch.columns]
                 for row in zip(*columns, strict=True):
                     number += 1
-                    yield (
-                        f"{member.name}, record {number}",
-                        dict(zip(batch.schema.names, row, strict=True)),
-                    )
+                    record = dict(zip(batch.schema.names, row, strict=True))
+                    yield f"{member.name}, record {number}", record
         except (pa.ArrowException, OSError, UnicodeError, OverflowError, json.JSONDecodeError) as error:
             raise ValueError(
                 f"{member.name} is damaged or incomplete from record {number + 1} on: {brief(error)}"
@@ -59,8 +57,8 @@ def _batches(file: pa.NativeFile) -> Iterator[pa.RecordBatch]:
             file, buffer_size=2**16, pre_buffer=False, page_checksum_verification=True
         )
         for index in range(table.num_row_groups):
-            group = table.metadata.row_group(index)
-            rows = _BATCH_BYTES * group.num_rows // max(group.total_byte_size, 1)
+            row_group = table.metadata.row_group(index)
+            rows = _BATCH_BYTES * row_group.num_rows // max(row_group.total_byte_size, 1)
             yield from table.iter_batches(min(rows + 1, _MAX_BATCH_ROWS), [index], use_threads=False)
         return
     if magic == b"ARROW1":
@@ -74,20 +72,30 @@ def _batches(file: pa.NativeFile) -> Iterator[pa.RecordBatch]:
 
 
 def _values(column: pa.Array) -> list[object]:
-    kind = column.type
-    if pa.types.is_temporal(kind):  # never text, and some have no Python value
+    arrow_type = column.type
+    if pa.types.is_temporal(arrow_type):  # times are never text, and some have no Python value
         return [None] * len(column)
     values = column.to_pylist()
-    is_flat = not (kind.num_fields or isinstance(kind, pa.JsonType))
-    return values if is_flat else [_as_in_json(value, kind) for value in values]
+    if arrow_type.num_fields or isinstance(arrow_type, pa.JsonType):
+        return [_as_in_json(value, arrow_type) for value in values]
+    return values
 
 
-def _as_in_json(value: object, kind: pa.DataType) -> object:
-    """Drops the nulls with which Arrow gives all structs of a column the same keys."""
-    if isinstance(value, dict) and isinstance(kind, pa.StructType):
-        return {key: _as_in_json(one, kind[key].type) for key, one in value.items() if one is not None}
-    if isinstance(value, list) and isinstance(kind, pa.MapType):
-        return {key: _as_in_json(one, kind.item_type) for key, one in value}
-    if isinstance(value, list) and kind.num_fields == 1:
-        return [_as_in_json(one, kind.field(0).type) for one in value]
-    return json.loads(value) if isinstance(value, str) and isinstance(kind, pa.JsonType) else value
+def _as_in_json(value: object, arrow_type: pa.DataType) -> object:
+    """Converts a nested Arrow value to what JSON would give.
+
+    It drops the nulls with which Arrow gives all structs of a column the same keys.
+    """
+    if isinstance(value, dict) and isinstance(arrow_type, pa.StructType):
+        return {
+            key: _as_in_json(item, arrow_type[key].type)
+            for key, item in value.items()
+            if item is not None
+        }
+    if isinstance(value, list) and isinstance(arrow_type, pa.MapType):
+        return {key: _as_in_json(item, arrow_type.item_type) for key, item in value}
+    if isinstance(value, list) and arrow_type.num_fields == 1:
+        return [_as_in_json(item, arrow_type.field(0).type) for item in value]
+    if isinstance(value, str) and isinstance(arrow_type, pa.JsonType):
+        return json.loads(value)
+    return value

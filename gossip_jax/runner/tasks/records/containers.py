@@ -21,13 +21,13 @@ from gossip_jax.runner.util.files import brief
 CHUNK_BYTES = 2**20
 
 MAX_NESTING = 4
-"""The archives around a text, each of which may be compressed."""
+"""The most archives that may enclose a text. Each of them may be compressed."""
 
 MAX_EXPANSION = 500
 """The largest compression ratio of a file that expands to more than `ALWAYS_ALLOWED_BYTES`."""
 
 ALWAYS_ALLOWED_BYTES = 2**29
-"""For a file named like JSON, which takes longer to read, it is a sixteenth of this."""
+"""The size to which any file may expand. A file named like JSON is slower to read, and gets 1/16."""
 
 _ZIP = (b"PK\x03\x04", b"PK\x05\x06")
 _OFFICE_MEMBERS = {"[Content_Types].xml", "mimetype"}  # .docx, .odt and .epub are zip files
@@ -44,7 +44,7 @@ class Member(NamedTuple):
 
 
 Choose = Callable[[str, Sequence[str]], Mapping[str, str]]
-"""From the name of an archive and those of its files to the split of each file that is to be read."""
+"""Maps the name of an archive and the names of its files to the split of each file to read."""
 
 
 @dataclasses.dataclass
@@ -70,8 +70,8 @@ def members(file: Path, choose: Choose, split: str | None = None) -> Iterator[Me
 
     Args:
       file: the file.
-      choose: selects the files of an archive. All those of a held-out archive are held out.
-      split: that of the file, if it is part of a folder.
+      choose: selects the files of an archive. All files of a held-out archive are held out.
+      split: the split of the file, if it is part of a folder.
 
     Raises:
       ValueError: a file is damaged, encrypted or past a limit.
@@ -79,15 +79,18 @@ def members(file: Path, choose: Choose, split: str | None = None) -> Iterator[Me
     """
     with file.open("rb") as stream:
         member = Member(
-            str(file), iter(()), split is None, split or TRAIN, file if file.is_file() else None
+            name=str(file),
+            chunks=iter(()),
+            is_alone=split is None,
+            split=split or TRAIN,
+            file=file if file.is_file() else None,
         )
-        yield from _unpack(
-            stream, member, choose, _Budget(str(file), os.fstat(stream.fileno()).st_size)
-        )
+        budget = _Budget(str(file), os.fstat(stream.fileno()).st_size)
+        yield from _unpack(stream, member, choose, budget)
 
 
 def require_expansion(name: str, stored: int, expanded: int) -> None:
-    """Raises ValueError if a file of `stored` bytes may not expand to so many."""
+    """Raises ValueError if a file of `stored` bytes may not expand to `expanded` bytes."""
     allowed = ALWAYS_ALLOWED_BYTES // (16 if "json" in Path(name).name else 1)
     if expanded > max(allowed, MAX_EXPANSION * stored):
         raise ValueError(
@@ -110,7 +113,8 @@ def _unpack(
         opened = xopen(stream, "rb", threads=0)  # pyright: ignore[reportArgumentType, reportCallIssue]
     with opened, contextlib.ExitStack() as stack:
         chunks = _chunks(opened, member.name)
-        if depth or opened is not stream:
+        is_compressed = opened is not stream
+        if depth or is_compressed:
             chunks = budget.counted(chunks)
             member = member._replace(file=None)
         head = next(chunks, b"")
@@ -125,31 +129,31 @@ def _unpack(
             stream.writelines(chunks)
         stream.seek(0)
         with _damage_reported(member.name):
-            inner = _entries(stream, is_zip=head.startswith(_ZIP))
-        if _OFFICE_MEMBERS & inner.keys():
+            entries = _entries(stream, is_zip=head.startswith(_ZIP))
+        if _OFFICE_MEMBERS & entries.keys():
             yield member._replace(chunks=iter([head]))  # the caller finds that it is binary
             return
-        budget.require(sum(size for size, _ in inner.values()))
-        visible = [name for name in inner if not paths.is_hidden(PurePosixPath(name))]
-        visible.sort(key=lambda name: list(map(paths.natural_key, name.split("/"))))
-        for name, own in choose(member.name, visible).items():
-            split = own if member.split == TRAIN else member.split
-            within = Member(f"{member.name}/{name}", iter(()), False, split)
-            _, open_entry = inner[name]
-            with _damage_reported(within.name):
+        budget.require(sum(size for size, _ in entries.values()))
+        visible = [name for name in entries if not paths.is_hidden(PurePosixPath(name))]
+        visible.sort(key=lambda name: [paths.natural_key(part) for part in name.split("/")])
+        for name, chosen_split in choose(member.name, visible).items():
+            split = chosen_split if member.split == TRAIN else member.split
+            inner_member = Member(f"{member.name}/{name}", iter(()), is_alone=False, split=split)
+            _, open_entry = entries[name]
+            with _damage_reported(inner_member.name):
                 entry = open_entry()
             with entry:
-                yield from _unpack(entry, within, choose, budget, depth + 1)
+                yield from _unpack(entry, inner_member, choose, budget, depth + 1)
 
 
 def _entries(stream: IO[bytes], is_zip: bool) -> dict[str, tuple[int, Callable[[], Any]]]:
     """Returns the size of each file in an archive, and the function that opens it."""
     if is_zip:
         archive = zipfile.ZipFile(stream)
-        files = (one for one in archive.infolist() if not one.is_dir())
-        return {one.filename: (one.file_size, partial(archive.open, one)) for one in files}
+        files = (info for info in archive.infolist() if not info.is_dir())
+        return {info.filename: (info.file_size, partial(archive.open, info)) for info in files}
     tar = tarfile.TarFile(fileobj=stream)
-    return {one.name: (one.size, partial(tar.extractfile, one)) for one in tar if one.isfile()}
+    return {info.name: (info.size, partial(tar.extractfile, info)) for info in tar if info.isfile()}
 
 
 def _chunks(stream: IO[bytes], name: str) -> Iterator[bytes]:
@@ -160,6 +164,7 @@ def _chunks(stream: IO[bytes], name: str) -> Iterator[bytes]:
 
 @contextlib.contextmanager
 def _damage_reported(name: str) -> Iterator[None]:
+    """Turns the errors of decompression into a ValueError that names the file. I/O errors pass."""
     try:
         yield
     except (RuntimeError, MemoryError) as error:  # encrypted, an unknown method, a huge dictionary

@@ -32,21 +32,23 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
     Raises:
       ValueError: the file is not valid in that encoding. `NotTextError` if it is binary.
     """
-    held = ""
+    pending_cr = ""
     ends_lines_with_cr = None
-    for text in filter(None, _characters(chunks, name, encoding or "utf-8")):
+    for text in _characters(chunks, name, encoding or "utf-8"):
+        if not text:
+            continue
         if ends_lines_with_cr is None:
             text = text.removeprefix("\ufeff")
             ends_lines_with_cr = "\n" not in text and "\r" in text[:-1]
-        text = held + text
-        held = ""
+        text = pending_cr + text
+        pending_cr = ""
         if text.endswith("\r"):  # its LF may be in the next chunk
             text = text[:-1]
-            held = "\r"
+            pending_cr = "\r"
         text = text.replace("\r\n", "\n")
         yield text.replace("\r", "\n") if ends_lines_with_cr else text
-    if held:
-        yield "\n" if ends_lines_with_cr else held
+    if pending_cr:
+        yield "\n" if ends_lines_with_cr else pending_cr
 
 
 def is_plain(sample: bytes) -> bool:
@@ -69,23 +71,27 @@ def check_encoding(encoding: str) -> None:
         ) from None
 
 
-def _characters(chunks: Iterator[bytes], name: str, given: str) -> Iterator[str]:
+def _characters(chunks: Iterator[bytes], name: str, requested: str) -> Iterator[str]:
+    """Yields the decoded text of each chunk, with its line endings unchanged."""
     head = next(chunks, b"")
     offset = 0
-    marked = (encoding for mark, encoding in _BOMS.items() if head.startswith(mark))
-    encoding = next(marked, given.removesuffix(_REPLACE))
+    encoding = requested.removesuffix(_REPLACE)
+    for mark, marked_encoding in _BOMS.items():
+        if head.startswith(mark):
+            encoding = marked_encoding
+            break
     advice = f"save it as UTF-8, or name its encoding with {flag('text_encoding')}"
     if _is_binary(head.decode(encoding, "replace")):
         raise NotTextError(
             f"{name} is a binary file, not {encoding} text; if it is text, {advice}, such as utf-16-le"
         )
-    errors = "replace" if given.endswith(_REPLACE) else "strict"
+    errors = "replace" if requested.endswith(_REPLACE) else "strict"
     decoder = codecs.getincrementaldecoder(encoding)(errors)
     for chunk in itertools.chain([head], chunks, [b""]):
         offset += len(chunk)
         try:
             yield decoder.decode(chunk, final=not chunk)
-        except UnicodeDecodeError as error:  # its object ends where the chunk does
+        except UnicodeDecodeError as error:  # `error.object` ends where the chunk ends
             raise ValueError(
                 f"{name} is not valid {encoding} at byte {offset - len(error.object) + error.start:,} "
                 f"({error.reason}); {advice}, such as cp1252. If only a few characters are damaged, "

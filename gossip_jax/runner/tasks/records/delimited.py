@@ -29,14 +29,21 @@ class _Dialect(NamedTuple):
     header: list[str]
     header_row: int  # from 1
     start: int  # the character after the header
-    merit: tuple[bool, float]  # whether it has a known column, and the share of rows that fit
+    has_known_column: bool
+    fit: float  # the share of rows that have as many cells as the header
     is_padded: bool = False  # whether spaces around cells are to be dropped
+
+
+class _Row(NamedTuple):
+    number: int  # from 1
+    cells: list[str]
+    end: int  # the character after the row
 
 
 def records(
     pieces: Iterator[str], name: str, known: Collection[str], strips: bool = True
 ) -> Iterator[tuple[str, object]]:
-    """Yields each row that is not empty as its place, for messages, and a dict of strings.
+    """Yields the place of each non-empty row, for messages, and the row as a dict of strings.
 
     Args:
       pieces: the file's characters, with LF line endings.
@@ -48,13 +55,15 @@ def records(
       ValueError: there is no header, or a row is damaged or too long.
     """
     head = ""
-    while len(head) < _SAMPLE_CHARACTERS and (piece := next(pieces, "")):
+    for piece in pieces:
         head += piece
+        if not piece or len(head) >= _SAMPLE_CHARACTERS:
+            break
     if not head.strip():
         return
     dialect = _sniff(head[:_SAMPLE_CHARACTERS], name, known, strips)
     csv.field_size_limit(json_lines.MAX_RECORD_CHARACTERS)
-    # Through a file, since it takes all rows to tell whether quotes are quoting.
+    # The rows are copied to a file, since only all of them tell whether quotation marks quote cells.
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as copy:
         copy.writelines(itertools.chain([head[dialect.start :]], pieces, [f"\n{_END}"]))
         copy.flush()
@@ -64,22 +73,26 @@ def records(
 
 
 def _sniff(sample: str, name: str, known: Collection[str], strips: bool) -> _Dialect:
-    found = []
+    """Returns the dialect that fits the start of a file best. Raises ValueError for a bad header."""
+    dialects: list[_Dialect] = []
     for delimiter in _DELIMITERS:
-        padded = strips and _dialect(sample, delimiter, known, is_padded=True)
-        one = padded or _dialect(sample, delimiter, known)
-        if one:
-            found.append(one)
-    best = max(found, key=lambda one: one.merit, default=None)
-    if best is None or not (
-        best.merit[0] or any(re.fullmatch(r"[^\W\d]\w*", one) for one in best.header)
-    ):
+        dialect = _dialect(sample, delimiter, known, is_padded=True) if strips else None
+        if dialect is None:
+            dialect = _dialect(sample, delimiter, known)
+        if dialect is not None:
+            dialects.append(dialect)
+    best = max(dialects, key=lambda dialect: (dialect.has_known_column, dialect.fit), default=None)
+    if best is None or not (best.has_known_column or any(_is_identifier(cell) for cell in best.header)):
         raise ValueError(f"{name} has no header; add a first row that names the columns, such as text")
-    counts = collections.Counter(filter(None, best.header))
-    twice = [column for column, count in counts.items() if count > 1]
-    if twice:
-        raise ValueError(f"{name}, row {best.header_row}: two columns are named {twice[0]!r}")
+    counts = collections.Counter(column for column in best.header if column)
+    repeated = [column for column, count in counts.items() if count > 1]
+    if repeated:
+        raise ValueError(f"{name}, row {best.header_row}: two columns are named {repeated[0]!r}")
     return best if len(best.header) > 1 else best._replace(delimiter=_NO_DELIMITER)
+
+
+def _is_identifier(cell: str) -> bool:
+    return bool(re.fullmatch(r"[^\W\d]\w*", cell))
 
 
 def _dialect(
@@ -87,30 +100,45 @@ def _dialect(
 ) -> _Dialect | None:
     """Finds the header, and how well the rows fit it, if this is the delimiter."""
     stream = io.StringIO(sample.replace("\r", " "))
-    rows = [
-        (number, [cell.strip() for cell in row], stream.tell())
-        for number, row in enumerate(
-            csv.reader(stream, delimiter=delimiter, skipinitialspace=is_padded), 1
-        )
-        if any(map(str.strip, row))
-    ]
-    widths = collections.Counter(len(cells) for _, cells, _ in reversed(rows))
-    usual = max(widths, key=widths.__getitem__, default=0)
-    top = rows[:_MAX_TITLE_ROWS]
-    # A spreadsheet pads its title with empty cells; a data frame's index column has no name.
-    full = [row for row in top if len(row[1]) == usual and (usual == 1 or any(row[1][1:]))]
-    named = [row for row in top if any(cell.lower() in known for cell in row[1])]
-    if named and named[0] in full[1:] and not all(map(_COLUMN_NAME.fullmatch, named[0][1])):
-        named = []  # a row of data in which a value resembles a column's name
-    if not (named or full):
+    reader = csv.reader(stream, delimiter=delimiter, skipinitialspace=is_padded)
+    rows: list[_Row] = []
+    for number, raw_cells in enumerate(reader, 1):
+        cells = [cell.strip() for cell in raw_cells]
+        if any(cells):
+            rows.append(_Row(number, cells, stream.tell()))
+    # Of equally common widths, that of a later row wins, since titles come first.
+    widths = collections.Counter(len(row.cells) for row in reversed(rows))
+    usual_width = max(widths, key=lambda width: widths[width], default=0)
+
+    def is_full(row: _Row) -> bool:
+        # A spreadsheet pads its title with empty cells; a data frame's index column has no name.
+        return len(row.cells) == usual_width and (usual_width == 1 or any(row.cells[1:]))
+
+    top_rows = rows[:_MAX_TITLE_ROWS]
+    full_rows = [row for row in top_rows if is_full(row)]
+    named_rows = [row for row in top_rows if any(cell.lower() in known for cell in row.cells)]
+    if named_rows and named_rows[0] in full_rows[1:]:
+        has_only_names = all(_COLUMN_NAME.fullmatch(cell) for cell in named_rows[0].cells)
+        if not has_only_names:  # it is a row of data, in which a value resembles a column's name
+            named_rows = []
+    candidates = named_rows or full_rows
+    if not candidates:
         return None
-    number, header, start = (named or full)[0]
-    line = sample[:start].removesuffix("\n").rpartition("\n")[2]
+    header = candidates[0]
+    if is_padded and not _has_padded_delimiters(sample[: header.end], delimiter):
+        return None
+    width = len(header.cells)
+    fit = widths[width] / len(rows) if width > 1 else 0.5
+    return _Dialect(
+        delimiter, header.cells, header.number, header.end, bool(named_rows), fit, is_padded
+    )
+
+
+def _has_padded_delimiters(text: str, delimiter: str) -> bool:
+    """Whether the last line of a text has delimiters outside quotes, and a space follows each."""
+    line = text.removesuffix("\n").rpartition("\n")[2]
     line = re.sub('"[^"]*"', '""', line).rstrip(f" {delimiter}")
-    if is_padded and not line.count(f"{delimiter} ") == line.count(delimiter) > 0:
-        return None
-    fit = widths[len(header)] / len(rows) if len(header) > 1 else 0.5
-    return _Dialect(delimiter, header, number, start, (bool(named), fit), is_padded)
+    return line.count(f"{delimiter} ") == line.count(delimiter) > 0
 
 
 def _strip_cells(path: str, delimiter: str) -> None:
@@ -118,18 +146,20 @@ def _strip_cells(path: str, delimiter: str) -> None:
     ends = re.escape(delimiter) + "\n"
     cell = re.compile(f' *+((?:"[^"]*+")*+[^{ends}]*+)([{ends}]?)'.encode())
     with open(path, "r+b") as file:
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:  # writing stays behind it
-            file.writelines(found[1].rstrip(b" ") + found[2] for found in cell.finditer(text))
+        # The file is rewritten in place. Cells only shrink, so the writing stays behind the reading.
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:
+            file.writelines(match[1].rstrip(b" ") + match[2] for match in cell.finditer(text))
         file.truncate()
 
 
 def _is_quoted(path: str, delimiter: str) -> bool:
-    """Many TSV files have no quoting, and cells that start with a quotation mark."""
+    """Whether quotation marks quote cells. In many TSV files they do not, although cells have them."""
     if delimiter != "\t":
         return True
     with open(path, encoding="utf-8", newline="") as file:
         try:
-            collections.deque(csv.reader(file, delimiter=delimiter, strict=True), maxlen=0)
+            for _ in csv.reader(file, delimiter=delimiter, strict=True):
+                pass
         except csv.Error:
             return False
     return True
@@ -143,7 +173,8 @@ def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[str, object
     with open(path, encoding="utf-8", newline="") as file:
         try:
             for row in csv.reader(file, delimiter=delimiter, quoting=quoting):
-                place = f"{name}, row {(number := number + 1)}"
+                number += 1
+                place = f"{name}, row {number}"
                 if row and row[-1].endswith(f"\n{_END}"):
                     raise ValueError(f"{place} is damaged or incomplete: a quote is never closed")
                 if row in (header, [_END]) or not "".join(row).strip(f" \n{_DELIMITERS}"):

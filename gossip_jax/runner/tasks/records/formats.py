@@ -20,14 +20,14 @@ _TEXT_FIELDS = ("text", "content", "body")
 _CHAT_FIELDS = ("messages", "conversations", "conversation")
 _QUESTIONS = ("instruction", "prompt", "question", "query", "input")
 _ANSWERS = ("output", "response", "answer", "completion")
-_OPTIONAL = {
+_OPTIONAL_FIELDS = {
     "input": ("input", "context"),
     "system": ("system", "system_prompt"),
     "history": ("history",),
     "tools": ("tools",),
     "options": ("chat_template_kwargs",),
 }
-_OF_CHATS = ("system", "tools", "options")
+_CHAT_PARTS = ("system", "tools", "options")
 _NAMED_PARTS = ("user", "assistant", "system", "input")
 _NUMBER = re.compile(r"[-+\d.,eE\s]*")
 
@@ -36,7 +36,7 @@ PART_FIELDS = (
     *_CHAT_FIELDS,
     *_QUESTIONS,
     *_ANSWERS,
-    *itertools.chain(*_OPTIONAL.values()),
+    *itertools.chain(*_OPTIONAL_FIELDS.values()),
 )
 """The usual names of the fields that hold a part of a record."""
 
@@ -79,43 +79,55 @@ class Format(NamedTuple):
     optional: tuple[str, ...] = ()  # parts that any record may have, under their usual names
 
     def fields_among(self, keys: Iterable[str]) -> dict[str, str]:
-        """The field of each part in records with these keys."""
+        """Returns the field of each part, for records with these keys."""
         others = [key for key in keys if key not in self.fields.values()]
-        found = {part: key for part in self.optional if (key := _first(_OPTIONAL[part], others))}
-        return {**self.fields, **found}
+        fields = dict(self.fields)
+        for part in self.optional:
+            key = _first_key(_OPTIONAL_FIELDS[part], others)
+            if key:
+                fields[part] = key
+        return fields
 
     def unused(self, row: Mapping[str, object]) -> dict[str, object]:
-        """The fields of a row that hold none of its parts."""
+        """Returns the fields of a row that hold none of its parts."""
         used = self.fields_among(row).values()
         return {key: value for key, value in row.items() if key not in used}
 
     def overridden(self, row: Mapping[str, object], chat: Chat) -> dict[str, object]:
-        """The fields of a row that its chat lacks, because lists of turns have taken their place."""
+        """Returns the fields of a row that its chat lacks, because turns have taken their place."""
         if self.name != CHAT:
             return {}
         fields = self.fields_among(row)
-        said = list(turns.texts(chat.messages))
+        chat_texts = list(turns.texts(chat.messages))
         keys = [fields[part] for part in ("system", "input") if part in fields]
-        texts = {key: text for key in keys if isinstance(text := row.get(key), str)}
-        return {key: text for key, text in texts.items() if not any(text in one for one in said)}
+        missing: dict[str, object] = {}
+        for key in keys:
+            text = row.get(key)
+            if isinstance(text, str) and not any(text in chat_text for chat_text in chat_texts):
+                missing[key] = text
+        return missing
 
     def describe(self, rows: Sequence[tuple[str, object]]) -> str:
         """Names the format, the fields of these rows that it uses, and those that it ignores."""
         keys = dict.fromkeys(key for _, row in rows if isinstance(row, dict) for key in row)
         used = self.fields_among(keys).values()
         ignored = [key for key in keys if key not in used]
-        return (
-            self.name
-            + f", from {_listed(used)}" * bool(used)
-            + f", ignoring {_listed(ignored)}" * bool(ignored)
-        )
+        description = self.name
+        if used:
+            description += f", from {_listed(used)}"
+        if ignored:
+            description += f", ignoring {_listed(ignored)}"
+        return description
 
 
 def known_fields(field: str | None) -> set[str]:
-    """The names by which a table's header is recognised, in lower case."""
-    if field is not None:
-        return {field.lower(), *(part.rpartition("=")[2].strip() for part in field.lower().split(","))}
-    return {*_TEXT_FIELDS, *_CHAT_FIELDS, *_QUESTIONS, *_ANSWERS}
+    """Returns the lower-case names by which a table's header is recognised, given `--text-field`."""
+    if field is None:
+        return {*_TEXT_FIELDS, *_CHAT_FIELDS, *_QUESTIONS, *_ANSWERS}
+    names = {field.lower()}
+    for item in field.lower().split(","):  # FIELD, or PART=FIELD
+        names.add(item.rpartition("=")[2].strip())
+    return names
 
 
 def sample(rows: Iterator[tuple[str, object]]) -> list[tuple[str, object]]:
@@ -124,7 +136,7 @@ def sample(rows: Iterator[tuple[str, object]]) -> list[tuple[str, object]]:
     size = 0
     for place, row in itertools.islice(rows, _SAMPLE_RECORDS):
         taken.append((place, row))
-        size = size + _characters(row)
+        size += _num_characters(row)
         if size > _SAMPLE_CHARACTERS:
             break
     return taken
@@ -143,29 +155,35 @@ def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: boo
     """
     columns: dict[str, list[object]] = {}
     for _, row in rows:
-        for key, value in row.items() if isinstance(row, dict) else ():
-            columns.setdefault(key, []).extend([] if value is None else [value])
-    chats = [key for key, values in columns.items() if any(map(turns.is_chat, values))]
+        if not isinstance(row, dict):
+            continue
+        for key, value in row.items():
+            column = columns.setdefault(key, [])
+            if value is not None:
+                column.append(value)
+    chats = [key for key, values in columns.items() if any(turns.is_chat(value) for value in values)]
     if field is not None:
-        return _named(field, columns, () if only_text else chats)
+        return _named_format(field, columns, () if only_text else chats)
     if not any(isinstance(row, dict) for _, row in rows):
         return Format(TEXT, {})
-    strings = [key for key, values in columns.items() if any(isinstance(one, str) for one in values)]
-    text = _first(_TEXT_FIELDS, [key for key in columns if key in strings or not columns[key]])
-    if not only_text and (found := _dialogue(columns, chats, has_text=text in strings)):
-        return found
-    place = rows[0][0]
+    strings = [key for key in columns if any(isinstance(value, str) for value in columns[key])]
+    text = _first_key(_TEXT_FIELDS, [key for key in columns if key in strings or not columns[key]])
+    if not only_text:
+        dialogue = _dialogue_format(columns, chats, has_text=text in strings)
+        if dialogue is not None:
+            return dialogue
+    place, _ = rows[0]
     listed = _listed(columns)
     if text is not None and (text in strings or not strings):
         return Format(TEXT, {text: text})
     if chats and only_text:
         raise ValueError(f"{place} holds a chat in the field {chats[0]!r}; use gossip-jax finetune")
     prose = [key for key in strings if not _is_label(key, columns[key])]
-    if len(prose) == 1 and prose[0] == max(
-        (key for key in columns if key in prose or key not in strings),
-        key=lambda key: _characters(columns[key]),
-    ):
-        return Format(TEXT, {prose[0]: prose[0]})
+    if len(prose) == 1:  # that column is the text, unless a column of nested values holds more
+        rivals = [key for key in columns if key in prose or key not in strings]
+        longest = max(rivals, key=lambda key: _num_characters(columns[key]))
+        if longest == prose[0]:
+            return Format(TEXT, {longest: longest})
     pair = "" if only_text else ", or a question and its answer as user=FIELD,assistant=FIELD"
     raise ValueError(
         f"{place} has the fields {listed}, and it is not clear which to train on; with "
@@ -174,22 +192,30 @@ def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: boo
 
 
 def with_answer(format: Format, rows: Sequence[tuple[str, object]]) -> Format:
-    """Returns the format of instructions if a text has one answer beside it, which it does not hold."""
+    """Returns the format of instructions if records of text also have one field with an answer.
+
+    Otherwise, or if most of the texts already contain their answer, it returns `format`.
+    """
     records = [row for _, row in rows if isinstance(row, dict)]
-    filled = {key for row in records for key, value in row.items() if value and isinstance(value, str)}
+    filled: set[str] = set()
+    for record in records:
+        filled.update(key for key, value in record.items() if value and isinstance(value, str))
     others = [key for key in filled - set(format.fields) if key.lower() in (*_QUESTIONS, *_ANSWERS)]
     if format.name != TEXT or len(others) != 1 or others[0].lower() not in _ANSWERS:
         return format
     (text,) = format.fields
     (answer,) = others
-    pairs = [
-        ["".join(str(row.get(key)).split()) for key in (text, answer)]
-        for row in records
-        if row.get(answer)
-    ]
-    if 2 * sum(said in whole for whole, said in pairs) > len(pairs):
+
+    def without_spaces(value: object) -> str:
+        return "".join(str(value).split())
+
+    answered = [record for record in records if record.get(answer)]
+    num_contained = sum(
+        without_spaces(record[answer]) in without_spaces(record.get(text)) for record in answered
+    )
+    if 2 * num_contained > len(answered):
         return format
-    return Format(INSTRUCTION, {"user": text, "assistant": answer}, tuple(_OPTIONAL))
+    return Format(INSTRUCTION, {"user": text, "assistant": answer}, tuple(_OPTIONAL_FIELDS))
 
 
 def convert(format: Format, place: str, row: object) -> Record | None:
@@ -203,7 +229,7 @@ def convert(format: Format, place: str, row: object) -> Record | None:
     if not isinstance(row, dict):
         raise ValueError(f"{place} is neither a JSON object nor a string of text")
     for part, key in format.fields.items():
-        if key not in row and (format.name == TEXT or part not in _OPTIONAL):
+        if key not in row and (format.name == TEXT or part not in _OPTIONAL_FIELDS):
             raise ValueError(f"{place} has no field {key!r}; it has {_listed(row)}")
     fields = format.fields_among(row)
     parts = {part: row[key] for part, key in fields.items() if row.get(key) is not None}
@@ -211,7 +237,7 @@ def convert(format: Format, place: str, row: object) -> Record | None:
         if not (format.fields and all(isinstance(value, str) for value in parts.values())):
             raise ValueError(f"{place}: the field {','.join(format.fields)!r} must hold a string")
         return _document(list(parts.values()), place) if parts else None
-    _check_length(_characters(parts), place)
+    _check_length(_num_characters(parts), place)
     parts = {part: value for part, value in parts.items() if value not in ("", [])}
     if not parts.keys() & {"messages", "assistant"}:
         return None
@@ -223,10 +249,13 @@ def convert(format: Format, place: str, row: object) -> Record | None:
         return str(value)
 
     def chat(part: str, role: str) -> list[Message]:
-        """A field of turns, or a string as one turn."""
+        """Returns the turns in a part of the record. A string becomes one turn of `role`."""
         if part == "messages" or (format.name == CHAT and turns.is_chat(parts.get(part))):
             return turns.messages(parts[part], place)
-        content = "\n\n".join(filter(None, [text(part), text("input") if role == "user" else ""]))
+        paragraphs = [text(part)]
+        if role == "user":
+            paragraphs.append(text("input"))
+        content = "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
         return [{"role": role, "content": content}]
 
     if format.name == COMPLETION:
@@ -239,40 +268,48 @@ def convert(format: Format, place: str, row: object) -> Record | None:
         answered = chat("assistant", "assistant")
     if "system" in parts and not any(turn["role"] == "system" for turn in asked + answered):
         asked = chat("system", "system") + asked
-    return Chat(place, asked + answered, _variables(parts, place), len(asked) * (format.name == CHAT))
+    first_answer = len(asked) if format.name == CHAT else 0
+    return Chat(place, asked + answered, _variables(parts, place), first_answer)
 
 
-def _dialogue(columns: Mapping[str, list[object]], chats: list[str], has_text: bool) -> Format | None:
+def _dialogue_format(
+    columns: Mapping[str, list[object]], chats: list[str], has_text: bool
+) -> Format | None:
+    """Returns the format of records with answers, or None if the columns do not clearly have one."""
     filled = [key for key, values in columns.items() if values]
-    question = _first(_QUESTIONS, filled)
-    answer = _first(_ANSWERS, filled)
+    question = _first_key(_QUESTIONS, filled)
+    answer = _first_key(_ANSWERS, filled)
     is_pair = question is not None and answer is not None
-    messages = _first(_CHAT_FIELDS, chats)
+    messages = _first_key(_CHAT_FIELDS, chats)
     if messages is None and len(chats) == 1 and not (has_text or is_pair):
         messages = chats[0]
     if messages is not None:
-        return Format(CHAT, {"messages": messages}, _OF_CHATS)
+        return Format(CHAT, {"messages": messages}, _CHAT_PARTS)
     rivals = [key for key in filled if key.lower() in {*_QUESTIONS, *_ANSWERS} - {"input"}]
     if question is None or answer is None or set(rivals) - {question, answer}:
         return None
     fields = {"user": question, "assistant": answer}
     if question in chats or answer in chats:
-        return Format(CHAT, fields, _OF_CHATS)
+        return Format(CHAT, fields, _CHAT_PARTS)
     if (question.lower(), answer.lower()) == ("prompt", "completion"):
         return Format(COMPLETION, fields)
     if has_text and question.lower() != "instruction":  # Alpaca's text only repeats its other fields
         return None
-    return Format(INSTRUCTION, fields, tuple(_OPTIONAL))
+    return Format(INSTRUCTION, fields, tuple(_OPTIONAL_FIELDS))
 
 
-def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> Format:
+def _named_format(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> Format:
+    """Returns the format that a value of `--text-field` names."""
     if field in chats:
-        return Format(CHAT, {"messages": field}, _OF_CHATS)
-    if field in columns or "=" not in field:
-        return Format(TEXT, {key: key for key in ([field] if field in columns else field.split(","))})
-    fields = {
-        part.strip(): key.strip() for part, _, key in (one.partition("=") for one in field.split(","))
-    }
+        return Format(CHAT, {"messages": field}, _CHAT_PARTS)
+    if field in columns:
+        return Format(TEXT, {field: field})
+    if "=" not in field:
+        return Format(TEXT, {key: key for key in field.split(",")})
+    fields = {}
+    for item in field.split(","):
+        part, _, key = item.partition("=")
+        fields[part.strip()] = key.strip()
     if not {"user", "assistant"} <= fields.keys() <= set(_NAMED_PARTS):
         raise ValueError(
             f"{flag('text_field')} must be user=FIELD,assistant=FIELD, and may add system=FIELD and "
@@ -287,26 +324,34 @@ def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> F
 
 
 def _history(parts: Mapping[str, object], place: str) -> list[Message]:
+    """Returns the turns of a record's earlier questions and answers."""
     pairs = turns.parsed(parts.get("history", []))
-    if not (isinstance(pairs, list) and all(isinstance(one, list) and len(one) == 2 for one in pairs)):
+    if not (
+        isinstance(pairs, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in pairs)
+    ):
         raise ValueError(f"{place}: the history must be a list of [question, answer] pairs")
-    roles = itertools.cycle(("user", "assistant"))
-    texts = itertools.chain.from_iterable(pairs)
-    return turns.messages([{"role": next(roles), "content": text} for text in texts], place)
+    history = []
+    for question, answer in pairs:
+        history.append({"role": "user", "content": question})
+        history.append({"role": "assistant", "content": answer})
+    return turns.messages(history, place)
 
 
 def _variables(parts: Mapping[str, object], place: str) -> dict[str, object]:
+    """Returns the variables that a record gives to the chat template."""
     tools = turns.parsed(parts.get("tools", []))
     options = turns.parsed(parts.get("options", {}))
     if not (isinstance(tools, list) and isinstance(options, dict)):
         raise ValueError(f"{place}: tools must be a list, and chat_template_kwargs an object")
-    return {**options, "tools": list(map(turns.parsed, tools)) or None}
+    parsed_tools = [turns.parsed(tool) for tool in tools]
+    return {**options, "tools": parsed_tools or None}
 
 
 def _document(texts: list[str], place: str) -> Document:
     _check_length(sum(map(len, texts)), place)
     text = "\n".join(texts).replace("\r\n", "\n")
-    return Document(iter([text.encode(errors="replace").decode()]), True)  # JSON has lone surrogates
+    text = text.encode(errors="replace").decode()  # JSON may hold lone surrogates
+    return Document(iter([text]), is_record=True)
 
 
 def _check_length(length: int, place: str) -> None:
@@ -318,18 +363,26 @@ def _check_length(length: int, place: str) -> None:
 
 def _is_label(key: str, values: list[object]) -> bool:
     """Whether a column holds identifiers or numbers, which CSV gives as strings."""
-    return bool(LABEL_FIELD.fullmatch(key)) or all(_NUMBER.fullmatch(str(one)) for one in values)
+    return bool(LABEL_FIELD.fullmatch(key)) or all(_NUMBER.fullmatch(str(value)) for value in values)
 
 
-def _characters(value: object) -> int:
+def _num_characters(value: object) -> int:
     if isinstance(value, str | bytes):
         return len(value)
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return sum(map(_characters, items))
+    if isinstance(value, dict):
+        return sum(map(_num_characters, value.values()))
+    if isinstance(value, list):
+        return sum(map(_num_characters, value))
+    return 0
 
 
-def _first(names: Sequence[str], keys: Sequence[str]) -> str | None:
-    return next((key for name in names for key in keys if key.lower() == name), None)
+def _first_key(names: Sequence[str], keys: Sequence[str]) -> str | None:
+    """Returns the key that spells the earliest of some lower-case names, or None."""
+    for name in names:
+        for key in keys:
+            if key.lower() == name:
+                return key
+    return None
 
 
 def _listed(keys: Iterable[str]) -> str:

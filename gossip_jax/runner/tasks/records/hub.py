@@ -1,4 +1,4 @@
-"""Finds datasets by name on the Hugging Face Hub, and downloads from it, which needs the extra."""
+"""Finds datasets by name on the Hugging Face Hub, and downloads them with the extra `finetune`."""
 
 import contextlib
 import os
@@ -25,19 +25,22 @@ Kind = Literal["model", "dataset"]
 
 def parsed_name(path: Path) -> re.Match[str] | None:
     """Returns the parts of OWNER/NAME[@REVISION][/PART]; None for a local path, even if mistyped."""
-    found = _NAME.fullmatch(path.as_posix())
-    if found is None or ".." in path.parts or os.path.lexists(path.parts[0]):
+    match = _NAME.fullmatch(path.as_posix())
+    if match is None or ".." in path.parts or os.path.lexists(path.parts[0]):
         return None
-    return found if found["scheme"] or Path(found["repo"]).suffix[1:].lower() not in _SUFFIXES else None
+    is_file_name = Path(match["repo"]).suffix[1:].lower() in _SUFFIXES
+    if is_file_name and not match["scheme"]:
+        return None
+    return match
 
 
 def pinned(path: Path) -> Path:
-    """Returns the name of a Hub dataset with its present commit, and a local path as it is."""
-    found = parsed_name(path)
-    if not found:
+    """Returns the name of a Hub dataset with its current commit. A local path is returned unchanged."""
+    match = parsed_name(path)
+    if not match:
         return path
-    commit = fetch("dataset", found["repo"], found["revision"], [layout.CARD]).name
-    return Path(f"{found['scheme'] or ''}{found['repo']}@{commit}", found["part"] or "")
+    commit = fetch("dataset", match["repo"], match["revision"], [layout.CARD]).name
+    return Path(f"{match['scheme'] or ''}{match['repo']}@{commit}", match["part"] or "")
 
 
 def is_pinned_as(stored: Path | str | None, given: Path | str | None) -> bool:
@@ -47,37 +50,45 @@ def is_pinned_as(stored: Path | str | None, given: Path | str | None) -> bool:
 
 
 def locate(path: Path, train_split: str | None = None) -> Path:
-    """Returns a local path as it is. Of a Hub dataset, it downloads the data files that are not cached.
+    """Returns the local path of a dataset. For a Hub dataset, it downloads the uncached data files.
 
-    With a `train_split`, which may be "" for the usual one, those of unused splits are left out.
+    With a `train_split`, which may be "" for the usual one, the files of unused splits are left out.
 
     Raises:
       ValueError: there is no such dataset, or it cannot be downloaded.
     """
-    found = parsed_name(path)
-    if not found:
+    match = parsed_name(path)
+    if not match:
         return path
     extras.require("huggingface_hub", "finetune", f"{path} does not exist, and a Hub dataset")
-    repo = found["repo"]
-    part = found["part"]
-    folder = fetch("dataset", repo, found["revision"], [layout.CARD])
+    repo = match["repo"]
+    part = match["part"]
+    folder = fetch("dataset", repo, match["revision"], [layout.CARD])
     if part:
         patterns = [part, f"{part}/*"]
     else:
-        within, declared, _ = layout.default_configuration(folder, repo)
-        used = [split for split, _ in declared]
-        used = layout.roles(used, train_split) if used and train_split is not None else used
-        patterns = [
-            one.removeprefix("./").replace("**/", "*") for split, one in declared if split in used
-        ]
-        within = "" if train_split is None else within
-        patterns = patterns or [f"{within}*.{suffix}" for suffix in _SUFFIXES]
+        patterns = _data_patterns(layout.default_configuration(folder, repo), train_split)
     _announce_size(repo, folder.name, patterns)
     fetch("dataset", repo, folder.name, patterns)
     local = folder / (part or "")
     if not local.exists():
         raise ValueError(f"the dataset {repo} has no {part or 'data files'}")
     return local
+
+
+def _data_patterns(configuration: layout.Configuration, train_split: str | None) -> list[str]:
+    """Returns the patterns of the files to download. In the Hub's patterns, any * crosses folders."""
+    declared = [split for split, _ in configuration.patterns]
+    used = layout.roles(declared, train_split) if declared and train_split is not None else declared
+    patterns = [
+        pattern.removeprefix("./").replace("**/", "*")
+        for split, pattern in configuration.patterns
+        if split in used
+    ]
+    if patterns:
+        return patterns
+    prefix = "" if train_split is None else configuration.folder
+    return [f"{prefix}*.{suffix}" for suffix in _SUFFIXES]
 
 
 def _announce_size(repo: str, revision: str | None, patterns: list[str]) -> None:
@@ -105,19 +116,19 @@ def fetch(
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
     is_set_by_user = constants.HF_HUB_DISABLE_PROGRESS_BARS is not None
-    keeps_bars = is_set_by_user or (shows_progress and sys.stderr.isatty())
+    leaves_bars_on = is_set_by_user or (shows_progress and sys.stderr.isatty())
     try:
-        with contextlib.nullcontext() if keeps_bars else disable_progress_bars():
-            found = snapshot_download(
+        with contextlib.nullcontext() if leaves_bars_on else disable_progress_bars():
+            folder = snapshot_download(
                 name, repo_type=kind, revision=revision, allow_patterns=list(patterns)
             )
     except Exception as error:  # the client passes on the errors of its HTTP and Xet libraries
         raise ValueError(f"{kind} {_explain_failure(error, name, revision)}") from error
-    return Path(found)
+    return Path(folder)
 
 
 def _explain_failure(error: BaseException, name: str, revision: str | None) -> str:
-    """One line for a failed download."""
+    """Describes a failed download in one line."""
     from huggingface_hub import errors
 
     if isinstance(error, errors.LocalEntryNotFoundError) and error.__cause__ is not None:

@@ -49,27 +49,43 @@ def unwrapped(
     Raises:
       ValueError: it holds records under several keys.
     """
-    first = list(itertools.islice(rows, 2))
-    place, row = first[0] if len(first) == 1 else ("", None)
-    whole = row if isinstance(row, dict) else {}
-    if any(
-        turns.is_chat(one) or (key.lower() in known and isinstance(one, str))
-        for key, one in whole.items()
-    ):
-        whole = {}
-    size = sum(map(len, turns.texts(whole)))
-    lists = {key: sum(map(len, turns.texts(one))) for key, one in whole.items() if _are_records(one)}
-    large = [key for key in lists if lists[key] > size / 100 and key not in ("history", "tools")]
-    if sum(lists[key] for key in large) <= size / 2:
-        yield from itertools.chain(first, rows)
-    elif len(large) > 1:
+    first_rows = list(itertools.islice(rows, 2))
+    place = ""
+    wrapper: dict[str, Any] = {}  # the only row, if it is an object and no record
+    if len(first_rows) == 1:
+        place, row = first_rows[0]
+        if isinstance(row, dict) and not _is_record(row, known):
+            wrapper = row
+    total_size = _text_size(wrapper)
+    list_sizes = {key: _text_size(value) for key, value in wrapper.items() if _are_records(value)}
+    large_keys = [
+        key
+        for key, size in list_sizes.items()
+        if size > total_size / 100 and key not in ("history", "tools")
+    ]
+    if sum(list_sizes[key] for key in large_keys) <= total_size / 2:
+        yield from itertools.chain(first_rows, rows)
+        return
+    if len(large_keys) > 1:
         raise ValueError(
-            f"{place} has records under the keys {large!r:.200}; save each as its own file"
+            f"{place} has records under the keys {large_keys!r:.200}; save each as its own file"
         )
-    else:
-        report({key: one for key, one in whole.items() if key != large[0]})
-        for number, record in enumerate(whole[large[0]], 1):
-            yield f"{place.rpartition(', ')[0]}, record {number}", record
+    (records_key,) = large_keys
+    report({key: value for key, value in wrapper.items() if key != records_key})
+    file_name = place.rpartition(", ")[0]
+    for number, record in enumerate(wrapper[records_key], 1):
+        yield f"{file_name}, record {number}", record
+
+
+def _is_record(row: dict[str, object], known: Collection[str]) -> bool:
+    return any(
+        turns.is_chat(value) or (key.lower() in known and isinstance(value, str))
+        for key, value in row.items()
+    )
+
+
+def _text_size(value: object) -> int:
+    return sum(len(text) for text in turns.texts(value))
 
 
 def _are_records(value: object) -> bool:
@@ -77,26 +93,32 @@ def _are_records(value: object) -> bool:
 
 
 def records(pieces: Iterator[str], name: str) -> Iterator[tuple[str, object]]:
-    """Yields each record as its place, for messages, and its value.
+    """Yields each record's place, for messages, and its value.
 
     Raises:
       ValueError: the JSON is invalid or past a limit.
     """
     lines = _lines(pieces, name)
     numbered = ((number, line) for number, line in enumerate(lines, 1) if line.strip())
-    for number, line in itertools.islice(numbered, 1):
-        start = line.strip()
-        # One list of turns alone is an array of records.
-        second = list(itertools.islice(numbered, 1)) if starts_with_turns(start) else []
-        is_unfinished = start.startswith("{") and start.endswith(("{", "[", ","))
-        if is_unfinished or (start.startswith("[") and not second):  # one value, on any number of lines
-            rest = itertools.chain(["\n" * (number - 1) + line], lines)
-            whole = _parse(_joined(rest, name), name, 1)
-            for position, record in enumerate(whole if isinstance(whole, list) else [whole], 1):
-                yield f"{name}, record {position}", record
-        else:
-            for at, text in itertools.chain([(number, line)], second, numbered):
-                yield f"{name}, line {at}", _parse(text, name, at)
+    first = next(numbered, None)
+    if first is None:
+        return
+    first_number, first_line = first
+    start = first_line.strip()
+    # A list of turns is a record if another line follows. Alone, it is an array of records.
+    second = list(itertools.islice(numbered, 1)) if starts_with_turns(start) else []
+    is_unfinished = start.startswith("{") and start.endswith(("{", "[", ","))
+    is_one_value = is_unfinished or (start.startswith("[") and not second)
+    if is_one_value:
+        blank_lines = "\n" * (first_number - 1)  # so that an error names the right line
+        all_lines = itertools.chain([blank_lines + first_line], lines)
+        value = _parse(_joined(all_lines, name), name, 1)
+        values = value if isinstance(value, list) else [value]
+        for number, record in enumerate(values, 1):
+            yield f"{name}, record {number}", record
+    else:
+        for number, line in itertools.chain([first], second, numbered):
+            yield f"{name}, line {number}", _parse(line, name, number)
 
 
 def _parse(text: str, name: str, line: int) -> Any:
@@ -121,28 +143,28 @@ def _integer(digits: str) -> int | float:
 
 
 def _lines(pieces: Iterator[str], name: str) -> Iterator[str]:
-    rest = ""
+    open_line = ""
     number = 1
     for piece in pieces:
         first, *others = piece.split("\n")
-        rest += first
-        _check_length(len(rest), f"{name}, line {number}")
+        open_line += first
+        _check_length(len(open_line), f"{name}, line {number}")
         if others:
-            yield rest
+            yield open_line
             yield from others[:-1]
-            rest = others[-1]
-            number = number + len(others)
-    yield rest
+            open_line = others[-1]
+            number += len(others)
+    yield open_line
 
 
 def _joined(lines: Iterator[str], name: str) -> str:
-    kept = []
+    collected = []
     length = 0
     for line in lines:
-        kept.append(line)
+        collected.append(line)
         length += len(line) + 1
         _check_length(length, name)
-    return "\n".join(kept)
+    return "\n".join(collected)
 
 
 def _check_length(length: int, name: str) -> None:

@@ -1,6 +1,6 @@
 """Decides which files of a folder or archive hold data, and of which split.
 
-Their names tell, or a dataset's card: the YAML at the top of README.md.
+The names of the files decide that, or the dataset's card, which is the YAML at the top of README.md.
 """
 
 import fnmatch
@@ -19,7 +19,7 @@ TRAIN = "train"
 VALIDATION = "validation"
 TEST = "test"
 ANY = "*"
-"""In place of the split to train on, for data that only evaluates: it may have none, or several."""
+"""Stands for the training split of data that is only evaluated, and may have none or several."""
 
 RECORD_SUFFIXES = ("jsonl", "ndjson", "json", "csv", "tsv", "parquet", "pq", "arrow", "feather")
 TEXT_SUFFIXES = ("txt", "text", "raw", "tokens")
@@ -32,7 +32,7 @@ _SPLIT_WORDS = {
     **dict.fromkeys(("validation", "valid", "val", "dev"), VALIDATION),
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), TEST),
 }
-_CARD = re.compile(
+_CARD_OR_LICENCE = re.compile(
     r"(readme|licen[cs]e|copying)([-_.].*)?"
     r"|(notice|citation|changelog|authors|contributing|datasheet|(data(set)?|model)[-_]?card)(\.\w+)?"
     r"|(md5|sha\d+|check)sums?(\.txt)?|requirements\.txt|_success|_(common_)?metadata"
@@ -50,8 +50,11 @@ _MAX_DEPTH = 3  # of a configuration's folder below the card
 
 def suffix(name: str) -> str:
     """The extension of a file in lower case, without those of compression: jsonl for a.jsonl.gz."""
-    found = [one[1:].lower() for one in PurePosixPath(name).suffixes]
-    return next((one for one in reversed(found) if one not in PACKED_SUFFIXES), "")
+    for dotted in reversed(PurePosixPath(name).suffixes):
+        extension = dotted[1:].lower()
+        if extension not in PACKED_SUFFIXES:
+            return extension
+    return ""
 
 
 def is_named_as_text(name: str) -> bool:
@@ -74,18 +77,15 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
     """
     names = [name for name in names if not _is_metadata(name)]
     if chosen not in ("", TRAIN, ANY):
-        word = re.compile(rf"(?<![a-z0-9]){re.escape(chosen)}(?![a-z0-9])", re.IGNORECASE)
-        own = [name for name in names if word.search(name) and _may_be_data(name)]
-        if not own:
-            raise ValueError(
-                f"{flag('split', chosen)} is not in the name of any of {', '.join(names[:10])}"
-            )
-        others = {name: split for name, split in splits(names).items() if name not in own}
-        return dict.fromkeys(own, TRAIN) | {name: one for name, one in others.items() if one != TRAIN}
-    named = {name: split for name in names if _may_be_data(name) and (split := _named_split(name))}
+        return _splits_with_chosen(names, chosen)
+    named: dict[str, str] = {}
+    for name in names:
+        split = _named_split(name) if _may_be_data(name) else None
+        if split:
+            named[name] = split
     records = {name for name in names if suffix(name) in RECORD_SUFFIXES}
     train = {name for name, split in named.items() if split == TRAIN}
-    is_mostly_named = 2 * len(named) > sum(map(_may_be_data, names))
+    is_mostly_named = 2 * len(named) > sum(_may_be_data(name) for name in names)
     if train & records or (0 < len(train) < len(named) and is_mostly_named):
         return named
     # Without a training file, "the-test.txt" is more likely a story than a split.
@@ -94,56 +94,89 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
         for name, split in named.items()
         if name in records or PurePosixPath(name).name.lower().partition(".")[0] in _SPLIT_WORDS
     }
-    is_prose = not records or sum(suffix(name) in _NOTE_SUFFIXES for name in names) > len(records) + 3
+    num_notes = sum(suffix(name) in _NOTE_SUFFIXES for name in names)
+    is_prose = not records or num_notes > len(records) + 3
     return {name: held_out.get(name, TRAIN) for name in names if is_prose or _may_be_data(name)}
 
 
+def _splits_with_chosen(names: Sequence[str], chosen: str) -> dict[str, str]:
+    """Like `splits`, but the training files are those with the word `chosen` in their names."""
+    word = re.compile(rf"(?<![a-z0-9]){re.escape(chosen)}(?![a-z0-9])", re.IGNORECASE)
+    file_splits = {name: TRAIN for name in names if word.search(name) and _may_be_data(name)}
+    if not file_splits:
+        raise ValueError(
+            f"{flag('split', chosen)} is not in the name of any of {', '.join(names[:10])}"
+        )
+    for name, split in splits(names).items():
+        if name not in file_splits and split != TRAIN:
+            file_splits[name] = split
+    return file_splits
+
+
 def roles(declared: Sequence[str], chosen: str = "") -> dict[str, str]:
-    """Returns those of a card's splits that serve for training, validation and test, with their use.
+    """Returns the role (training, validation or test) of each of a card's splits that gets one.
 
     Raises:
       ValueError: there is no split `chosen`; or that is "", and several could be trained on.
     """
-    kinds = {name: _named_split(name) for name in declared}
-    train = [name for name in kinds if name == (chosen or TRAIN)]
-    for kind in (TRAIN, None) if chosen in ("", ANY) else ():
-        train = train or [name for name in kinds if kinds[name] == kind]
-    if len(train) != 1 and chosen != ANY:
+    usual_roles = {name: _named_split(name) for name in declared}
+
+    def names_of(role: str | None) -> list[str]:
+        return [name for name in usual_roles if usual_roles[name] == role]
+
+    candidates = [name for name in usual_roles if name == (chosen or TRAIN)]
+    if not candidates and chosen in ("", ANY):
+        candidates = names_of(TRAIN) or names_of(None)
+    if len(candidates) != 1 and chosen != ANY:
         raise ValueError(
-            f"name the split to train on with {flag('split')}; the dataset has {', '.join(kinds)}"
+            f"name the split to train on with {flag('split')}; the dataset has {', '.join(usual_roles)}"
         )
-    found = dict.fromkeys(train[:1], TRAIN)
-    ending = "".join(train[:1]).removeprefix(TRAIN)
-    for role in (VALIDATION, TEST):  # test_sft goes with train_sft
-        others = [name for name in kinds if kinds[name] == role and name not in found]
-        found |= dict.fromkeys([name for name in others if name == role + ending] or others[:1], role)
-    return found
+    assigned: dict[str, str] = {}
+    ending = ""
+    if candidates:
+        assigned[candidates[0]] = TRAIN
+        ending = candidates[0].removeprefix(TRAIN)
+    for role in (VALIDATION, TEST):
+        names = [name for name in names_of(role) if name not in assigned]
+        if role + ending in names:  # test_sft goes with train_sft
+            assigned[role + ending] = role
+        elif names:
+            assigned[names[0]] = role
+    return assigned
 
 
 def declared_splits(
     names: Sequence[str], patterns: Sequence[tuple[str, str]], matches: Callable[[str, str], bool]
 ) -> dict[str, str]:
     """Like `splits`, for a dataset whose card gives (split, glob pattern) pairs."""
-    found = {}
+    candidates: dict[str, set[str | None]] = {}  # None stands for a split with an unusual name
     for name in names:
         matched = [split for split, pattern in patterns if matches(name, pattern)]
         if matched and not _is_metadata(name):
-            found[name] = {_named_split(split) for split in matched}
-    if not any(TRAIN in kinds for kinds in found.values()):  # such as one split named "chats"
-        found = {name: {kind or TRAIN for kind in kinds} for name, kinds in found.items()}
-    return {name: split for name, kinds in found.items() if (split := _prevailing(kinds))}
+            candidates[name] = {_named_split(split) for split in matched}
+    has_train = any(TRAIN in possible for possible in candidates.values())
+    file_splits = {}
+    for name, possible in candidates.items():
+        if not has_train and None in possible:  # a split such as "chats" is then the training set
+            possible.add(TRAIN)
+        split = _prevailing_split(possible)
+        if split:
+            file_splits[name] = split
+    return file_splits
 
 
 def matches(name: str, pattern: str) -> bool:
     """Whether a path matches a glob pattern, in which only ** crosses folders, as in `datasets`."""
     parts = PurePosixPath(name).parts
-    reached = {0}
+    reached = {0}  # the numbers of leading parts that the pattern so far can match
     for piece in PurePosixPath(pattern).parts:
         if "**" in piece and reached:
             reached = set(range(min(reached), len(parts) + 1))
         if piece != "**":
             reached = {
-                at + 1 for at in reached if at < len(parts) and fnmatch.fnmatchcase(parts[at], piece)
+                count + 1
+                for count in reached
+                if count < len(parts) and fnmatch.fnmatchcase(parts[count], piece)
             }
     return len(parts) in reached
 
@@ -156,10 +189,10 @@ def matches_loosely(name: str, pattern: str) -> bool:
 
 def _is_metadata(name: str) -> bool:
     base = PurePosixPath(name).name.lower()
-    kind = suffix(name)
-    if kind in RECORD_SUFFIXES:
+    extension = suffix(name)
+    if extension in RECORD_SUFFIXES:
         return bool(_METADATA.fullmatch(base))
-    return kind in _BINARY_SUFFIXES or bool(_CARD.fullmatch(base))
+    return extension in _BINARY_SUFFIXES or bool(_CARD_OR_LICENCE.fullmatch(base))
 
 
 def _may_be_data(name: str) -> bool:
@@ -167,19 +200,23 @@ def _may_be_data(name: str) -> bool:
 
 
 def _named_split(name: str) -> str | None:
-    """The split of a folder such as test/, or else of the last part of the path that names one."""
+    """Returns the split of a folder such as test/, or else of the last part of a path that has one."""
     parts = PurePosixPath(name).parts
-    for part in (*(one for one in parts if one.lower() in _SPLIT_WORDS), *reversed(parts)):
-        found = {_SPLIT_WORDS.get(word) for word in re.split(r"[^a-z]+", part.lower())}
-        split = _prevailing(found)
+    exact_parts = [part for part in parts if part.lower() in _SPLIT_WORDS]
+    for part in (*exact_parts, *reversed(parts)):
+        words = re.split(r"[^a-z]+", part.lower())
+        split = _prevailing_split({_SPLIT_WORDS.get(word) for word in words})
         if split:
             return split
     return None
 
 
-def _prevailing(found: set[str | None]) -> str | None:
-    """The split of a file that belongs to several: what may be held out is not trained on."""
-    return next((split for split in (TEST, VALIDATION, TRAIN) if split in found), None)
+def _prevailing_split(candidates: set[str | None]) -> str | None:
+    """Returns the split of a file that belongs to several. What may be held out is not trained on."""
+    for split in (TEST, VALIDATION, TRAIN):
+        if split in candidates:
+            return split
+    return None
 
 
 class Configuration(NamedTuple):
@@ -195,13 +232,15 @@ class Configuration(NamedTuple):
         return any(matches(name, pattern) for pattern in patterns)
 
     def splits(self, names: Sequence[str], train: str) -> dict[str, str]:
-        """Returns the use of each of its files among `names`. Raises like `roles`."""
-        names = list(filter(self.holds, names))
+        """Returns the role of each of its files among `names`. It raises the errors of `roles`."""
+        names = [name for name in names if self.holds(name)]
         if not self.patterns:
             within = splits([name.removeprefix(self.folder) for name in names], train)
             return {self.folder + name: role for name, role in within.items()}
-        uses = roles([split for split, _ in self.patterns], train)
-        used = [(uses[split], pattern) for split, pattern in self.patterns if split in uses]
+        split_roles = roles([split for split, _ in self.patterns], train)
+        used = [
+            (split_roles[split], pattern) for split, pattern in self.patterns if split in split_roles
+        ]
         return declared_splits(names, used, matches)
 
 
@@ -211,40 +250,50 @@ def default_configuration(folder: Path, dataset: str) -> Configuration:
     Raises:
       ValueError: the card is damaged, or has several configurations and no default.
     """
-    return _chosen(_read_card(folder), dataset)
+    return _default_among(_read_card(folder), dataset)
 
 
 def card_splits(folder: Path, names: Sequence[str], train: str) -> dict[str, str]:
-    """Returns the use of each data file of a dataset, or of one of its folders.
+    """Returns the role of each data file of a dataset, or of one of its folders.
 
     Args:
       folder: where the files are.
       names: their paths, relative to it.
       train: the split to train on; "" for the usual one.
     """
-    own = _read_card(folder)
-    if own:
-        return _chosen(own, str(folder)).splits(names, train)
-    for root in folder.absolute().parents[:_MAX_DEPTH]:
+    configurations = _read_card(folder)
+    if configurations:
+        return _default_among(configurations, str(folder)).splits(names, train)
+    for root in folder.absolute().parents[:_MAX_DEPTH]:  # the card may be in an enclosing folder
         prefix = f"{folder.absolute().relative_to(root).as_posix()}/"
         paths = [prefix + name for name in names]
-        here = [one for one in _read_card(root) if one.patterns and any(map(one.holds, paths))]
-        if here:
-            found = _chosen(here, str(folder)).splits(paths, train)
-            if TRAIN in found.values():  # else the user has named the folder of another split
-                return {path.removeprefix(prefix): role for path, role in found.items()}
+        matching = [
+            configuration
+            for configuration in _read_card(root)
+            if configuration.patterns and any(configuration.holds(path) for path in paths)
+        ]
+        if matching:
+            file_splits = _default_among(matching, str(folder)).splits(paths, train)
+            if TRAIN in file_splits.values():  # else the user has named the folder of another split
+                return {path.removeprefix(prefix): role for path, role in file_splits.items()}
     return splits(names, train)
 
 
-def _chosen(configurations: list[Configuration], dataset: str) -> Configuration:
-    found = [one for one in configurations if one.is_default][:1] or configurations
-    if len(found) > 1:
-        places = ", ".join(one.patterns[0][1] if one.patterns else one.folder for one in found[:10])
-        raise ValueError(
-            f"{dataset} has {len(found)} configurations ({places}); give the folder or file of "
-            f"one, as in {dataset}/FOLDER"
+def _default_among(configurations: list[Configuration], dataset: str) -> Configuration:
+    """Returns the default configuration, or the only one. Raises ValueError if there are several."""
+    for configuration in configurations:
+        if configuration.is_default:
+            return configuration
+    if len(configurations) > 1:
+        places = ", ".join(
+            configuration.patterns[0][1] if configuration.patterns else configuration.folder
+            for configuration in configurations[:10]
         )
-    return found[0] if found else Configuration()
+        raise ValueError(
+            f"{dataset} has {len(configurations)} configurations ({places}); give the folder or file "
+            f"of one, as in {dataset}/FOLDER"
+        )
+    return configurations[0] if configurations else Configuration()
 
 
 def _read_card(folder: Path) -> list[Configuration]:
@@ -257,22 +306,22 @@ def _read_card(folder: Path) -> list[Configuration]:
     if not text.startswith("---\n") or "\nconfigs:" not in header:
         return []
     try:
-        return [_configuration(one) for one in yaml.safe_load(header)["configs"] or []]
+        return [_configuration(config) for config in yaml.safe_load(header)["configs"] or []]
     except (yaml.YAMLError, RecursionError, TypeError, KeyError, AttributeError) as error:
         raise ValueError(f"{path} is damaged: its configs cannot be read ({brief(error)})") from error
 
 
 def _configuration(config: dict[str, object]) -> Configuration:
-    prefix = f"{Path(str(config.get('data_dir') or '')).as_posix()}/".removeprefix("./")
+    data_dir = Path(str(config.get("data_dir") or ""))
+    prefix = f"{data_dir.as_posix()}/".removeprefix("./")
     pairs = []
     for entry in _as_list(config.get("data_files", [])):
         split, paths = (entry["split"], entry["path"]) if isinstance(entry, dict) else (TRAIN, entry)
         if not isinstance(split, str) or not all(isinstance(path, str) for path in _as_list(paths)):
             raise TypeError("a split and its paths must be text")
         pairs += [(split, f"{prefix}{path}") for path in _as_list(paths)]
-    return Configuration(
-        prefix, pairs, bool(config.get("default")) or config["config_name"] == "default"
-    )
+    is_default = bool(config.get("default")) or config["config_name"] == "default"
+    return Configuration(prefix, pairs, is_default)
 
 
 def _as_list(value: object) -> list[object]:

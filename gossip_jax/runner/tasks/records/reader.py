@@ -31,9 +31,18 @@ _LFS_POINTER = b"version https://git-lfs."
 _COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")
 _COLUMNAR_SUFFIXES = ("parquet", "pq", "arrow", "feather")
 _DELIMITED_SUFFIXES = ("csv", "tsv")
-
-_WANTED = ("train", "training", "trainable", "loss", "loss_mask", "loss_weight", "loss_scale", "weight")
-_UNWANTED = ("mask", "masked", "deleted", "rejected")
+# A record or a turn is not learnt if one of the first keys is false, or one of the second is true.
+_KEYS_THAT_INCLUDE = (
+    "train",
+    "training",
+    "trainable",
+    "loss",
+    "loss_mask",
+    "loss_weight",
+    "loss_scale",
+    "weight",
+)
+_KEYS_THAT_EXCLUDE = ("mask", "masked", "deleted", "rejected")
 _PRINTED_TURNS = re.compile(r"""\s*\[\s*\{\s*(["'])(role|content|from|value)\1\s*:""")
 
 
@@ -81,12 +90,12 @@ class Reading:
     left_out: list[str] = dataclasses.field(default_factory=list)
     formats: list[str] = dataclasses.field(default_factory=list)
     records: int = 0
-    empty: int = 0  # with the unwanted ones
-    unwanted: int = 0
+    empty: int = 0  # this includes the unwanted records
+    unwanted: int = 0  # records that are marked as not to be learnt
     unused: Unused = dataclasses.field(default_factory=Unused)
 
     def unread(self) -> list[str]:
-        """Returns the files of other splits, and those of none."""
+        """Returns the files of other splits, and the files that belong to no split."""
         return list(itertools.chain(*self.other_splits.values(), self.left_out))
 
 
@@ -95,9 +104,10 @@ class EmptySplitError(ValueError):
 
 
 def read(source: Source, reading: Reading) -> Iterator[Record]:
-    """Yields the records: all documents, or none. Consume a document before asking for the next.
+    """Yields the records, which are either all documents or all examples with answers.
 
-    Files come in the natural order of their names, and text has LF line endings.
+    Files come in the natural order of their names, and text has LF line endings. Consume a document
+    before asking for the next one.
 
     Raises:
       ValueError: the data is empty, binary, damaged, ambiguous or past a limit; the message says which.
@@ -105,8 +115,9 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
     """
     if source.encoding is not None:
         decoding.check_encoding(source.encoding)
-    binary = list[str]()
-    first = dict[bool, str]()
+    binary_files: list[str] = []
+    first_text_file = None
+    first_answer_file = None
     for member in _with_errors_named(_members(source, reading)):
         if member.is_alone and source.train_split not in ("", layout.TRAIN, layout.ANY):
             raise ValueError(
@@ -116,37 +127,41 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
             reading.other_splits.setdefault(member.split, []).append(member.name)
             continue
         try:
-            kind, description, records = _open(member, source, reading)
+            format_name, description, records = _open(member, source, reading)
         except decoding.NotTextError:
             if member.is_alone or layout.is_named_as_text(member.name):
                 raise
-            binary.append(member.name)
+            binary_files.append(member.name)
             continue
-        if kind is None:
+        if format_name is None:
             continue
-        first.setdefault(kind == formats.TEXT, member.name)
-        if len(first) > 1:
+        if format_name == formats.TEXT:
+            first_text_file = first_text_file or member.name
+        else:
+            first_answer_file = first_answer_file or member.name
+        if first_text_file and first_answer_file:
             raise ValueError(
-                f"{first[True]} holds plain text and {first[False]} examples with answers, which "
-                f"cannot be mixed; give files of one kind"
+                f"{first_text_file} holds plain text and {first_answer_file} examples with answers, "
+                f"which cannot be mixed; give files of one kind"
             )
         reading.files.append(member.name)
-        reading.formats = list(dict.fromkeys([*reading.formats, description]))
+        if description not in reading.formats:
+            reading.formats = [*reading.formats, description]
         for record in records:
             reading.records += 1
             if record is None:
                 reading.empty += 1
             else:
                 yield record
-    if binary:
-        progress.warning(f"skipped {len(binary)} binary file(s), such as {binary[0]}")
-    reading.left_out += binary
+    if binary_files:
+        progress.warning(f"skipped {len(binary_files)} binary file(s), such as {binary_files[0]}")
+    reading.left_out += binary_files
     if reading.records == reading.empty:
-        hint = "".join(
-            f" to train on; a file such as {name} is read only if it is named itself"
-            for name in reading.unread()[:1]
-        )
-        raise EmptySplitError(f"{source.path} holds no text{hint}")
+        message = f"{source.path} holds no text"
+        unread = reading.unread()
+        if unread:
+            message += f" to train on; a file such as {unread[0]} is read only if it is named itself"
+        raise EmptySplitError(message)
 
 
 def is_table(name: str, head: bytes) -> bool:
@@ -164,6 +179,8 @@ def errors_named() -> Iterator[None]:
 
 
 def _members(source: Source, reading: Reading) -> Iterator[Member]:
+    """Yields the data files of all splits, and notes the other files in `reading`."""
+
     def choose(place: str, names: Sequence[str], folder: Path | None = None) -> dict[str, str]:
         if source.is_json_or_text:
             return dict.fromkeys(names, layout.TRAIN)
@@ -182,17 +199,18 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
         yield from containers.members(source.path, choose)
         return
     names = [file.relative_to(source.path).as_posix() for file in paths.files(source.path)]
-    excluded = set[tuple[int, int]]()
-    without = source.without
-    if without:
-        excluded.update(map(_identity, paths.files(without) if without.is_dir() else [without]))
+    excluded: set[tuple[int, int]] = set()
+    if source.without:
+        excluded_files = paths.files(source.without) if source.without.is_dir() else [source.without]
+        excluded = {_identity(file) for file in excluded_files}
     for name, split in choose(str(source.path), names, source.path).items():
-        if _identity(file := source.path / name) not in excluded:
+        file = source.path / name
+        if _identity(file) not in excluded:
             yield from containers.members(file, choose, split)
 
 
 def _identity(file: Path) -> tuple[int, int]:
-    """The same for all links to a file."""
+    """Returns a value that is the same for all links to a file."""
     status = file.stat()
     return status.st_dev, status.st_ino
 
@@ -214,7 +232,7 @@ def _open(
 
         rows = columnar.records(member._replace(chunks=chunks))
     else:
-        pieces = filter(None, decoding.decode(chunks, name, source.encoding))
+        pieces = (piece for piece in decoding.decode(chunks, name, source.encoding) if piece)
         head = next(pieces, "")
         pieces = itertools.chain([head], pieces)
         known = formats.known_fields(source.field)
@@ -228,7 +246,8 @@ def _open(
             if repairs:
                 rows = json_lines.unwrapped(rows, known, reading.unused.add)
         else:
-            return formats.TEXT if head else None, "plain text", iter([Document(pieces, False)])
+            format_name = formats.TEXT if head else None
+            return format_name, "plain text", iter([Document(pieces, is_record=False)])
     if repairs:
         rows = ((place, _repaired(row, place, source.field)) for place, row in rows)
     sample = formats.sample(rows)
@@ -248,7 +267,9 @@ def _open(
         record = formats.convert(format, place, row)
         overridden = format.overridden(row, record) if isinstance(record, Chat) else {}
         used = [value for key, value in row.items() if key not in others and key not in overridden]
-        reading.unused.add(overridden | (others if source.field is None else {}), used)
+        # A user who names the fields has left out the others on purpose.
+        unused = overridden | others if source.field is None else overridden
+        reading.unused.add(unused, used)
         return record
 
     records = itertools.starmap(convert, itertools.chain(sample, rows))
@@ -256,9 +277,9 @@ def _open(
 
 
 def _is_columnar(name: str, head: bytes) -> bool:
-    return head.startswith(_COLUMNAR_MAGIC) or (
-        bool(head) and layout.suffix(name) in _COLUMNAR_SUFFIXES
-    )
+    if head.startswith(_COLUMNAR_MAGIC):
+        return True
+    return bool(head) and layout.suffix(name) in _COLUMNAR_SUFFIXES
 
 
 def _with_errors_named[T](items: Iterator[T]) -> Iterator[T]:
@@ -279,78 +300,108 @@ def _repaired(value: object, place: str, field: str | None) -> object:
     if not isinstance(value, dict):
         return value
     named = None if field is None else {"system", *formats.known_fields(field)}
-    found = dict(value)
-    for key, one in value.items():
+    row = dict(value)
+    for key, content in value.items():
         if named is None or key.lower() in named:
-            found[key] = _field(one, f"{place}: the field {key!r:.40}")
-    functions = turns.parsed(found.get("functions"))
-    if isinstance(functions, list) and not found.get("tools"):
-        del found["functions"]
-        found["tools"] = [{"type": "function", "function": one} for one in functions]
-    return found
+            row[key] = _repaired_field(content, f"{place}: the field {key!r:.40}")
+    functions = turns.parsed(row.get("functions"))
+    if isinstance(functions, list) and not row.get("tools"):
+        del row["functions"]
+        row["tools"] = [{"type": "function", "function": function} for function in functions]
+    return row
 
 
 def _is_unwanted(marked: Mapping[str, object]) -> bool:
     """Whether a turn, or a record with an answer, says that it is not to be learnt."""
-    said = {key: str(marked.get(key)).lower() for key in (*_WANTED, *_UNWANTED, "label")}
+    marks = {
+        key: str(marked.get(key)).lower() for key in (*_KEYS_THAT_INCLUDE, *_KEYS_THAT_EXCLUDE, "label")
+    }
     return (
-        any(said[key] in ("false", "0", "0.0") for key in _WANTED)
-        or any(said[key] == "true" for key in _UNWANTED)
-        or said["label"] == "false"  # a number may be a class
+        any(marks[key] in ("false", "0", "0.0") for key in _KEYS_THAT_INCLUDE)
+        or any(marks[key] == "true" for key in _KEYS_THAT_EXCLUDE)
+        or marks["label"] == "false"  # a number may be a class
     )
 
 
 def _is_missing(value: object) -> bool:
-    """Whether this is a data frame's missing value, or that as `str` writes it."""
+    """Whether a value is NaN or "nan", which is how data frames save a missing value."""
     return value == "nan" or (isinstance(value, float) and math.isnan(value))
 
 
-def _field(value: object, place: str) -> object:
-    if isinstance(value, str) and (printed := _PRINTED_TURNS.match(value)) and not turns.is_chat(value):
-        with_commas = turns.parsed(re.sub(r"\}\n \{", "}, {", value))  # NumPy prints none
-        if turns.is_chat(with_commas):
-            value = with_commas
-        elif isinstance(with_commas, str) and re.search(f"{printed[1]}(role|from){printed[1]}", value):
-            raise ValueError(f"{place} holds turns that cannot be parsed; save the chats as JSON Lines")
-    if turns.has_known_role(value) and isinstance(listed := turns.parsed(value), list):
-        return [_turn(turns.parsed(turn)) for turn in listed]
+def _repaired_field(value: object, place: str) -> object:
+    """Parses a field that holds printed turns, and repairs the turns. A missing value becomes None."""
+    if isinstance(value, str):
+        printed = _PRINTED_TURNS.match(value)
+        if printed and not turns.is_chat(value):
+            quote = printed[1]
+            with_commas = turns.parsed(re.sub(r"\}\n \{", "}, {", value))  # NumPy prints no commas
+            if turns.is_chat(with_commas):
+                value = with_commas
+            elif isinstance(with_commas, str) and re.search(f"{quote}(role|from){quote}", value):
+                raise ValueError(
+                    f"{place} holds turns that cannot be parsed; save the chats as JSON Lines"
+                )
+    if turns.has_known_role(value):
+        chat = turns.parsed(value)
+        if isinstance(chat, list):
+            return [_repaired_turn(turns.parsed(turn)) for turn in chat]
     return None if _is_missing(value) else value
 
 
-def _turn(given: object) -> object:
-    if not isinstance(given, dict):
-        return given
-    turn = {key: one for key, one in given.items() if not _is_missing(one)}
-    key = "content" if "role" in turn else "value"
-    if _is_missing(given.get(key)):
-        turn[key] = ""
-    calls = turns.parsed(turn.pop("tool_calls", None)) or []
-    calls = list(calls) if isinstance(calls, list) else [calls]
-    call = turn.pop("function_call", None)
-    if call:
-        calls.append(call)
-    parts = turn.get(key)
+def _repaired_turn(original: object) -> object:
+    """Gathers a turn's tool calls and reasoning under their usual keys, and drops missing values.
+
+    A turn that is not to be learnt gets the weight 0.
+    """
+    if not isinstance(original, dict):
+        return original
+    turn = {key: value for key, value in original.items() if not _is_missing(value)}
+    content_key = "content" if "role" in turn else "value"
+    lacks_content = _is_missing(original.get(content_key))
+    if lacks_content:
+        turn[content_key] = ""
+    tool_calls = turns.parsed(turn.pop("tool_calls", None)) or []
+    calls = list(tool_calls) if isinstance(tool_calls, list) else [tool_calls]
+    function_call = turn.pop("function_call", None)
+    if function_call:
+        calls.append(function_call)
+    parts = turn.get(content_key)
     if isinstance(parts, list):
-        turn[key] = []
+        reasoning_key = turns.REASONING[0]
+        content = []
         for part in parts:
-            kind = str(part.get("type")) if isinstance(part, dict) else ""
-            text = kind and next(filter(None, map(part.get, ("text", "value", "content", kind))), "")
-            if kind in turns.REASONING and isinstance(text, str):
-                turn[turns.REASONING[0]] = f"{turn.get(turns.REASONING[0]) or ''}{text}"
-            elif kind == "tool_call" and text:
-                calls.append(text)
+            part_type, payload = _type_and_payload(part)
+            if part_type in turns.REASONING and isinstance(payload, str):
+                turn[reasoning_key] = f"{turn.get(reasoning_key) or ''}{payload}"
+            elif part_type == "tool_call" and payload:
+                calls.append(payload)
+            elif part_type == "text":
+                content.append({"text": payload})
             else:
-                turn[key].append({"text": text} if kind == "text" else part)
+                content.append(part)
+        turn[content_key] = content
     if calls:
-        turn["tool_calls"] = [_call(turns.parsed(call)) for call in calls]
-    if _is_unwanted(turn) or (_is_missing(given.get(key)) and not calls):
+        turn["tool_calls"] = [_repaired_call(turns.parsed(call)) for call in calls]
+    if _is_unwanted(turn) or (lacks_content and not calls):
         turn["weight"] = 0
     return turn
 
 
-def _call(call: object) -> object:
+def _type_and_payload(part: object) -> tuple[str, object]:
+    """Returns the type of one part of a turn's content, and what the part holds, or ""."""
+    if not isinstance(part, dict):
+        return "", ""
+    part_type = str(part.get("type"))
+    for key in ("text", "value", "content", part_type):
+        if part.get(key):
+            return part_type, part[key]
+    return part_type, ""
+
+
+def _repaired_call(call: object) -> object:
+    """Gives a tool call that is only a name with arguments the nested form of OpenAI."""
     if isinstance(call, dict) and "function" not in call and "name" in call:
-        outer = {key: one for key, one in call.items() if key in ("id", "type")}
-        function = {key: one for key, one in call.items() if key not in outer}
+        outer = {key: value for key, value in call.items() if key in ("id", "type")}
+        function = {key: value for key, value in call.items() if key not in outer}
         return {"type": "function", **outer, "function": function}
     return call

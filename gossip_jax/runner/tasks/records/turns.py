@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 Message = dict[str, object]
 
 REASONING = ("reasoning_content", "thinking", "reasoning", "thought")
-"""The keys under which files and templates keep a turn's reasoning."""
+"""The keys under which files and templates store a turn's reasoning."""
 
 _MAX_LITERAL = 2**20  # characters; Python's parser takes far more memory than JSON's
-_SPEAKERS = (("role", "content"), ("from", "value"))
+_TURN_KEYS = (("role", "content"), ("from", "value"))  # the keys of the speaker and the content
 _ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
     **dict.fromkeys(("assistant", "gpt", "chatgpt", "bard", "bing", "bot", "model"), "assistant"),
@@ -21,10 +21,11 @@ _ROLES = {
 
 
 def parsed(value: object) -> object:
-    """A list or dict that a table holds as JSON or as Python prints it; any other value as it is."""
+    """Parses a list or dict that is written as JSON or as Python. Other values are returned as is."""
     if not (isinstance(value, str) and value.lstrip().startswith(("[", "{"))):
         return value
-    for parse in (json.loads, ast.literal_eval)[: 1 + (len(value) <= _MAX_LITERAL)]:
+    parsers = (json.loads, ast.literal_eval) if len(value) <= _MAX_LITERAL else (json.loads,)
+    for parse in parsers:
         try:
             with warnings.catch_warnings(action="ignore"):
                 return parse(value)
@@ -37,18 +38,29 @@ def texts(value: object) -> Iterator[str]:
     """Yields the strings in a JSON value, without its keys."""
     if isinstance(value, str):
         yield value
-    elif isinstance(value, dict | list):
-        for one in value.values() if isinstance(value, dict) else value:
-            yield from texts(one)
+    elif isinstance(value, dict):
+        for item in value.values():
+            yield from texts(item)
+    elif isinstance(value, list):
+        for item in value:
+            yield from texts(item)
 
 
 def is_chat(value: object) -> bool:
     """Whether a value is a list of turns."""
     if isinstance(value, str) and not value.lstrip().startswith("["):
         return False
+    turn = _first_turn(value)
+    return any(speaker_key in turn for speaker_key, _ in _TURN_KEYS)
+
+
+def _first_turn(value: object) -> Mapping[str, object]:
+    """Returns the dict with which a list begins, or an empty one. Either may be written as text."""
     turns = parsed(value)
-    first = parsed(turns[0]) if isinstance(turns, list) and turns else None
-    return isinstance(first, dict) and any(speaker in first for speaker, _ in _SPEAKERS)
+    if not (isinstance(turns, list) and turns):
+        return {}
+    turn = parsed(turns[0])
+    return turn if isinstance(turn, dict) else {}
 
 
 def is_role(name: str) -> bool:
@@ -58,13 +70,14 @@ def is_role(name: str) -> bool:
 
 def has_known_role(value: object) -> bool:
     """Whether a value is a list of turns, and not just of objects with a key such as "from"."""
-    turns = parsed(value) if is_chat(value) else None
-    first = parsed(turns[0]) if isinstance(turns, list) else None
-    return isinstance(first, dict) and any(is_role(str(first.get(key))) for key, _ in _SPEAKERS)
+    if not is_chat(value):
+        return False
+    turn = _first_turn(value)
+    return any(is_role(str(turn.get(speaker_key))) for speaker_key, _ in _TURN_KEYS)
 
 
 def messages(value: object, place: str) -> list[Message]:
-    """Returns turns that each have a role and a string as content, and keep their other keys.
+    """Returns turns that each have a role and a string as content. Their other keys are preserved.
 
     Raises:
       ValueError: the value is not a list of turns of text.
@@ -76,17 +89,22 @@ def messages(value: object, place: str) -> list[Message]:
 
 
 def _message(turn: object, place: str) -> Message:
-    keys = next((pair for pair in _SPEAKERS if isinstance(turn, dict) and turn.get(pair[0])), None)
-    if keys is None or not isinstance(turn, dict):
+    forms = [keys for keys in _TURN_KEYS if isinstance(turn, dict) and turn.get(keys[0])]
+    if not forms or not isinstance(turn, dict):
         raise ValueError(f"{place} must have a role and content, or from and value; got {turn!r:.60}")
-    speaker = turn[keys[0]]
-    content = turn.get(keys[1])
+    speaker_key, content_key = forms[0]
+    speaker = turn[speaker_key]
+    content = turn.get(content_key)
     role = _ROLES.get(str(speaker).lower())
     if role is None:
         raise ValueError(
             f"{place} has the unknown role {speaker!r:.60}; use system, user, assistant or tool"
         )
-    others = {key: one for key, one in turn.items() if key not in keys and one not in (None, [])}
+    others = {
+        key: value
+        for key, value in turn.items()
+        if key not in (speaker_key, content_key) and value not in (None, [])
+    }
     if role == "function_call":
         calls = parsed(content)
         calls = calls if isinstance(calls, list) else [calls]
@@ -96,11 +114,11 @@ def _message(turn: object, place: str) -> Message:
         role = "assistant"
         content = ""
     if content is None and "tool_calls" not in others:
-        raise ValueError(f"{place} has no {keys[1]}")
-    return {"role": role, "content": _text(content, role, place), **others}
+        raise ValueError(f"{place} has no {content_key}")
+    return {"role": role, "content": _content_text(content, role, place), **others}
 
 
-def _text(content: object, role: str, place: str) -> object:
+def _content_text(content: object, role: str, place: str) -> object:
     if content is None or isinstance(content, str):
         return content or ""
     if isinstance(content, list) and all(

@@ -11,9 +11,9 @@ _WORDS = re.compile(r"[^\W\d]\S? \w|[^\x00-\u2e7f]{4}")  # some scripts have no 
 _SENTENCE = re.compile(r"(\S+ ){3}.*[.?!]|.*[。？！]")  # noqa: RUF001
 _PROSE_CHARACTERS = 60
 _PASSAGE_CHARACTERS = 300  # longer than any title, and than the wording of a prompt template
-_MAX_FIELDS = 100  # that are counted; the keys of records may all differ
+_MAX_FIELDS = 100  # the most fields that are counted, since the keys of records may all differ
 
-_CHOICES = ("choices", "options")  # which may be single words
+_CHOICES = ("choices", "options")  # these count even if they are single words
 _PASSAGES = (*formats.PART_FIELDS, "passage", "passages", "paragraph", "contexts", "documents")
 _METADATA = re.compile(
     r"(.*[_ ])?(title|headline|name|authors?|category|categories|topic|subject|tags|keywords"
@@ -27,8 +27,9 @@ class Unused:
 
     Attributes:
       words: the records in which the field holds words that the used fields do not.
-      prose: those of them in which the words are a sentence, or are long.
-      certain: those of them in which the field is too long for metadata, or is named as a passage.
+      prose: the records among `words` in which the words are a sentence, or are long.
+      certain: the records among `words` in which the field is too long for metadata, or is named as a
+        passage.
     """
 
     words: dict[str, int] = dataclasses.field(default_factory=dict)
@@ -37,18 +38,17 @@ class Unused:
 
     def add(self, fields: Mapping[str, object], used: Iterable[object] = ()) -> None:
         """Counts the unused fields of one record. `used` are the values of its other fields."""
-        said = [
-            text.strip() for value in used for text in turns.texts(value) if not turns.is_role(text)
-        ]
+        used_texts = [text.strip() for text in turns.texts(list(used)) if not turns.is_role(text)]
         for key, value in fields.items():
             name = key.lower()
-            texts = map(str.strip, turns.texts(turns.parsed(value)))
+            texts = (text.strip() for text in turns.texts(turns.parsed(value)))
             worded = (text for text in texts if name in _CHOICES or _WORDS.search(text))
-            new = [text for text in worded if not _repeats(text, said)]
-            if not new:
+            new_texts = [text for text in worded if not _repeats(text, used_texts)]
+            if not new_texts:
                 continue
-            is_certain = name in (*_CHOICES, *_PASSAGES) or max(map(len, new)) >= _PASSAGE_CHARACTERS
-            has_prose = any(is_prose(key, text) for text in new)
+            is_long = any(len(text) >= _PASSAGE_CHARACTERS for text in new_texts)
+            is_certain = name in (*_CHOICES, *_PASSAGES) or is_long
+            has_prose = any(is_prose(key, text) for text in new_texts)
             if is_certain or has_prose or not formats.LABEL_FIELD.fullmatch(key):
                 _count(self.words, key)
             if has_prose:
@@ -58,8 +58,10 @@ class Unused:
 
     def passages(self) -> dict[str, int]:
         """Returns the number of records for each field that holds more than metadata."""
-        usual = {key: count for key, count in self.prose.items() if 2 * count > self.words.get(key, 0)}
-        return {key: self.words.get(key, count) for key, count in (usual | self.certain).items()}
+        mostly_prose = {
+            key: count for key, count in self.prose.items() if 2 * count > self.words.get(key, 0)
+        }
+        return {key: self.words.get(key, count) for key, count in (mostly_prose | self.certain).items()}
 
 
 def is_prose(key: str, text: str) -> bool:
@@ -71,13 +73,13 @@ def is_prose(key: str, text: str) -> bool:
     return len(text) >= _PROSE_CHARACTERS or bool(_SENTENCE.fullmatch(text))
 
 
-def _repeats(text: str, said: Sequence[str]) -> bool:
+def _repeats(text: str, used_texts: Sequence[str]) -> bool:
     """Whether a text is part of a used one, or is the used texts in a prompt template."""
-    if any(text in one for one in said):
+    if any(text in used for used in used_texts):
         return True
-    longest = heapq.nlargest(2, filter(None, said), key=len)
-    is_short = len(text) < 2 * sum(map(len, said)) + _PASSAGE_CHARACTERS
-    return len(longest) == 2 and is_short and all(one in text for one in longest)
+    longest = heapq.nlargest(2, (used for used in used_texts if used), key=len)
+    is_short = len(text) < 2 * sum(map(len, used_texts)) + _PASSAGE_CHARACTERS
+    return len(longest) == 2 and is_short and all(used in text for used in longest)
 
 
 def _count(records: dict[str, int], key: str) -> None:
