@@ -1,4 +1,4 @@
-"""The sources of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
+"""The corpora of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
 
 import contextlib
 import functools
@@ -27,13 +27,14 @@ RAW = "raw"
 """The value of `--text-encoding` that uses a file's bytes as they are."""
 
 MAX_WHOLE_BYTES = 2**26
-"""A text up to this size is read, converted and hashed whole. Of a longer one only pieces are kept."""
+"""A text up to this size is read, converted and hashed whole. A longer one is read in pieces."""
 
 MAX_PIPED_BYTES = 2**30
 """The limit for a pipe, which cannot be read twice and so is held in memory."""
 
 _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
+_CONTINUATION_BYTES = bytes(range(0x80, 0xC0))  # a probe may begin within a character of UTF-8
 
 
 class Corpus(NamedTuple):
@@ -44,7 +45,7 @@ class Corpus(NamedTuple):
     pieces: Callable[[np.ndarray, int], np.ndarray]
     """(ascending offsets int [n], length) -> uint8 [n, length]"""
     sha256: str | None  # None for a long text
-    held_out: tuple[Corpus, ...] = ()  # its own validation and test texts; one for both; or none
+    held_out: tuple[Corpus, ...] = ()  # a validation and a test text, one text for both, or none
 
 
 def from_bytes(name: str, content: bytes) -> Corpus:
@@ -70,10 +71,10 @@ def from_path(
 
     Args:
       path: see `read`.
-      encoding: likewise.
-      field: likewise.
-      version: of `Reader`. `PARTIAL` leaves out its validation and test files.
-      most: the bytes that fit in memory, if all of the text is wanted.
+      encoding: see `read`.
+      field: see `read`.
+      version: the version of `Reader`. `PARTIAL` leaves out the validation and test files.
+      most: the number of bytes that fit in memory, if all of the text is wanted.
 
     Raises:
       ValueError: it is no text, or is damaged, ambiguous or past a limit.
@@ -91,21 +92,23 @@ def from_path(
             )
 
     def measured(name: str, chunks: Iterator[bytes], split: str = TRAIN) -> Corpus:
-        kept = list[bytes]()
+        """Reads a text once to find its size. A short text or a pipe stays in memory."""
+        held: list[bytes] = []
         size = 0
         for chunk in _with_progress(chunks, "measuring the text"):
-            require_fit(size := size + len(chunk))
+            size += len(chunk)
+            require_fit(size)
             if is_pipe and size > MAX_PIPED_BYTES:
                 raise ValueError(
                     f"{path} gives more than {MAX_PIPED_BYTES >> 20} MiB, which is the limit for a "
                     f"pipe; save the text to a file"
                 )
-            kept.append(chunk)
+            held.append(chunk)
             if size > MAX_WHOLE_BYTES and not is_pipe:
-                kept.clear()
+                held.clear()
         if size <= MAX_WHOLE_BYTES or is_pipe:
-            return from_bytes(name, b"".join(kept))
-        return Corpus(name, size, _streaming(lambda: read_split(split)), None)
+            return from_bytes(name, b"".join(held))
+        return Corpus(name, size, _pieces_by_streaming(lambda: read_split(split)), None)
 
     with errors_named():
         size = path.stat().st_size
@@ -117,13 +120,15 @@ def from_path(
         if encoding == RAW or (may_seek and is_plain(path, version)):
             require_fit(size)
             if encoding == RAW:  # stored runs hold this hash
-                return Corpus(path.name, size, _seeking(path), checksum(path))
+                return Corpus(path.name, size, _pieces_by_seeking(path), checksum(path))
             _require_utf8(path)
-            return Corpus(path.name, size, _seeking(path), None)
+            return Corpus(path.name, size, _pieces_by_seeking(path), None)
     text = measured(path.name, read_split(TRAIN, reading))
-    held_out = list[Corpus]()
-    for split in () if version <= Reader.PARTIAL or is_pipe else (VALIDATION, TEST):
-        if reading.other_splits.pop(split, None):
+    held_out: list[Corpus] = []
+    if version > Reader.PARTIAL and not is_pipe:
+        for split in (VALIDATION, TEST):
+            if not reading.other_splits.pop(split, None):
+                continue
             with contextlib.suppress(EmptySplitError):
                 held_out.append(measured(f"the {split} split of {path.name}", read_split(split), split))
     unread = reading.unread()
@@ -139,11 +144,11 @@ def standard_library() -> Corpus:
       ValueError: this Python was installed without its source.
       OSError: a file cannot be read.
     """
-    where = Path(sysconfig.get_paths()["stdlib"])
-    files = sorted(where.glob("*.py"))
+    directory = Path(sysconfig.get_paths()["stdlib"])
+    files = sorted(directory.glob("*.py"))
     if not files:
         raise ValueError(
-            f"the source of the standard library is not in {where}; give a {flag('text_file')}"
+            f"the source of the standard library is not in {directory}; give a {flag('text_file')}"
         )
     name = f"the standard library of Python {platform.python_version()}, {len(files)} files"
     with errors_named():
@@ -158,16 +163,19 @@ def tiny_shakespeare(data_dir: Path | None) -> Corpus:
       OSError: a file cannot be read.
     """
     name = "tiny_shakespeare"
-    where = data_dir or tfds.default_dir(name)
-    folder = tfds.find(name, where)
+    directory = data_dir or tfds.default_dir(name)
+    folder = tfds.find(name, directory)
     if folder is None:
         raise ValueError(
-            f"the dataset {name} is not prepared in {where}. Point {flag('data_dir')} at a directory "
-            f"that holds it, or prepare it: {tfds.how_to_prepare(name, where)}"
+            f"the dataset {name} is not prepared in {directory}. Point {flag('data_dir')} at a "
+            f"directory that holds it, or prepare it: {tfds.how_to_prepare(name, directory)}"
         )
-    with paths.errors_named(f"{name} in {where}"):
-        splits = map(tfds.Prepared(name, folder).examples, (TRAIN, VALIDATION, TEST))
-        return from_bytes(name, b"".join(bytes(one["text"]) for split in splits for one in split))
+    with paths.errors_named(f"{name} in {directory}"):
+        dataset = tfds.Prepared(name, folder)
+        texts: list[bytes] = []
+        for split in (TRAIN, VALIDATION, TEST):
+            texts += [bytes(example["text"]) for example in dataset.examples(split)]
+        return from_bytes(name, b"".join(texts))
 
 
 def _require_utf8(path: Path) -> None:
@@ -184,7 +192,9 @@ def _require_utf8(path: Path) -> None:
     cache.arrays(f"utf8-{name}", paths.fingerprint([path]), check)
 
 
-def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
+def _pieces_by_seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
+    """Returns `Corpus.pieces` for a file whose bytes are the text."""
+
     def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
         result = np.empty((len(offsets), length), np.uint8)
         with errors_named(), path.open("rb") as stream:
@@ -197,12 +207,16 @@ def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
     return pieces
 
 
-def _streaming(read: Callable[[], Iterator[bytes]]) -> Callable[[np.ndarray, int], np.ndarray]:
+def _pieces_by_streaming(
+    read: Callable[[], Iterator[bytes]],
+) -> Callable[[np.ndarray, int], np.ndarray]:
+    """Returns `Corpus.pieces` for a text that `read` can only yield from its beginning."""
+
     def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
         result = np.empty((len(offsets), length), np.uint8)
         chunks = _with_progress(read(), "sampling the text")
         buffer = b""
-        start = 0
+        start = 0  # the offset of the buffer in the text
         for offset, row in zip(offsets.tolist(), result, strict=True):
             while start + len(buffer) < offset + length:
                 chunk = next(chunks, b"")
@@ -210,7 +224,7 @@ def _streaming(read: Callable[[], Iterator[bytes]]) -> Callable[[np.ndarray, int
                     raise ValueError("the text changed while it was read")
                 dropped = min(offset - start, len(buffer))
                 buffer = buffer[dropped:] + chunk
-                start = start + dropped
+                start += dropped
             row[:] = np.frombuffer(buffer, np.uint8, length, offset - start)
         return result
 
@@ -229,7 +243,7 @@ def _with_progress(chunks: Iterable[bytes], action: str) -> Iterator[bytes]:
 def as_text(generated: Sequence[int]) -> str:
     """Decodes generated bytes for a terminal; unprintable characters become question marks."""
     text = bytes(generated).decode("utf-8", errors="replace")
-    return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text)
+    return "".join(char if char.isprintable() or char in "\n\t" else "?" for char in text)
 
 
 def read(
@@ -245,9 +259,9 @@ def read(
     Each document starts on a new line, and each record ends with a newline. The arguments and errors
     are those of `records.reader`.
     """
-    pending = list[str]()
+    pending: list[str] = []
     size = 0
-    last = "\n"
+    last_character = "\n"
     source = reader.Source(
         path, encoding, field, split, only_text=True, reader=min(version, Reader.UNREPAIRED)
     )
@@ -257,19 +271,20 @@ def read(
                 f"{flag('text_field', field)} makes chats; use gossip-jax finetune for those"
             )
         pieces, is_record = record
-        if last != "\n":
+        if last_character != "\n":
             pending.append("\n")
-        last = ""
+        last_character = ""
         for piece in pieces:
             pending.append(piece)
-            size = size + len(piece) + 1
-            last = piece[-1:]
+            size += len(piece) + 1
+            last_character = piece[-1:]
             if size >= containers.CHUNK_BYTES // 2:
                 yield "".join(pending).encode()
                 pending = []
                 size = 0
-        if is_record and last != "\n":
-            pending.append(last := "\n")
+        if is_record and last_character != "\n":
+            pending.append("\n")
+            last_character = "\n"
     if pending:
         yield "".join(pending).encode()
 
@@ -284,7 +299,7 @@ def is_plain(path: Path, version: int = Reader.WHOLE) -> bool:
     """
     if not path.is_file():
         return False
-    last = max(path.stat().st_size - _PROBE_BYTES, 0)
+    last_offset = max(path.stat().st_size - _PROBE_BYTES, 0)
     with path.open("rb") as stream:
         head = stream.read(_PROBE_BYTES)
         is_json = json_lines.is_json(path.name, head.decode(errors="replace"))
@@ -293,6 +308,6 @@ def is_plain(path: Path, version: int = Reader.WHOLE) -> bool:
             return False
         probes = [head]
         for number in range(1, _NUM_PROBES):
-            stream.seek(last * number // (_NUM_PROBES - 1))
-            probes.append(stream.read(_PROBE_BYTES).lstrip(bytes(range(0x80, 0xC0))))
-    return all(map(decoding.is_plain, probes))
+            stream.seek(last_offset * number // (_NUM_PROBES - 1))
+            probes.append(stream.read(_PROBE_BYTES).lstrip(_CONTINUATION_BYTES))
+    return all(decoding.is_plain(probe) for probe in probes)

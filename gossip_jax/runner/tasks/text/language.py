@@ -39,7 +39,9 @@ NUM_PARTS = 10
 """A text has this many parts of equal length, which serve as classes for non-IID shards."""
 
 _BLOCK = 32  # consecutive windows that go into the same split
-_MULTIPLE = 240  # of training windows, so that 1 to 6, 8, 10, 12, 15 or 16 workers get equal shards
+# The number of training windows is a multiple of this, so that 1 to 6, 8, 10, 12, 15 or 16 workers get
+# equal shards.
+_MULTIPLE = 240
 _MAX_SCORED = 256  # windows held out of the text for validation, and for the test
 
 
@@ -53,7 +55,7 @@ def language(
       context: the context length, in bytes.
       layers: the number of blocks.
       features: the embedding size.
-      dtype: of the matrix products in training.
+      dtype: the dtype of the matrix products in training.
     """
     from gossip_jax.runner.tasks.text.transformer import Transformer  # Flax is slow to import
 
@@ -144,17 +146,18 @@ class Windows(NamedTuple):
 
 
 def most_bytes(context: int) -> int:
-    """Returns how much of a text fits in memory."""
+    """Returns how many bytes of a text fit in memory."""
     # A window takes its bytes and a few indices, and splitting and sharding make copies.
-    return int(memory.host_limit() / 4) // (_BLOCK * (context + 16)) * _BLOCK * context
+    num_blocks = int(memory.host_limit() / 4) // (_BLOCK * (context + 16))
+    return num_blocks * _BLOCK * context
 
 
 def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     """Cuts windows from blocks that are spread evenly over a text.
 
-    Unless the text has its own held-out texts, one of every twenty blocks is for validation and one for
-    testing; of a long text that is used whole, fewer. The training windows come in a fixed random
-    order.
+    Unless the text comes with held-out texts, one of every twenty blocks is for validation and one for
+    testing. A long text that is used whole holds out a smaller share. The training windows come in a
+    fixed random order.
 
     Args:
       corpus: the text.
@@ -168,14 +171,17 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     num_blocks = (corpus.size - 1) // block_bytes
     num_used = num_blocks if num_bytes is None else min(num_blocks, num_bytes // block_bytes)
     if num_used < 20:
-        limited = f", of which {flag('text_bytes')} {num_bytes or 0:,} may be used"
+        limit = ""
+        if num_used < num_blocks:
+            limit = f", of which {flag('text_bytes')} {num_bytes or 0:,} may be used"
         raise ValueError(
-            f"{corpus.name} has {corpus.size:,} bytes{limited * (num_used < num_blocks)}: with "
-            f"{flag('context', context)}, at least {20 * block_bytes + 1:,} are needed"
+            f"{corpus.name} has {corpus.size:,} bytes{limit}: with {flag('context', context)}, at "
+            f"least {20 * block_bytes + 1:,} are needed"
         )
-    if num_used * block_bytes > (most := most_bytes(context)):
+    max_bytes = most_bytes(context)
+    if num_used * block_bytes > max_bytes:
         raise ValueError(
-            f"{flag('text_bytes')} must be at most {most:,} to fit in memory; got "
+            f"{flag('text_bytes')} must be at most {max_bytes:,} to fit in memory; got "
             f"{num_bytes or corpus.size:,}"
         )
     blocks = np.linspace(0, num_blocks - 1, num_used).astype(int)
@@ -183,9 +189,10 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     windows = np.lib.stride_tricks.sliding_window_view(content, context + 1, axis=1)[:, ::context]
     indices = np.arange(num_used * _BLOCK).reshape(num_used, _BLOCK)
     period = max(num_used // _MAX_SCORED, 20) if num_bytes is None else 20
-    turn = np.arange(num_used) % period
-    held_turns = (period // 4, 3 * period // 4)
-    train = indices if corpus.held_out else indices[~np.isin(turn, held_turns)]
+    phase = np.arange(num_used) % period  # the position of each block within its period
+    validation_phase = period // 4
+    test_phase = 3 * period // 4
+    train = indices if corpus.held_out else indices[~np.isin(phase, (validation_phase, test_phase))]
     train = np.random.default_rng(0).permutation(train.ravel())
     if num_bytes is not None:
         train = train[: len(train) // _MULTIPLE * _MULTIPLE]
@@ -200,14 +207,18 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
         validation, test = _held_out(corpus.held_out, context)
         digest += " " + checksum((validation.text, test.text))
     else:
-        validation, test = (cut(_thinned(indices[turn == own].ravel())) for own in held_turns)
+        validation = cut(_thinned(indices[phase == validation_phase].ravel()))
+        test = cut(_thinned(indices[phase == test_phase].ravel()))
     about = {"text": corpus.name, "bytes": corpus.size, "sha256": digest}
     return Dataset(cut(train), test, len(validation.text), validation=validation, about=about)
 
 
 def _held_out(texts: Sequence[Corpus], context: int) -> list[Windows]:
-    """All windows of a validation and a test text. Those of a single one go to both in turn."""
-    found = []
+    """Returns all windows of a validation and a test text.
+
+    If there is one text, or both are equal, its windows alternate between validation and test.
+    """
+    windows = []
     for text in texts:
         count = (text.size - 1) // context
         if count < 2:
@@ -217,11 +228,12 @@ def _held_out(texts: Sequence[Corpus], context: int) -> list[Windows]:
             )
         numbers = np.arange(count)
         part = (numbers * NUM_PARTS // count).astype(np.int32)
-        found.append(Windows(text.pieces(numbers * context, context + 1), part))
-    if np.array_equal(found[0].text, found[-1].text):
-        return [take(found[0], slice(start, None, 2)) for start in (0, 1)]
-    return found
+        windows.append(Windows(text.pieces(numbers * context, context + 1), part))
+    if np.array_equal(windows[0].text, windows[-1].text):
+        return [take(windows[0], slice(start, None, 2)) for start in (0, 1)]
+    return windows
 
 
 def _thinned(indices: np.ndarray) -> np.ndarray:
+    """Returns at most `_MAX_SCORED` of the indices, evenly spaced."""
     return indices[np.linspace(0, len(indices) - 1, min(len(indices), _MAX_SCORED)).astype(int)]

@@ -17,7 +17,7 @@ class Transformer(nn.Module):
       features: the embedding size. Each attention head has 32 features, each MLP four times as many
         as the embedding.
       context: the longest input, in bytes.
-      dtype: of the matrix products. The residual stream and the norms are float32.
+      dtype: the dtype of the matrix products. The residual stream and the norms are float32.
     """
 
     layers: int
