@@ -1,1 +1,1 @@
-"""What takes a user's code and data in: importing, checking and adapting them to the trainer."""
+"""Imports a user's code and data, checks them, and adapts them to the trainer."""

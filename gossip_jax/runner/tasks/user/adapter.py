@@ -54,26 +54,28 @@ class TaskInfo:
 
     @classmethod
     def of(cls, task: Task | TaskSpec) -> TaskInfo:
-        """Returns that of a task."""
+        """Returns the stored part of a task."""
         defaults = {
             name: value.item() if isinstance(value, np.generic) else value
             for name, value in task.defaults.items()
         }
         if isinstance(task, Task) and task.optimizer is not None:
-            defaults |= {"optimizer": OWN} | ({} if callable(task.optimizer) else {"schedule": OWN})
+            defaults["optimizer"] = OWN
+            if not callable(task.optimizer):  # a ready transformation has its learning rate too
+                defaults["schedule"] = OWN
         if isinstance(task, Task) and task.schedule is not None:
             defaults["schedule"] = OWN
         return cls(tuple(task.metrics), tuple(sorted(defaults.items())))
 
     @property
     def scored(self) -> list[tuple[str, bool, bool]]:
-        """What of the metrics can change a result or the best checkpoint. A label or format cannot."""
-        return [(one.name, bool(one.is_higher_better), one.is_mean) for one in self.metrics]
+        """The properties of the metrics that can change a result or the best checkpoint."""
+        return [(metric.name, bool(metric.is_higher_better), metric.is_mean) for metric in self.metrics]
 
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values."""
         names = [field.name for field in dataclasses.fields(Metric) if field.compare]
-        metrics = [{name: getattr(one, name) for name in names} for one in self.metrics]
+        metrics = [{name: getattr(metric, name) for name in names} for metric in self.metrics]
         return {"metrics": metrics, "defaults": dict(self.defaults)}
 
     @classmethod
@@ -87,7 +89,7 @@ class TaskInfo:
 
 
 def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
-    """Returns the spec of a user's task. With `info`, it is imported only when a function is called."""
+    """Returns the spec of a user's task. With `info`, the task is imported only when it is used."""
     described = info or TaskInfo.of(source.load())
     return TaskSpec(
         name=source.reference.rpartition(":")[2],
@@ -99,20 +101,20 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
         make=lambda dataset, frozen=None: _learner(source.load(), frozen),
         labels=functools.partial(_labels, source),
         groups=functools.partial(_groups, source),
-        stacked=functools.partial(_marks, source, "stacked"),
-        outputs_first=functools.partial(_marks, source, "outputs_first"),
+        stacked=functools.partial(_marked_leaves, source, "stacked"),
+        outputs_first=functools.partial(_marked_leaves, source, "outputs_first"),
         frozen=functools.partial(_load_frozen, source),
         own=source.load,
     )
 
 
 def _load_data(
-    source: Source, data_dir: Path | None, scored: str | None = None, **text: Any
+    source: Source, data_dir: Path | None, scored: str | None = None, **text_settings: Any
 ) -> Dataset:
     """Calls the data function and checks its splits. See `Resolved.load` for `scored`."""
     task = source.load()
     data = task.data
-    offered = {"data_dir": data_dir, **text}
+    offered = {"data_dir": data_dir, **text_settings}
     for name, value in offered.items():
         if value is not None and not (callable(data) and keywords.takes(data, name)):
             raise ValueError(
@@ -120,8 +122,8 @@ def _load_data(
                 f"{source.reference} has no argument {name}"
             )
     with user_code(f"the data function of {source.reference}"), numerics.precise_products():
-        given = {name: value for name, value in offered.items() if value is not None}
-        dataset = keywords.call(data, **given) if callable(data) else data
+        settings = {name: value for name, value in offered.items() if value is not None}
+        dataset = keywords.call(data, **settings) if callable(data) else data
     if not isinstance(dataset, Dataset):
         raise ValueError(
             f"the data of {source.reference} must be a gossip_jax.runner.Dataset; got "
@@ -134,7 +136,9 @@ def _load_data(
             f"which to hold one out"
         )
     needs_train = scored is None or holds_out
-    splits = {"train": dataset.train} if needs_train and not isinstance(dataset.train, Stream) else {}
+    splits = {}
+    if needs_train and not isinstance(dataset.train, Stream):
+        splits["train"] = dataset.train
     splits["test"] = dataset.test
     if dataset.validation is not None:
         splits["validation"] = dataset.validation
@@ -142,22 +146,25 @@ def _load_data(
     if not isinstance(threads, int) or threads < 1:
         raise ValueError(f"Dataset: read_threads must be 1 or more; got {threads!r}")
     readers = indexed.Readers(threads)
-    arrays = dict[str, PyTree]()
+    arrays: dict[str, PyTree] = {}
     for name, split in splits.items():
         what = f"the {name} set of {source.reference}"
         if indexed.is_source(split):
             arrays[name] = indexed.opened(split, what, readers)
         else:
-            arrays[name] = _as_arrays(split, what, bool(task.groups or task.labels))
+            arrays[name] = _as_arrays(split, what, may_hold_strings=bool(task.groups or task.labels))
     hashed = jax.tree.leaves(jax.tree.map(_checksummed, arrays))
-    arrays |= {name: without_strings(split) for name, split in arrays.items() if name != "train"}
     for name in ("test", "validation"):
-        if name in arrays and task.count is not None and not _has_units(task, arrays[name]):
+        if name not in arrays:
+            continue
+        arrays[name] = without_strings(arrays[name])
+        if task.count is not None and not _has_units(task, arrays[name]):
             raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
     rule = f"the about of {source.reference} must be a dict of JSON values"
     with prefixed(rule, TypeError, ValueError):
-        json.dumps(about := dict(dataset.about))
-    if "sha256" not in about:  # processes compare this, with the description
+        about = dict(dataset.about)
+        json.dumps(about)
+    if "sha256" not in about:  # processes compare this checksum, so it covers the description too
         if about:
             hashed.append(np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8))
         about["sha256"] = Checksum(checksum(hashed))
@@ -168,26 +175,30 @@ def _checksummed(leaf: np.ndarray | LazyExamples) -> PyTree:
     """Returns the arrays that stand for a leaf of a split. A source is not read whole for that."""
     if not isinstance(leaf, LazyExamples):
         return leaf
-    return np.array([len(leaf)]), leaf.sample if leaf.is_repeatable else None
+    sample = leaf.sample if leaf.is_repeatable else None
+    return np.array([len(leaf)]), sample
 
 
 def _has_units(task: Task, examples: PyTree) -> bool:
+    """Returns whether the task's `count` of some examples is above 0."""
     parts = examples.parts() if isinstance(examples, LazyExamples) else [examples]
     return any(_count(task, read(part)) > 0 for part in parts)
 
 
-def _as_arrays(examples: Any, what: str, may_hold_strings: bool) -> Any:
+def _as_arrays(examples: PyTree, what: str, may_hold_strings: bool) -> PyTree:
     """Returns a split as NumPy arrays, after checking that they hold equally many examples."""
     with user_code(f"converting {what} to arrays"):
         arrays = jax.tree.map(as_array, examples)
     shapes = [leaf.shape for leaf in jax.tree.leaves(arrays)]
-    if len({shape[:1] for shape in shapes}) != 1 or shapes[0][:1] in ((), (0,)):
+    lengths = {shape[:1] for shape in shapes}
+    if len(lengths) != 1 or shapes[0][:1] in ((), (0,)):
         raise ValueError(
             f"{what} must be arrays with the same number of examples, at least one, on their first "
             f"axis; got shapes {shapes[:8]}"
         )
-    numbers = jax.tree.leaves(without_strings(arrays)) if may_hold_strings else []
-    for leaf in numbers or jax.tree.leaves(arrays):
+    # Strings are allowed only beside at least one column of numbers.
+    numeric_leaves = jax.tree.leaves(without_strings(arrays)) if may_hold_strings else []
+    for leaf in numeric_leaves or jax.tree.leaves(arrays):
         if leaf.dtype.kind in "OSUM":
             raise ValueError(
                 f"{what} must be arrays of numbers; got dtype {leaf.dtype}. Beside them, it may hold "
@@ -196,7 +207,7 @@ def _as_arrays(examples: Any, what: str, may_hold_strings: bool) -> Any:
     return arrays
 
 
-def _load_frozen(source: Source, memory_limit: int | None = None) -> Any:
+def _load_frozen(source: Source, memory_limit: int | None = None) -> PyTree:
     frozen = source.load().frozen
     what = f"the frozen function of {source.reference}"
     if callable(frozen):
@@ -218,15 +229,16 @@ def _cpu() -> jax.Device | None:  # pyright: ignore[reportInvalidTypeForm]
 def optimizer(
     task: Task, rate: optax.ScalarOrSchedule, arguments: Sequence[str]
 ) -> optax.GradientTransformation:
-    """Builds the task's own optimizer with `optimizer_args`. ValueError if it does not take them."""
-    made = task.optimizer
-    given = {}
+    """Builds the task's optimizer with `optimizer_args`. Raises ValueError if it does not take them."""
+    factory = task.optimizer  # a function of the learning rate, or a ready transformation
+    settings = {}
     if arguments:
-        others = list(parameters_of(made).items())[1:] if callable(made) else []
-        given = parse_arguments(flag("optimizer_args"), dict(others), arguments, "the task's optimizer")
-    made = made(rate, **given) if callable(made) else made
+        after_rate = list(parameters_of(factory).items())[1:] if callable(factory) else []
+        settings = parse_arguments(
+            flag("optimizer_args"), dict(after_rate), arguments, "the task's optimizer"
+        )
     return _transformation(
-        made,
+        factory(rate, **settings) if callable(factory) else factory,
         "optimizer must be an optax transformation, or a function of the rate that returns one",
     )
 
@@ -236,30 +248,31 @@ def wrapped(
 ) -> optax.GradientTransformation:
     """Puts the task's wrapper around an optimizer."""
     assert task.wrapper is not None
-    made = keywords.call(task.wrapper, inner, learning_rate=rate)
-    return _transformation(made, "wrapper must return an optax transformation")
+    result = keywords.call(task.wrapper, inner, learning_rate=rate)
+    return _transformation(result, "wrapper must return an optax transformation")
 
 
-def _transformation(made: object, expected: str) -> optax.GradientTransformation:
-    if isinstance(made, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
-        steps: Any = made
+def _transformation(result: object, expected: str) -> optax.GradientTransformation:
+    """Returns what a user's function has built as an optax transformation, or raises ValueError."""
+    if isinstance(result, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
+        steps: Any = result
         return optax.GradientTransformationExtraArgs(steps.init, steps.update)
-    if not isinstance(made, optax.GradientTransformation):
-        raise ValueError(f"the task's {expected}; got {type(made).__name__}")
-    return made
+    if not isinstance(result, optax.GradientTransformation):
+        raise ValueError(f"the task's {expected}; got {type(result).__name__}")
+    return result
 
 
 def eval_params(task: Task, params: PyTree, state: optax.OptState) -> PyTree:
-    """Calls the task's function of that name, or raises ValueError."""
+    """Calls the task's `eval_params`. Raises ValueError if the result is not like the parameters."""
     assert task.eval_params is not None
     with user_code("the task's eval_params function"):
-        found = task.eval_params(params, state)
-    checks.require_arrays(found, "the task's eval_params function")
-    if jax.tree.map(jnp.shape, found) != jax.tree.map(jnp.shape, params):
+        result = task.eval_params(params, state)
+    checks.require_arrays(result, "the task's eval_params function")
+    if jax.tree.map(jnp.shape, result) != jax.tree.map(jnp.shape, params):
         raise ValueError(
             "the task's eval_params function must return a tree like that of the parameters"
         )
-    return found
+    return result
 
 
 def check_schedule(task: Task) -> None:
@@ -280,38 +293,42 @@ def _labels(source: Source, examples: Any) -> Any:
     if labels is None:
         return None
     with user_code(what):
-        found = np.asarray(labels(examples))
+        classes = np.asarray(labels(examples))
     expected = f"{what} must return an integer from 0 to {MAX_CLASSES - 1} for each example"
-    if found.dtype.kind not in "biu" or found.shape != (number_of(examples),):
-        raise ValueError(f"{expected}; got {found.dtype}{list(found.shape)}")
-    if not 0 <= int(found.min()) <= int(found.max()) < MAX_CLASSES:
-        raise ValueError(f"{expected}; got {found.min()} to {found.max()}")
-    return found
+    if classes.dtype.kind not in "biu" or classes.shape != (number_of(examples),):
+        raise ValueError(f"{expected}; got {classes.dtype}{list(classes.shape)}")
+    if not 0 <= int(classes.min()) <= int(classes.max()) < MAX_CLASSES:
+        raise ValueError(f"{expected}; got {classes.min()} to {classes.max()}")
+    return classes
 
 
 def _groups(source: Source, examples: PyTree) -> np.ndarray | None:
+    """Returns the group IDs of examples, or None if the task has none."""
     groups = source.load().groups
     what = f"the groups function of {source.reference}"
     if groups is None:
         return None
     with user_code(what):
-        found = np.asarray(groups(examples))
-        found = np.array(found.tolist()) if found.dtype.kind in "OT" else found
-    is_whole = found.dtype.kind == "f" and (found == found.round()).all()  # a column of the features
-    if not (found.dtype.kind in "biuSU" or is_whole) or found.shape != (number_of(examples),):
+        ids = np.asarray(groups(examples))
+        if ids.dtype.kind in "OT":  # strings that pandas holds as objects
+            ids = np.array(ids.tolist())
+    # IDs are floats if they come from a column of the features.
+    is_whole = ids.dtype.kind == "f" and (ids == ids.round()).all()
+    if not (ids.dtype.kind in "biuSU" or is_whole) or ids.shape != (number_of(examples),):
         raise ValueError(
             f"{what} must return an integer or a string for each example; got "
-            f"{found.dtype}{list(found.shape)}"
+            f"{ids.dtype}{list(ids.shape)}"
         )
-    return found
+    return ids
 
 
-def _marks(source: Source, name: str, params: PyTree) -> PyTree:
+def _marked_leaves(source: Source, name: str, params: PyTree) -> PyTree:
     """Calls the task's `stacked` or `outputs_first`, and returns a boolean for each leaf."""
     function = getattr(source.load(), name)
     if function is None:
         return None
-    with user_code(what := f"the {name} function of {source.reference}"):
+    what = f"the {name} function of {source.reference}"
+    with user_code(what):
         marks = function(params)
     try:
         marks = jax.tree.broadcast(marks, params)
@@ -323,26 +340,28 @@ def _marks(source: Source, name: str, params: PyTree) -> PyTree:
 def call_of(task: Task, frozen: PyTree, name: str, *arguments: Any, **offered: Any) -> Any:
     """Calls one of a task's functions, with those of `frozen` and `offered` that it names."""
     function = getattr(task, name)
-    offered |= {"frozen": frozen}
+    offered["frozen"] = frozen
     if "state" in offered:  # Equinox invalidates the containers that a layer has read
         offered["state"] = jax.tree.map(lambda leaf: leaf, offered["state"])
     # What the task does not have must not replace an argument's default.
-    for unset in ["frozen"] * (frozen is None) + ["state"] * (not keywords.takes(task.loss, "state")):
-        if keywords.has_default(function, unset):
-            offered.pop(unset, None)
+    if frozen is None and keywords.has_default(function, "frozen"):
+        del offered["frozen"]
+    if not keywords.takes(task.loss, "state") and keywords.has_default(function, "state"):
+        offered.pop("state", None)
     with user_code(f"the task's {name} function"), named.naming_unknown(function, name):
         return keywords.call(function, *arguments, **offered)
 
 
-def _learner(task: Task, frozen: Any) -> Learner:
+def _learner(task: Task, frozen: PyTree) -> Learner:
+    """Gives a task's functions the signatures of a `Learner`, and checks what they return."""
     has_state = keywords.takes(task.loss, "state")
     call = functools.partial(call_of, task, frozen)
 
     def init(key: Array) -> tuple[Any, Any]:
-        made = call("init", key)
-        if has_state and not (isinstance(made, tuple) and len(made) == 2):
+        result = call("init", key)
+        if has_state and not (isinstance(result, tuple) and len(result) == 2):
             raise ValueError(f"{_TAKES_STATE} init function must return (params, state)")
-        params, state = made if has_state else (made, {})
+        params, state = result if has_state else (result, {})
         checks.require_parameters(params)
         checks.require_arrays(state, "the task's init function")
         return params, state
@@ -351,14 +370,19 @@ def _learner(task: Task, frozen: Any) -> Learner:
         params: PyTree, state: PyTree, batch: PyTree, key: Array, step: Array | None = None
     ) -> tuple[PyTree, PyTree, PyTree]:
         result = call("loss", params, batch, key=key, state=state, **named.of_loss(task.loss, step))
-        if has_state and not (isinstance(result, tuple) and len(result) in (2, 3)):
-            raise ValueError(
-                f"{_TAKES_STATE} loss function must return (loss, state), or (loss, state, values)"
-            )
+        values = {}
         if has_state:
-            value, state, values = (*result, {})[:3]
+            if not (isinstance(result, tuple) and len(result) in (2, 3)):
+                raise ValueError(
+                    f"{_TAKES_STATE} loss function must return (loss, state), or (loss, state, values)"
+                )
+            value, state = result[:2]
+            if len(result) == 3:
+                values = result[2]
+        elif isinstance(result, tuple) and len(result) == 2:
+            value, values = result
         else:
-            value, values = result if isinstance(result, tuple) and len(result) == 2 else (result, {})
+            value = result
         checks.require_loss(value)
         return value, state, values
 
@@ -368,14 +392,17 @@ def _learner(task: Task, frozen: Any) -> Learner:
         value, new_state, values = forward(params, state, batch, key, step)
         checks.require_same_state(state, new_state)
         checks.require_values(values)
-        return value, (new_state, {name: jnp.asarray(one, jnp.float32) for name, one in values.items()})
+        recorded = {name: jnp.asarray(scalar, jnp.float32) for name, scalar in values.items()}
+        return value, (new_state, recorded)
 
-    def score(params: Any, state: Any, batch: Any) -> PyTree:
+    def score(params: PyTree, state: PyTree, batch: PyTree) -> PyTree:
         if task.score in (None, task.loss):
             value, _, values = forward(params, state, batch, jax.random.key(0))
             checks.require_values(values)
             listed = {metric.name for metric in task.metrics}
-            scores = {"loss": value} | {name: one for name, one in values.items() if name in listed}
+            scores = {"loss": value} | {
+                name: scalar for name, scalar in values.items() if name in listed
+            }
         elif task.score is not None and named.needs_key(task.score):
             scores = call("score", params, batch, state=state, key=jax.random.key(0))
         else:
@@ -384,9 +411,9 @@ def _learner(task: Task, frozen: Any) -> Learner:
             checks.require_arrays(scores, "the task's score function")
             return jax.tree.map(jnp.asarray, scores)
         _require_metrics(task, scores, "score")
-        sizes = {one.name: number_of(batch) if one.is_mean else 1 for one in task.metrics}
-        names = sizes | dict(scores)  # the listed metrics come first, as in stored digests
-        return {name: jnp.asarray(scores[name], jnp.float32) * sizes.get(name, 1) for name in names}
+        factors = {metric.name: number_of(batch) if metric.is_mean else 1 for metric in task.metrics}
+        names = factors | dict(scores)  # the listed metrics come first, as in stored digests
+        return {name: jnp.asarray(scores[name], jnp.float32) * factors.get(name, 1) for name in names}
 
     def finish(totals: PyTree) -> Mapping[str, float]:
         with np.errstate(all="ignore"):  # a class without examples, or a model that has diverged
@@ -394,7 +421,7 @@ def _learner(task: Task, frozen: Any) -> Learner:
         _require_metrics(task, scores, "finish")
         return scores
 
-    def write(params: Any, state: Any, key: Array) -> str:
+    def write(params: PyTree, state: PyTree, key: Array) -> str:
         return call("sample", params, key=key, state=state)
 
     def loss_at(step: Array) -> Callable[..., tuple[Array, PyTree]]:
@@ -404,10 +431,10 @@ def _learner(task: Task, frozen: Any) -> Learner:
         init,
         loss,
         score,
-        write=task.sample and write,
-        count=task.count and functools.partial(_count, task),
+        write=None if task.sample is None else write,
+        count=None if task.count is None else functools.partial(_count, task),
         eval_batch_size=task.eval_batch_size,
-        finish=task.finish and finish,
+        finish=None if task.finish is None else finish,
         loss_at=loss_at if named.takes_step(task.loss) else None,
     )
 

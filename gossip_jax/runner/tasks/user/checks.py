@@ -15,13 +15,13 @@ def require_arrays(tree: PyTree, what: str) -> None:
             jax.typeof(leaf)
         except TypeError, OverflowError:
             raise ValueError(
-                f"{what} must return only arrays; got {type(leaf).__name__}{_at(path)}. Keep the rest "
-                f"outside, as equinox.partition and nnx.split do"
+                f"{what} must return only arrays; got {type(leaf).__name__}{_location(path)}. "
+                f"Keep the rest outside, as equinox.partition and nnx.split do"
             ) from None
 
 
 def require_frozen(frozen: PyTree, what: str) -> None:
-    """As `require_arrays`, but allows other libraries' arrays, which placing converts."""
+    """Like `require_arrays`, but allows other libraries' arrays, which are converted when placed."""
 
     def unless_convertible(leaf: object) -> object:
         return None if hasattr(leaf, "__array__") or hasattr(leaf, "__jax_array__") else leaf
@@ -35,10 +35,11 @@ def require_parameters(params: PyTree) -> None:
     if not jax.tree.leaves(params):
         raise ValueError(f"the task's init function must return parameters; got {params!r}")
     for path, leaf in jax.tree.leaves_with_path(params):
-        if not jnp.issubdtype(dtype := jax.typeof(leaf).dtype, jnp.inexact):
+        dtype = jax.typeof(leaf).dtype
+        if not jnp.issubdtype(dtype, jnp.inexact):
             raise ValueError(
                 f"the task's init function must return floating-point parameters; got {dtype}"
-                f"{_at(path)}. Constants belong in its frozen function"
+                f"{_location(path)}. Constants belong in its frozen function"
             )
 
 
@@ -60,18 +61,17 @@ def is_scalar(value: object) -> bool:
 
 def require_values(values: object) -> None:
     """Raises ValueError unless the further values of a loss are named scalars."""
-    if not isinstance(values, Mapping):
-        got = type(values).__name__
-    elif wrong := [name for name in values if not (isinstance(name, str) and is_scalar(values[name]))]:
-        got = f"something else for {wrong[0]!r}"
-    elif "loss" in values:
-        got = "that name"
-    else:
-        return
-    raise ValueError(
-        f"the task's loss function must return a scalar, and any further values as a dict of scalars "
-        f"with names other than 'loss'; got {got}"
+    expected = (
+        "the task's loss function must return a scalar, and any further values as a dict of scalars "
+        "with names other than 'loss'"
     )
+    if not isinstance(values, Mapping):
+        raise ValueError(f"{expected}; got {type(values).__name__}")
+    for name in values:
+        if not (isinstance(name, str) and is_scalar(values[name])):
+            raise ValueError(f"{expected}; got something else for {name!r}")
+    if "loss" in values:
+        raise ValueError(f"{expected}; got that name")
 
 
 def require_same_state(before: PyTree, after: PyTree) -> None:
@@ -81,15 +81,17 @@ def require_same_state(before: PyTree, after: PyTree) -> None:
     structure = jax.tree.structure(before)
     if structure != jax.tree.structure(after):
         raise ValueError(f"{expected}, {structure!s:.200}; got {jax.tree.structure(after)!s:.200}")
-    for (path, old), new in zip(jax.tree.leaves_with_path(before), jax.tree.leaves(after), strict=True):
-        old = jax.typeof(old)
-        new = jax.typeof(new)
+    pairs = zip(jax.tree.leaves_with_path(before), jax.tree.leaves(after), strict=True)
+    for (path, old_leaf), new_leaf in pairs:
+        old = jax.typeof(old_leaf)
+        new = jax.typeof(new_leaf)
         # A Python number takes the dtype of whatever it is combined with.
         if old.shape != new.shape or (old.dtype != new.dtype and not old.weak_type):
             raise ValueError(
-                f"{expected}, {old.dtype}{list(old.shape)}{_at(path)}; got {new.dtype}{list(new.shape)}"
+                f"{expected}, {old.dtype}{list(old.shape)}{_location(path)}; got "
+                f"{new.dtype}{list(new.shape)}"
             )
 
 
-def _at(path: jax.tree_util.KeyPath) -> str:
+def _location(path: jax.tree_util.KeyPath) -> str:
     return f" at {jax.tree_util.keystr(path)}" if path else ""

@@ -12,10 +12,13 @@ import numpy as np
 
 
 def stages(source: Any) -> list[Any]:
-    """Returns a Grain dataset and all from which it is made; nothing for another source."""
+    """Returns a Grain dataset and all datasets that it is made from. Any other source gives []."""
     if not (hasattr(source, "random_map") and hasattr(source, "parents")):
         return []
-    return [source, *(stage for parent in source.parents for stage in stages(parent))]
+    all_stages = [source]
+    for parent in source.parents:
+        all_stages += stages(parent)
+    return all_stages
 
 
 def is_random(stage: Any) -> bool:
@@ -31,18 +34,20 @@ def repeats(stage: Any) -> bool:
 def in_pass(stage: Any, number: int, is_repeated: bool) -> Any:
     """Returns a copy of a dataset whose random maps draw as in Grain's epoch of that number.
 
-    A dataset that `is_repeated` has used those draws already, so it gets others.
+    A dataset that `is_repeated` has already used the draws of later epochs, so it gets another seed.
     """
     later = copy.copy(stage)
     later._parents = tuple(in_pass(parent, number, is_repeated) for parent in stage.parents)
     if is_random(stage):
-        moved = (0, number) if is_repeated else (number * len(stage), 0)
-        later._rng_pool = _LaterPool(stage._rng_pool, *moved)
+        if is_repeated:
+            later._rng_pool = _LaterPool(stage._rng_pool, shift=0, op_seed=number)
+        else:
+            later._rng_pool = _LaterPool(stage._rng_pool, shift=number * len(stage), op_seed=0)
     return later
 
 
 class _LaterPool(NamedTuple):
-    """Stands for Grain's `RngPool`."""
+    """Replaces Grain's `RngPool`, and gives the generators of a later pass."""
 
     pool: Any
     shift: int

@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import math
 import mmap
 import threading
 from collections.abc import Buffer, Callable, Iterable, Mapping, Sequence
@@ -24,7 +25,7 @@ from gossip_jax.runner.tasks.user.loading import UserCodeError, user_code
 from gossip_jax.runner.util import memory, numerics
 
 _SAMPLED = 16  # examples that are read twice, to find out whether a source is random
-_MOST_COLUMNS = 7  # in a list; a longer list of arrays holds examples
+_MAX_COLUMNS = 7  # a list of up to so many arrays holds columns, and a longer one holds examples
 _BYTES_PER_INDEX = 56  # at the peak, while the examples are shuffled and divided
 
 _stop = ContextVar[tuple[Callable[[], bool], int]]("stop")
@@ -49,9 +50,9 @@ def is_source(split: Any) -> bool:
 
 
 def _is_list_of_examples(split: object) -> bool:
-    return isinstance(split, list) and (
-        len(split) > _MOST_COLUMNS or not all(getattr(one, "ndim", 0) for one in split)
-    )
+    if not isinstance(split, list):
+        return False
+    return len(split) > _MAX_COLUMNS or not all(getattr(item, "ndim", 0) for item in split)
 
 
 def _is_mapped(split: Any) -> bool:
@@ -62,12 +63,15 @@ def _is_mapped(split: Any) -> bool:
 
 
 def _is_in_file(array: object) -> bool:
+    """Returns whether an array is a view of a memory map, through any number of other views."""
+    if isinstance(array, mmap.mmap):
+        return True
     base = array.obj if isinstance(array, memoryview) else getattr(array, "base", None)
-    return isinstance(array, mmap.mmap) or (base is not None and _is_in_file(base))
+    return base is not None and _is_in_file(base)
 
 
 class Readers:
-    """Decides which threads read the sources of a dataset. Those may share one file handle."""
+    """Decides which threads read the sources of a dataset, which may share one file handle."""
 
     def __init__(self, num_threads: int):
         self._num_threads = num_threads
@@ -77,20 +81,21 @@ class Readers:
     def read[T](self, fetch: Callable[[list[int]], T], indices: np.ndarray) -> list[T]:
         """Returns what `fetch` gives for consecutive parts of the indices. See `stoppable`.
 
-        A single thread is the caller's, to which a source may be bound.
+        With a single thread, the caller's thread reads, since a source may be bound to that thread.
         """
-        must_stop, most = _stop.get((lambda: False, len(indices)))
-        size = min(most, -(-len(indices) // self._num_threads))
+        must_stop, max_size = _stop.get((lambda: False, len(indices)))
+        size = min(max_size, math.ceil(len(indices) / self._num_threads))
+        starts = range(0, len(indices), size)
 
-        def of_part(start: int) -> T:
+        def read_part(start: int) -> T:
             if must_stop():
                 raise ReadingStopped
             return fetch(indices[start : start + size].tolist())
 
         if self._pool is not None:
-            return list(self._pool.map(of_part, range(0, len(indices), size)))
+            return list(self._pool.map(read_part, starts))
         with self._lock:  # each asynchronous worker reads in its own thread
-            return list(map(of_part, range(0, len(indices), size)))
+            return [read_part(start) for start in starts]
 
 
 def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
@@ -99,7 +104,7 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     Args:
       source: a split that `is_source`.
       what: names the source in messages.
-      readers: those of its dataset.
+      readers: the threads that read the sources of its dataset.
 
     Raises:
       ValueError: the source is empty or too long, fails, or its examples cannot be stacked.
@@ -108,17 +113,19 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     source = _Mapped(source) if is_mapped else source
     size = _length(source, what)
     stages = grain_passes.stages(source)
-    redraws = any(map(grain_passes.is_random, stages))
-    repeats = any(map(grain_passes.repeats, stages))
+    redraws = any(grain_passes.is_random(stage) for stage in stages)
+    repeats = any(grain_passes.repeats(stage) for stage in stages)
 
     @functools.lru_cache
     def in_pass(number: int) -> Any:
         return grain_passes.in_pass(source, number, repeats) if redraws and number else source
 
+    # A visit is an index plus `size` times the number of the pass over the source.
     def fetch(visits: list[int]) -> list[PyTree]:
-        by_pass = itertools.groupby(visits, lambda visit: visit // size)
-        parts = ((in_pass(number), [one % size for one in own]) for number, own in by_pass)
-        return [example for part in parts for example in _fetch(*part, what)]
+        fetched = []
+        for number, pass_visits in itertools.groupby(visits, lambda visit: visit // size):
+            fetched += _fetch(in_pass(number), [visit % size for visit in pass_visits], what)
+        return fetched
 
     def examples(visits: np.ndarray) -> list[PyTree]:
         return list(itertools.chain(*readers.read(fetch, visits)))
@@ -129,24 +136,28 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
         if not is_mapped:
             return stack(examples(visits), visits % size, is_batch)
         parts = readers.read(lambda part: data.take(source.arrays, np.array(part)), visits % size)
-        found = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
-        require_32_bits(found, stack.used, what, visits % size)
-        return data.without_strings(found) if is_batch else found
+        arrays = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
+        require_32_bits(arrays, stack.used, what, visits % size)
+        return data.without_strings(arrays) if is_batch else arrays
 
     spread = np.linspace(0, size - 1, min(size, _SAMPLED)).astype(np.int64)
     sampled = examples(spread)
-    if not jax.tree.leaves(sample := stack(sampled, spread)):
+    sample = stack(sampled, spread)
+    if not jax.tree.leaves(sample):
         raise ValueError(
             f"the examples of {what} hold no numbers: tokenise their text, or convert them"
         )
 
     def require(columns: set[KeyPath]) -> None:
         stack.used |= columns
-        stack(sampled, spread)
+        stack(sampled, spread)  # this raises if one of the columns cannot be stacked
 
     is_repeatable = hashing.of_arrays(sample) == hashing.of_arrays(read(spread))
-    is_random = redraws or not is_repeatable
-    unfit = "is random" if is_random else "repeats its examples" if repeats else None
+    unfit = None
+    if redraws or not is_repeatable:
+        unfit = "is random"
+    elif repeats:
+        unfit = "repeats its examples"
     in_memory = source.in_memory() if is_mapped else {}
     return LazyExamples(read, require, range(size), sample, is_repeatable, redraws, unfit, in_memory)
 
@@ -179,38 +190,42 @@ def _length(source: Any, what: str) -> int:
         size = len(source)
     if not size:
         raise ValueError(f"{what} has no examples")
-    if size > (most := memory.host_limit() // _BYTES_PER_INDEX):
+    max_size = memory.host_limit() // _BYTES_PER_INDEX
+    if size > max_size:
         raise ValueError(
-            f"{what} has {size:,} examples, but the memory holds the indices of only {most:,}. If it "
-            f"is endless, remove its repeat(): the trainer repeats it. Otherwise make fewer and longer "
-            f"examples, or give a Stream"
+            f"{what} has {size:,} examples, but the memory holds the indices of only {max_size:,}. If "
+            f"it is endless, remove its repeat(): the trainer repeats it. Otherwise make fewer and "
+            f"longer examples, or give a Stream"
         )
     return size
 
 
 def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
     """Returns copies of some examples, since the source may overwrite a buffer for the next one."""
-    found, batched = list[PyTree](), getattr(source, "__getitems__", None)  # as in PyTorch's DataLoader
+    copies: list[PyTree] = []
+    get_batch = getattr(source, "__getitems__", None)  # as in PyTorch's DataLoader
     try:
         with user_code(f"reading {what}"), numerics.precise_products():
-            for example in batched(indices) if batched else (source[index] for index in indices):
+            examples = get_batch(indices) if get_batch else (source[index] for index in indices)
+            for example in examples:
                 # JAX takes other mappings than dicts, such as the result of a tokeniser, for leaves.
-                found.append(_copied(dict(example) if isinstance(example, Mapping) else example))
+                copies.append(_copied(dict(example) if isinstance(example, Mapping) else example))
     except UserCodeError as error:
-        for index in indices if batched and len(indices) > 1 else ():  # to find the one that fails
-            _fetch(source, [index], what)
-        at = " or ".join(map(str, indices)) if batched else indices[len(found)]
-        raise UserCodeError(f"{error}, at index {at} of {what}") from error
-    if len(found) != len(indices):
+        if get_batch and len(indices) > 1:
+            for index in indices:  # this raises for the example that fails
+                _fetch(source, [index], what)
+        failed = " or ".join(map(str, indices)) if get_batch else indices[len(copies)]
+        raise UserCodeError(f"{error}, at index {failed} of {what}") from error
+    if len(copies) != len(indices):
         raise UserCodeError(f"the __getitems__ of {what} must return a list of the examples")
-    return found
+    return copies
 
 
 def _copied(value: Any) -> Any:
     if isinstance(value, (int, float, str, bytes, np.generic)):
         return value
     if type(value) is dict:
-        return {name: _copied(one) for name, one in value.items()}
+        return {name: _copied(item) for name, item in value.items()}
     if hasattr(value, "__array__") or isinstance(value, Buffer):
         return np.asarray(value).copy()
     if type(value) in (list, tuple):
@@ -218,10 +233,10 @@ def _copied(value: Any) -> Any:
     return value if jax.tree_util.all_leaves([value]) else jax.tree.map(_copied, value)
 
 
-def _is_array(value: object) -> bool:
+def _is_array_as_list(value: object) -> bool:
     """Returns whether a list stands for an array, as in the rows of a Hugging Face dataset."""
     return isinstance(value, list) and all(
-        isinstance(one, int | float | str) or _is_array(one) for one in value
+        isinstance(item, int | float | str) or _is_array_as_list(item) for item in value
     )
 
 
@@ -241,7 +256,7 @@ class _Stacker:
     """
 
     def __init__(self, first: PyTree, what: str):
-        self._first = data.without_strings(jax.tree.map(_as_array, first, is_leaf=_is_array))
+        self._first = data.without_strings(jax.tree.map(_as_array, first, is_leaf=_is_array_as_list))
         self._what = what
         columns = {path for path, _ in jax.tree.leaves_with_path(self._first)}
         self.used = columns if len(columns) == 1 else set[KeyPath]()
@@ -249,21 +264,31 @@ class _Stacker:
     def __call__(
         self, examples: Sequence[PyTree], indices: np.ndarray, is_batch: bool = True
     ) -> PyTree:
-        """Unless it `is_batch`, the result has arrays of objects for all that cannot be stacked."""
+        """Stacks examples. Unless `is_batch`, what cannot be stacked becomes an array of objects."""
 
         def stacked(path: KeyPath, first: PyTree, values: Sequence[Any]) -> PyTree:
             name = f"{self._what}, example{keystr(path)},"
             try:
                 if isinstance(first, np.ndarray):
-                    return _column(name, first, values, indices, path in self.used)
+                    return _stacked_column(name, first, values, indices, path in self.used)
                 if not isinstance(first, data.NonNumericColumn):
-                    children, node = jax.tree.flatten_with_path(first, lambda one: one is not first)
-                    rows = (_children(name, node, *pair) for pair in zip(values, indices, strict=True))
-                    columns = list(zip(children, zip(*rows, strict=True), strict=True))
-                    return node.unflatten(stacked(path + key, one, own) for (key, one), own in columns)
+                    # `first` is a container, so each of its direct children is stacked separately.
+                    children, node = jax.tree.flatten_with_path(first, lambda tree: tree is not first)
+                    rows = [
+                        _children(name, node, value, index)
+                        for value, index in zip(values, indices, strict=True)
+                    ]
+                    columns = zip(*rows, strict=True)
+                    stacked_children = [
+                        stacked(path + key, child, column)
+                        for (key, child), column in zip(children, columns, strict=True)
+                    ]
+                    return node.unflatten(stacked_children)
             except UserCodeError:
-                if not path or any(one[: len(path)] == path for one in self.used):
+                holds_used_column = any(column[: len(path)] == path for column in self.used)
+                if not path or holds_used_column:
                     raise
+            # The values are no numbers, or they cannot be stacked and the task does not read them.
             if is_batch:
                 return jax.tree.map(lambda leaf: np.stack([leaf] * len(values)), first)
             return data.as_array(np.fromiter(values, object))
@@ -280,17 +305,19 @@ def _children(name: str, node: Any, value: PyTree, index: int) -> list[PyTree]:
         ) from error
 
 
-def _column(
+def _stacked_column(
     name: str, first: np.ndarray, values: Sequence[Any], indices: np.ndarray, is_used: bool
 ) -> np.ndarray:
     """Stacks one leaf of some examples."""
-    arrays = list(map(_as_array, values))
-    for shape, dtype in {(one.shape, one.dtype) for one in arrays} - {(first.shape, first.dtype)}:
+    arrays = [_as_array(value) for value in values]
+    forms = [(array.shape, array.dtype) for array in arrays]
+    for shape, dtype in set(forms) - {(first.shape, first.dtype)}:
         if shape != first.shape or not holds(first.dtype, dtype):
-            at = next(i for i, one in enumerate(arrays) if (one.shape, one.dtype) == (shape, dtype))
+            index = indices[forms.index((shape, dtype))]
             raise UserCodeError(
-                f"{name} is {dtype}{list(shape)} at index {indices[at]}, but {first.dtype}"
-                f"{list(first.shape)} at index 0: pad all examples to one shape, and give them one dtype"
+                f"{name} is {dtype}{list(shape)} at index {index}, but {first.dtype}"
+                f"{list(first.shape)} at index 0: pad all examples to one shape, and give them one "
+                f"dtype"
             )
     stacked = np.array(arrays)
     if is_used:
@@ -313,13 +340,12 @@ def _require_range(
     dtype = jax.dtypes.canonicalize_dtype(dtype)
     if dtype.kind not in "iu" or dtype == values.dtype or not values.size:
         return
-    least = np.iinfo(dtype).min
-    most = np.iinfo(dtype).max
-    if values.min() < least or values.max() > most:
-        place = tuple(np.argwhere((values < least) | (values > most))[0])
+    limits = np.iinfo(dtype)
+    if values.min() < limits.min or values.max() > limits.max:
+        position = tuple(np.argwhere((values < limits.min) | (values > limits.max))[0])
         raise UserCodeError(
-            f"{name} holds {values[place]} at {unit} {indices[place[0]]}, which does not fit in JAX's "
-            f"{dtype}: map such integers to smaller ones or to floats, or set JAX_ENABLE_X64=1"
+            f"{name} holds {values[position]} at {unit} {indices[position[0]]}, which does not fit in "
+            f"JAX's {dtype}: map such integers to smaller ones or to floats, or set JAX_ENABLE_X64=1"
         )
 
 
@@ -327,6 +353,7 @@ def holds(dtype: np.dtype, other: np.dtype) -> bool:
     """Returns whether values of another dtype can be converted to `dtype` on the devices."""
     if other.kind in "OSUTMm":
         return False
-    dtype, other = map(jax.dtypes.canonicalize_dtype, (dtype, other))
+    dtype = jax.dtypes.canonicalize_dtype(dtype)
+    other = jax.dtypes.canonicalize_dtype(other)
     with jax.numpy_dtype_promotion("standard"):
         return jax.dtypes.canonicalize_dtype(jnp.promote_types(dtype, other)) == dtype

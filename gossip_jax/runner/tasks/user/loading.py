@@ -33,27 +33,30 @@ class Sources(NamedTuple):
     root: Path
     files: tuple[Path, ...]
     digest: str
-    """Of their code, without comments and layout, as TEXT-SYNTAX. Only SYNTAX is the same in all
-    versions of Python. TEXT is compared with runs that stored nothing else."""
+    """The digest of their code without comments and layout, as TEXT-SYNTAX. Only SYNTAX is the same in
+    all versions of Python. TEXT is compared with runs that stored nothing else."""
 
     @classmethod
     def of(cls, file: Path, root: Path) -> Sources:
         """Reads the files without running them."""
         files = [file]
-        digests = (hashlib.sha256(), hashlib.sha256())
-        for path in files:
+        text_digest = hashlib.sha256()
+        syntax_digest = hashlib.sha256()
+        for path in files:  # the list grows as imports are found
             try:
                 with warnings.catch_warnings(action="ignore"):
                     tree = ast.parse(path.read_bytes())
-                for digest, text in zip(digests, (ast.unparse(tree), syntax(tree)), strict=True):
-                    digest.update(text.encode(errors="surrogatepass") + b"\0")
-            except OSError, SyntaxError, ValueError, RecursionError:  # importing it says why
+                code_text = ast.unparse(tree)
+                code_syntax = syntax(tree)
+                text_digest.update(code_text.encode(errors="surrogatepass") + b"\0")
+                syntax_digest.update(code_syntax.encode(errors="surrogatepass") + b"\0")
+            except OSError, SyntaxError, ValueError, RecursionError:  # importing the file says why
                 continue
-            found = (
-                one for one in dict.fromkeys(_imported_files(tree, path, root)) if one not in files
-            )
-            files += [one for one in found if not is_library(str(one)) and one.is_file()]
-        return cls(root, tuple(files), "-".join(one.hexdigest()[:16] for one in digests))
+            for imported in _imported_files(tree, path, root):
+                if imported not in files and not is_library(str(imported)) and imported.is_file():
+                    files.append(imported)
+        digest = f"{text_digest.hexdigest()[:16]}-{syntax_digest.hexdigest()[:16]}"
+        return cls(root, tuple(files), digest)
 
     @property
     def have_changed(self) -> bool:
@@ -62,7 +65,7 @@ class Sources(NamedTuple):
 
 
 _imported: dict[tuple[str, Path], tuple[ModuleType, Sources | None]] = {}  # by location and directory
-_own_modules: dict[str, ModuleType] = {}  # those that `noting_imports` has seen, by name
+_noted_modules: dict[str, ModuleType] = {}  # the modules that `noting_imports` has seen, by name
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,7 +78,7 @@ class Source:
     given: Task | None = None
 
     def load(self) -> Task:
-        """Imports the task, once until `forget_edited`. This runs the user's code.
+        """Imports the task, which runs the user's code. The result is cached until `forget_edited`.
 
         Raises:
           ValueError: it cannot be found, or its code raises; the message names the file and line.
@@ -83,14 +86,14 @@ class Source:
         return self.given or _load(self.reference, self.arguments, self.directory or Path.cwd())
 
     def is_edited(self, digest: str | None) -> bool:
-        """Returns whether the task's files are here and may hold other code than that of `digest_of`.
+        """Returns whether the task's files exist here, and their digest differs from `digest`.
 
-        It imports only a task that is a module.
+        `digest` is an earlier result of `digest_of`. The task is imported only if it is a module.
         """
         location = self.reference.rpartition(":")[0]
         directory = self.directory or Path.cwd()
         if location.endswith(".py"):
-            path = (directory / Path(location).expanduser()).resolve()
+            path = _file_of(location, directory)
             return path.is_file() and Sources.of(path, path.parent).digest != digest
         with contextlib.suppress(ValueError):
             find(flag("task"), self.reference, directory, Task)
@@ -120,10 +123,12 @@ def user_code(what: str) -> Iterator[None]:
         raise
     except Exception as error:
         frames = traceback.extract_tb(error.__traceback__)
-        own = [frame for frame in frames if not is_library(frame.filename)]
-        if not own and isinstance(error, ValueError | OSError):  # a message of a built-in task
+        user_frames = [frame for frame in frames if not is_library(frame.filename)]
+        if not user_frames and isinstance(error, ValueError | OSError):  # a message of a built-in task
             raise UserCodeError(str(error)) from error
-        where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
+        where = ""
+        if user_frames:
+            where = f" ({user_frames[-1].filename}, line {user_frames[-1].lineno})"
         first_line, *_ = str(error).splitlines() or [""]
         raise UserCodeError(f"{what} raised {type(error).__name__}: {first_line}{where}") from error
 
@@ -138,24 +143,30 @@ def find(setting: str, reference: str, directory: Path | None, kind: type) -> ob
         raise ValueError(f"{setting} must be FILE.py:NAME or MODULE:NAME; got {reference}")
     key = (location, directory or Path.cwd())
     if key not in _imported:
-        with _beside(*key), numerics.precise_products():
+        with _with_local_modules(*key), numerics.precise_products():
             _imported[key] = _import(setting, *key)
     module, _ = _imported[key]
     if not hasattr(module, name):
-        others = [key for key, value in vars(module).items() if isinstance(value, kind)]
+        others = [other for other, value in vars(module).items() if isinstance(value, kind)]
         hint = f"; it has {', '.join(others)}" if others else ""
         raise ValueError(f"{setting} {reference}: {location} defines no {name}{hint}")
     return getattr(module, name)
 
 
 def digest_of(reference: str, directory: Path | None) -> str | None:
-    """Identifies the code that was imported for a reference; None if it is built in, or none was."""
-    _, sources = _imported.get((reference.rpartition(":")[0], directory or Path.cwd()), (None, None))
+    """Returns the digest of the code that was imported for a reference.
+
+    The result is None if the code is built in, or has not been imported.
+    """
+    key = (reference.rpartition(":")[0], directory or Path.cwd())
+    if key not in _imported:
+        return None
+    _, sources = _imported[key]
     return sources.digest if sources else None
 
 
 def forget_edited() -> None:
-    """Has the user's code run again, since it may read other files now. Call it between runs.
+    """Makes the user's code run again, since it may now read other files. Call it between runs.
 
     A FILE.py is always imported anew. A MODULE stays, as in Python, unless it was edited. Modules that
     the caller has imported always stay, since the caller may have set their variables.
@@ -179,14 +190,17 @@ def noting_imports() -> Iterator[None]:
     try:
         yield
     finally:
-        _own_modules.update(one for one in sys.modules.copy().items() if one[0] not in before)
+        for name, module in sys.modules.copy().items():
+            if name not in before:
+                _noted_modules[name] = module
 
 
 def _forget(sources: Sources) -> None:
-    files = set(map(str, sources.files))
-    for name, module in list(_own_modules.items()):
+    """Removes the modules of some files, and their bytecode, so that they are imported again."""
+    files = {str(file) for file in sources.files}
+    for name, module in list(_noted_modules.items()):
         if inspect.getattr_static(module, "__file__", None) in files:
-            del _own_modules[name]
+            del _noted_modules[name]
             if sys.modules.get(name) is module:
                 del sys.modules[name]
     for file in files:  # bytecode misses an edit that keeps the size, within the same second
@@ -196,46 +210,59 @@ def _forget(sources: Sources) -> None:
 
 @functools.cache
 def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
-    found = find(flag("task"), reference, directory, Task)
-    if callable(found):
-        settings = parse_arguments(flag("task_args"), parameters_of(found), arguments, reference)
+    """Returns the task that a reference names. If it names a function, that is called for the task."""
+    task = find(flag("task"), reference, directory, Task)
+    if callable(task):
+        settings = parse_arguments(flag("task_args"), parameters_of(task), arguments, reference)
         location = reference.rpartition(":")[0]
         with (
-            _beside(location, directory),
+            _with_local_modules(location, directory),
             noting_imports(),
             numerics.precise_products(),
             user_code(flag("task", reference)),
         ):
-            found = found(**settings)
+            task = task(**settings)
     elif arguments:
         raise ValueError(
             f"{flag('task', reference)} is not a function, so it takes no {flag('task_args')}"
         )
-    if not isinstance(found, Task):
+    if not isinstance(task, Task):
         raise ValueError(
             f"{flag('task', reference)} must be a gossip_jax.runner.Task, or a function that returns "
-            f"one; got {type(found).__name__}"
+            f"one; got {type(task).__name__}"
         )
-    return found
+    return task
 
 
-def _beside(location: str, directory: Path) -> contextlib.AbstractContextManager[None]:
+def _file_of(location: str, directory: Path) -> Path:
+    """Returns the absolute path of a FILE.py that is given relative to a directory."""
+    return (directory / Path(location).expanduser()).resolve()
+
+
+def _with_local_modules(location: str, directory: Path) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a user's code can import the modules that lie beside it."""
     if location.endswith(".py"):
-        path = (directory / Path(location).expanduser()).resolve()
+        path = _file_of(location, directory)
         return _modules_of(path.parent, but=path.stem)
-    # A built-in task imports nothing from the directory in which it happens to be started.
-    return contextlib.nullcontext() if location.startswith("gossip_jax.") else _modules_of(directory)
+    if location.startswith("gossip_jax."):
+        # A built-in task imports nothing from the directory in which it happens to be started.
+        return contextlib.nullcontext()
+    return _modules_of(directory)
 
 
 def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, Sources | None]:
+    """Imports a FILE.py or a MODULE, and returns it with its source files, unless it is built in."""
     if not location.endswith(".py"):
         with _importing(setting, location):
             module = importlib.import_module(location)
-        if location.startswith("gossip_jax.") or not (file := getattr(module, "__file__", None)):
+        file = getattr(module, "__file__", None)
+        if location.startswith("gossip_jax.") or not file:
             return module, None
-        depth = location.count(".") + hasattr(module, "__path__")
+        depth = location.count(".")
+        if hasattr(module, "__path__"):  # a package's file is its __init__.py, one folder deeper
+            depth += 1
         return module, Sources.of(Path(file), Path(file).parents[depth])
-    path = (directory / Path(location).expanduser()).resolve()
+    path = _file_of(location, directory)
     if not path.is_file():
         raise ValueError(
             f"{setting}: there is no file {path}; if it has moved, give {flag('task_dir')}"
@@ -271,7 +298,8 @@ def _importing(setting: str, location: str) -> Iterator[None]:
 def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
     """Lets a task import the modules of its directory before any others, as a script does.
 
-    Modules of the same names that are already imported, by us or by another task, are hidden meanwhile.
+    Modules of the same names that this package or another task has imported are hidden meanwhile. The
+    module named `but` is never hidden.
     """
     sys.path[:] = [str(directory), *(entry for entry in sys.path if entry != str(directory))]
     importlib.invalidate_caches()
@@ -305,39 +333,47 @@ def parse_arguments(
     setting: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
 ) -> dict[str, Any]:
     """Converts NAME=VALUE to the keyword arguments of a user's function, or raises ValueError."""
-    rest = [str(one.annotation) for one in parameters.values() if one.kind is one.VAR_KEYWORD]
+    # The annotation of **kwargs, if the function has them.
+    kwargs_annotations = [
+        str(parameter.annotation)
+        for parameter in parameters.values()
+        if parameter.kind is parameter.VAR_KEYWORD
+    ]
     settings: dict[str, Any] = {}
     for argument in arguments:
         name, equals, text = argument.partition("=")
-        if not equals or not (rest or name in parameters):
+        if not equals or not (kwargs_annotations or name in parameters):
             names = f"takes {', '.join(parameters)}" if parameters else "takes none"
             raise ValueError(f"{setting} must be NAME=VALUE, and {reference} {names}; got {argument}")
-        one = parameters.get(name)
-        is_text = one and (one.annotation == "str" or isinstance(one.default, str))
-        if "keywords.Verbatim" in rest:
+        if "keywords.Verbatim" in kwargs_annotations:
             settings[name] = text
             continue
-        settings[name] = text if is_text else keywords.parse_value(text)
-        keywords.require_as_given(setting, argument, settings[name])
-        if one and isinstance(one.default, int | float) and isinstance(settings[name], str):
-            kind = "true or false" if isinstance(one.default, bool) else "a number"
-            raise ValueError(f"{setting}: {name} must be {kind}; got {text}")
-        if one and isinstance(one.default, float) and type(settings[name]) is int:
-            settings[name] = float(settings[name])
+        parameter = parameters.get(name)
+        default = None if parameter is None else parameter.default
+        is_text = parameter is not None and (parameter.annotation == "str" or isinstance(default, str))
+        value = text if is_text else keywords.parse_value(text)
+        keywords.require_as_given(setting, argument, value)
+        if isinstance(default, int | float) and isinstance(value, str):
+            expected = "true or false" if isinstance(default, bool) else "a number"
+            raise ValueError(f"{setting}: {name} must be {expected}; got {text}")
+        if isinstance(default, float) and type(value) is int:
+            value = float(value)
+        settings[name] = value
     return settings
 
 
 def syntax(node: object) -> str:
-    """Like `ast.dump`, but equal in all versions of Python: those add fields, and pad f-strings."""
+    """Like `ast.dump`, but equal in all versions of Python, which add fields and pad f-strings."""
     if isinstance(node, list):
         return f"[{','.join(map(syntax, node))}]"
     if not isinstance(node, ast.AST):
         return ascii(node)
     fields = dict(ast.iter_fields(node))
     if isinstance(node, ast.JoinedStr):
-        fields["values"] = [one for one in node.values if getattr(one, "value", None) != ""]
-    kept = (name for name in sorted(fields) if fields[name] not in (None, []) and name != "kind")
-    return f"{type(node).__name__}({','.join(f'{name}={syntax(fields[name])}' for name in kept)})"
+        fields["values"] = [part for part in node.values if getattr(part, "value", None) != ""]
+    names = [name for name in sorted(fields) if fields[name] not in (None, []) and name != "kind"]
+    content = ",".join(f"{name}={syntax(fields[name])}" for name in names)
+    return f"{type(node).__name__}({content})"
 
 
 def is_library(filename: str) -> bool:
@@ -359,6 +395,8 @@ def _imported_files(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:
         module = getattr(node, "module", None) or ""
         for alias in node.names:
             path = file.parents[min(level, len(file.parents)) - 1] if level else root
-            for part in filter(None, f"{module}.{alias.name}".split(".")):
-                path /= part
-                yield from (path.with_suffix(".py"), path / "__init__.py")
+            for part in f"{module}.{alias.name}".split("."):
+                if part:
+                    path /= part
+                    yield path.with_suffix(".py")
+                    yield path / "__init__.py"
