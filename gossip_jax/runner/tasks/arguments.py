@@ -1,4 +1,4 @@
-"""The arguments that a task's functions may name, beside those that they always get."""
+"""The optional arguments that a task's functions get if their signatures name them."""
 
 import contextlib
 import inspect
@@ -41,22 +41,31 @@ def takes_step(loss: Function) -> bool:
 
 
 def of_loss(loss: Function, step: Array | None) -> dict[str, Array]:
-    """Returns the `step` for a loss, if it takes one. Without a step, the loss serves as the score."""
+    """Returns the keyword argument `step` for a loss, if the loss takes one.
+
+    `step` is None when the loss serves as the score.
+    """
     if not takes_step(loss):
         return {}
     if step is not None:
         return {"step": step}
-    return {} if keywords.has_default(loss, "step") else {"step": jnp.int32(SCORED_STEP)}
+    if keywords.has_default(loss, "step"):
+        return {}
+    return {"step": jnp.int32(SCORED_STEP)}
 
 
 def needs_key(score: Function) -> bool:
-    """Returns whether a score gets a key. A default stays, since None often turns off dropout."""
+    """Returns whether a score gets a key.
+
+    A score whose `key` has a default gets none, since the default None often turns off dropout.
+    """
     return _takes_after_batch(score, "key") and not keywords.has_default(score, "key")
 
 
 def _takes_after_batch(function: Function, name: str) -> bool:
-    first = list(parameters_of(function).values())[:2]
-    positional = [parameter.name for parameter in first if parameter.kind not in _VARIADIC]
+    """Returns whether a function takes a keyword argument, beyond its parameters and its batch."""
+    first_two = list(parameters_of(function).values())[:2]
+    positional = [parameter.name for parameter in first_two if parameter.kind not in _VARIADIC]
     return keywords.takes(function, name) and name not in positional
 
 
@@ -78,12 +87,11 @@ def naming_unknown(
     except TypeError as error:
         positional = _POSITIONAL[name]
         optional = _OPTIONAL[name] if optional is None else optional
-        unknown = [
-            parameter.name
-            for parameter in list(parameters_of(function).values())[len(positional) :]
-            if parameter.default is parameter.empty and parameter.kind not in _VARIADIC
-            if parameter.name not in optional and f"'{parameter.name}'" in str(error)
-        ]
+        unknown = []
+        for parameter in list(parameters_of(function).values())[len(positional) :]:
+            is_required = parameter.default is parameter.empty and parameter.kind not in _VARIADIC
+            if is_required and parameter.name not in optional and f"'{parameter.name}'" in str(error):
+                unknown.append(parameter.name)
         if not unknown:
             raise
         raise ValueError(

@@ -16,7 +16,9 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.shuffling import permutations
 
-_PART_BYTES, _PART_EXAMPLES = 2**24, 2**14  # of a source that is read from end to end, at once
+# The largest part that is read at once, when a source is read from end to end.
+_PART_BYTES = 2**24
+_PART_EXAMPLES = 2**14
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,7 +60,7 @@ class Dataset:
         return {}
 
     def selects_by(self, validation: PyTree) -> bool:
-        """Returns whether these examples may select a model. A test set in their place may not."""
+        """Returns whether these examples may select a model. A test set used in their place may not."""
         return self.validation is not None or validation is not self.test
 
 
@@ -69,14 +71,16 @@ class LazyExamples:
     It is a single leaf that can be counted and indexed, so `take` and `number_of` accept it.
 
     Attributes:
-      fetch: maps indices to a batch or, with False, to arrays that hold the other columns too. An index
-        plus k times the length of the source is that example in pass k of the training.
+      fetch: `(indices, is_batch) -> arrays`. Unless `is_batch`, the result also has the columns that
+        cannot be stacked, such as strings. An index plus k times the length of the source means that
+        example in pass k of the training.
       require: takes the columns that the task reads, which must be stackable from then on.
-      indices: those of these examples.
+      indices: the positions of these examples in the source.
       sample: a few examples from all parts of the source, as arrays without strings.
       is_repeatable: whether two readings of the sample were equal.
-      redraws: whether its examples depend on the pass.
-      unfit: why examples that are held out of it cannot validate, as in "is random"; None if they can.
+      redraws: whether the source's examples depend on the pass.
+      unfit: why examples that are held out of the source cannot serve for validation, as in "is
+        random"; None if they can.
       in_memory: the columns of the whole source that lie in memory beside a memory map, by path.
       classes: the results of `classes_of` for the whole source, which all seeds share.
     """
@@ -100,23 +104,29 @@ class LazyExamples:
         return dataclasses.replace(self, indices=self.indices[chosen])  # pyright: ignore
 
     def parts(self, multiple: int = 1) -> Iterator[LazyExamples]:
-        """Yields consecutive parts that are small enough to read. Their length has this divisor."""
-        each = sum(leaf[0].nbytes for leaf in jax.tree.leaves(self.sample))
-        size = max(min(_PART_BYTES // max(each, 1), _PART_EXAMPLES) // multiple, 1) * multiple
+        """Yields consecutive parts that are small enough to read.
+
+        The length of each part but the last is divisible by `multiple`.
+        """
+        example_bytes = sum(leaf[0].nbytes for leaf in jax.tree.leaves(self.sample))
+        max_examples = min(_PART_BYTES // max(example_bytes, 1), _PART_EXAMPLES)
+        size = max(max_examples // multiple, 1) * multiple
         return (self[start : start + size] for start in range(0, len(self), size))
 
 
 def read(examples: PyTree) -> PyTree:
-    """Returns examples as arrays. Raises ValueError if they are a source's, and that fails."""
+    """Returns examples as arrays. Raises ValueError if reading them from their source fails."""
     if not isinstance(examples, LazyExamples):
         return examples
     return examples.fetch(np.asarray(examples.indices), True)
 
 
 def read_if_small(examples: PyTree) -> PyTree:
-    """Returns a source's examples as arrays if they are a single part, and others as they are."""
-    is_small = isinstance(examples, LazyExamples) and len(next(examples.parts())) == len(examples)
-    return read(examples) if is_small else examples
+    """Reads a source's examples if they fit in a single part. Other examples are returned unchanged."""
+    if not isinstance(examples, LazyExamples):
+        return examples
+    first_part = next(examples.parts())
+    return read(examples) if len(first_part) == len(examples) else examples
 
 
 def is_repeatable(examples: PyTree) -> bool:
@@ -129,16 +139,21 @@ def classes_of(
 ) -> np.ndarray | None:
     """Returns a task's `labels` or `groups` of some examples, or None if it has no such function.
 
-    A source is read from end to end for that, once.
+    A source is read from end to end on the first call, and the result is cached.
     """
     if not isinstance(examples, LazyExamples):
         return classify(take(examples, indices))
-    key = getattr(classify, "func", classify)
+    key = getattr(classify, "func", classify)  # partials of one function share an entry
     if key not in examples.classes:
-        parts = (classify(one.fetch(np.asarray(one.indices), False)) for one in examples.parts())
-        first = next(parts)
-        examples.classes[key] = None if first is None else np.concatenate([first, *parts])  # type: ignore
-    return None if (found := examples.classes[key]) is None else found[indices]
+        classes_by_part = []
+        for part in examples.parts():
+            part_classes = classify(part.fetch(np.asarray(part.indices), False))
+            if part_classes is None:
+                break
+            classes_by_part.append(part_classes)
+        examples.classes[key] = np.concatenate(classes_by_part) if classes_by_part else None
+    classes = examples.classes[key]
+    return None if classes is None else classes[indices]
 
 
 class Examples(NamedTuple):
@@ -175,15 +190,16 @@ class Images(Dataset):
 
 
 def batch_shapes(examples: PyTree, size: int) -> PyTree:
-    """Returns the shapes of a batch of so many examples, with their types on the devices."""
+    """Returns the shapes of a batch of `size` examples, with their dtypes on the devices."""
     dtype_of = jax.dtypes.canonicalize_dtype
-    examples = examples.sample if isinstance(examples, LazyExamples) else examples
+    if isinstance(examples, LazyExamples):
+        examples = examples.sample
     return jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), dtype_of(leaf.dtype)), examples
     )
 
 
-def number_of(examples: Any) -> int:
+def number_of(examples: PyTree) -> int:
     """Counts examples that are not sharded."""
     return len(jax.tree.leaves(examples)[0])
 
@@ -248,10 +264,10 @@ def shard[T](train: T, num_workers: int) -> T:
     """
     num_examples = number_of(train)
     if num_examples % num_workers:
-        most = num_examples - num_examples % num_workers
+        divisible = num_examples - num_examples % num_workers
         raise ValueError(
             f"{num_examples} training examples cannot be divided equally among {num_workers} workers; "
-            f"change {flag('workers')}, or use {flag('train_examples', most)}"
+            f"change {flag('workers')}, or use {flag('train_examples', divisible)}"
         )
     return jax.tree.map(
         lambda leaf: leaf.reshape(num_workers, num_examples // num_workers, *leaf.shape[1:]), train
@@ -266,7 +282,7 @@ class NonNumericColumn:
     """Takes the place of strings and other objects in a batch. It is a pytree without leaves."""
 
     def __eq__(self, other: object) -> NoReturn:
-        """Unlike None, it is not just unequal to every name."""
+        """Raises TypeError, since a comparison with a string would otherwise be silently false."""
         raise TypeError(
             "a batch holds no strings or other objects: only the task's groups and labels can read them"
         )
@@ -282,7 +298,7 @@ jax.tree_util.register_pytree_node(
 def as_array(values: ArrayLike) -> np.ndarray:
     """Like `np.asarray`, but strings have a fixed width, also those that pandas holds as objects."""
     array = np.asarray(values)
-    if array.dtype.kind in "OT" and all(isinstance(one, str) for one in array.flat):
+    if array.dtype.kind in "OT" and all(isinstance(value, str) for value in array.flat):
         return np.array(array.tolist(), str)
     return array
 
@@ -296,6 +312,6 @@ def without_strings(examples: PyTree) -> PyTree:
     """Returns the examples without strings and other objects. Only `groups` and `labels` read those."""
     if isinstance(examples, LazyExamples):  # `read` leaves them out
         return examples
-    if all(map(is_numeric, jax.tree.leaves(examples))):
+    if all(is_numeric(leaf) for leaf in jax.tree.leaves(examples)):
         return examples
     return jax.tree.map(lambda leaf: leaf if is_numeric(leaf) else NonNumericColumn(), examples)

@@ -67,21 +67,28 @@ class Metric:
         return f"{value:{self.format}}"
 
     def in_report(self, value: float, like: float | None = None) -> str:
-        """Formats a value for a report, without its unit. A deviation gets the decimals of `like`."""
+        """Formats a value for a report, without its unit.
+
+        A deviation gets as many decimals as `like`, the value that it belongs to.
+        """
         if self.report_format != _AUTOMATIC:
             return f"{self.scale * value:{self.report_format}}"
         if self.is_share:
             return f"{self.scale * value:.2f}"
         if not like:
             return significant(value, 4)
-        if "e" in (leading := significant(like, 4)):
+        reference = significant(like, 4)
+        if "e" in reference:
             return f"{value:.1e}"
-        return f"{value:.{len(leading.partition('.')[2])}f}"
+        decimals = len(reference.partition(".")[2])
+        return f"{value:.{decimals}f}"
 
     def difference(self, value: float) -> str:
         """Formats a difference for a report, with its sign."""
         text = self.in_report(value)
-        return (text if text.startswith("-") else f"+{text}").replace("-", "−")
+        if not text.startswith("-"):
+            text = f"+{text}"
+        return text.replace("-", "−")
 
     @property
     def scale(self) -> int:
@@ -95,7 +102,11 @@ class Metric:
 
 
 def with_directions(metrics: Sequence[Metric]) -> tuple[Metric, ...]:
-    """Returns a task's metrics as a run stores them. ValueError if the first has no direction."""
+    """Returns a task's metrics as a run stores them: each says whether higher is better.
+
+    Raises:
+      ValueError: the first metric does not say so, and is not the loss.
+    """
     first = metrics[0]
     if first.is_higher_better is None and first.name != "loss":
         raise ValueError(
@@ -103,10 +114,11 @@ def with_directions(metrics: Sequence[Metric]) -> tuple[Metric, ...]:
             f"better: Metric(name={first.name!r}, is_higher_better=True), or False"
         )
     return tuple(
-        dataclasses.replace(one, is_higher_better=bool(one.is_higher_better)) for one in metrics
+        dataclasses.replace(metric, is_higher_better=bool(metric.is_higher_better))
+        for metric in metrics
     )
 
 
 def significant(value: float, digits: int) -> str:
-    """Formats a number with so many significant digits, including trailing zeros."""
+    """Formats a number with `digits` significant digits, including trailing zeros."""
     return f"{value:#.{digits}g}".removesuffix(".") if value else "0"

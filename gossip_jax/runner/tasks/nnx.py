@@ -1,7 +1,7 @@
 """The functions of `Task.from_nnx`: a Flax NNX model as parameters, state and frozen parameters.
 
-All three are NNX's pure dicts. Random streams are in none of them: each call reseeds the streams from
-its key, so they differ between workers, steps and micro-batches, and a checkpoint needs none.
+All three are NNX's pure dicts. They do not hold the random streams: each call reseeds the streams from
+its key, so the streams differ between workers, steps and micro-batches, and need no checkpoint.
 """
 
 import dataclasses
@@ -39,9 +39,9 @@ class LossAsScore:
     """The score of a task that has no other: its loss, after `model.eval()`.
 
     Attributes:
-      loss: `(params, batch, state, frozen, key) -> (loss, state, values)` in evaluation mode. From its
-        trace, the trainer finds whether it is random or stateful all the same.
-      names: those of the task's metrics. Further values of the loss with these names are scores.
+      loss: `(params, batch, state, frozen, key) -> (loss, state, values)` in evaluation mode. The
+        trainer traces it to find whether it is still random or stateful in that mode.
+      names: the names of the task's metrics. Further values of the loss with these names are scores.
       is_declared: whether the user gave `score=loss`.
     """
 
@@ -54,34 +54,36 @@ class LossAsScore:
     ) -> dict[str, Array]:
         """Returns the scores of a batch."""
         value, _, values = self.loss(params, batch, state, frozen, jax.random.key(1))
-        return {"loss": value} | {name: one for name, one in values.items() if name in self.names}
+        scores = {name: score for name, score in values.items() if name in self.names}
+        return {"loss": value} | scores
 
 
 def parts(
-    make_model: Callable[..., Any], loss: Callable[..., Any], wrt: Any = None, **given: Any
+    make_model: Callable[..., Any], loss: Callable[..., Any], wrt: Any = None, **task_arguments: Any
 ) -> dict[str, Any]:
-    """Returns the arguments of `Task`, except `data`, for those of `Task.from_nnx`.
+    """Converts the arguments of `Task.from_nnx` to those of `Task`, except `data`.
 
     Raises:
       ValueError: an argument is no function or comes from the model.
     """
-    from flax import nnx  # only for those who use it
+    from flax import nnx  # slow to import
 
     if isinstance(make_model, nnx.Module):
         raise ValueError(
             "Task.from_nnx: make_model must be a function of nnx.Rngs that makes the model, so that "
             f"each seed gets its own; got a {type(make_model).__name__}"
         )
-    taken = given.keys() & {"init", "frozen"}
-    if taken:
+    reserved = task_arguments.keys() & {"init", "frozen"}
+    if reserved:
         raise ValueError(
-            f"Task.from_nnx: {min(taken)} comes from make_model; wrt chooses what is frozen"
+            f"Task.from_nnx: {min(reserved)} comes from make_model; wrt chooses what is frozen"
         )
-    own = {name: given.get(name) for name in ("score", "sample", "export")}
-    for name, value in {"make_model": make_model, "loss": loss, **own}.items():
-        if not callable(value) and (value is not None or name not in own):
+    user_functions = {name: task_arguments.get(name) for name in ("score", "sample", "export")}
+    for name, value in {"make_model": make_model, "loss": loss, **user_functions}.items():
+        is_left_out = value is None and name in user_functions
+        if not (callable(value) or is_left_out):
             raise ValueError(f"Task.from_nnx: {name} must be a function; got {type(value).__name__}")
-    trained = nnx.Param if wrt is None else wrt
+    trained_filter = nnx.Param if wrt is None else wrt
 
     def make(key: Array | int) -> Any:
         model = make_model(nnx.Rngs(key))
@@ -90,54 +92,72 @@ def parts(
         return model
 
     def first_model() -> Any:
-        # Not traced: NNX would take a plain array for a static attribute, and keep its tracer.
-        with jax.core.eval_context():  # ensure_compile_time_eval would also fold within JAX's lowering
+        # The model is not traced, since NNX would take a plain array for a static attribute and store
+        # its tracer. `ensure_compile_time_eval` would also fold constants within JAX's lowering.
+        with jax.core.eval_context():
             return make(0)
 
-    @retracing.once_per_call  # not before it is needed, since using JAX fixes the number of CPU devices
+    # This is lazy, since the first use of JAX fixes the number of CPU devices.
+    @retracing.once_per_call
     def shapes() -> _Split:
-        split = _Split(*nnx.split(first_model(), nnx.RngState, trained, nnx.Param, ...))
+        split = _Split(*nnx.split(first_model(), nnx.RngState, trained_filter, nnx.Param, ...))
         if not split.params:
-            raise ValueError(f"the model has no variable to train: none matches wrt={trained!r}")
+            raise ValueError(f"the model has no variable to train: none matches wrt={trained_filter!r}")
         return jax.eval_shape(lambda: split)
 
     def merge(
         params: PyTree, state: PyTree, frozen: PyTree, key: Array, trains: bool
     ) -> tuple[Any, Array]:
         """Returns the model in the given mode, and a key that is independent of its streams."""
-        like = shapes()
-        streams, spare = _reseeded(like.streams, key)
-        states = map(_filled, (like.params, like.state, like.frozen), (params, state, frozen))
-        model = nnx.merge(like.graph, streams, *states)
+        template = shapes()
+        streams, spare_key = _reseeded(template.streams, key)
+        model = nnx.merge(
+            template.graph,
+            streams,
+            _filled(template.params, params),
+            _filled(template.state, state),
+            _filled(template.frozen, frozen),
+        )
         if not trains:
             model.eval()
-        # Not `model.train()`: the parts that make_model has put in evaluation mode stay in it.
-        for module, name in _modes(model):
+        # `model.train()` would be wrong: parts that make_model has put in evaluation mode stay in it.
+        for module, name in _mode_attributes(model):
             if getattr(module, name) is None:
                 setattr(module, name, False)
-        return model, spare
+        return model, spare_key
 
     def evaluated(params: PyTree, state: PyTree, frozen: PyTree, key: Array | None = None) -> Any:
-        return merge(params, state, frozen, jax.random.key(0) if key is None else key, trains=False)[0]
+        """Returns the model in evaluation mode."""
+        if key is None:
+            key = jax.random.key(0)
+        model, _ = merge(params, state, frozen, key, trains=False)
+        return model
 
     def initial(model: Any) -> tuple[PyTree, ...]:
-        return tuple(_read(model, like) for like in (shapes().params, shapes().state, shapes().frozen))
+        """Returns a model's parameters, state and frozen parameters."""
+        template = shapes()
+        return tuple(
+            _values_at(model, part) for part in (template.params, template.state, template.frozen)
+        )
 
     def init(key: Array) -> tuple[PyTree, ...]:
         if not shapes().frozen:
             return initial(make(key))[:2]
-        # The frozen values are the first model's. So are their copies, or the parts would not fit.
-        traced, like = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
-        leaves = jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key)
-        frozen = set(range(len(jax.tree.leaves(like[:2])), len(leaves)))
-        related = shared_randomness.related(traced.jaxpr, frozen)
-        if related:
-            first = jax.tree.leaves(initial(first_model()))
-            leaves = [first[index] if index in related else one for index, one in enumerate(leaves)]
-        return jax.tree.unflatten(jax.tree.structure(like), leaves)[:2]
+        # The frozen values are those of the first model, whatever the key. Values that are drawn from
+        # the same random numbers, such as copies, must then come from the first model too.
+        traced, template = jax.make_jaxpr(lambda key: initial(make(key)), return_shape=True)(key)
+        leaves = list(jax.core.eval_jaxpr(traced.jaxpr, traced.consts, key))
+        num_unfrozen = len(jax.tree.leaves(template[:2]))
+        frozen_indices = set(range(num_unfrozen, len(leaves)))
+        related_indices = shared_randomness.related(traced.jaxpr, frozen_indices)
+        if related_indices:
+            first_leaves = jax.tree.leaves(initial(first_model()))
+            for index in related_indices:
+                leaves[index] = first_leaves[index]
+        return jax.tree.unflatten(jax.tree.structure(template), leaves)[:2]
 
     def load_frozen() -> PyTree:
-        return _read(make(0), shapes().frozen) if shapes().frozen else None
+        return _values_at(make(0), shapes().frozen) if shapes().frozen else None
 
     def run(
         function: Callable[..., Any],
@@ -149,21 +169,21 @@ def parts(
         trains: bool,
     ) -> tuple[Any, PyTree]:
         """Calls the loss or the score with the model, and returns its result and the new state."""
-        model, spare = merge(params, state, frozen, key, trains)
-        result = keywords.call(function, model, batch, key=spare)
+        model, spare_key = merge(params, state, frozen, key, trains)
+        result = keywords.call(function, model, batch, key=spare_key)
         # If make_model has called the model, the state holds sown values, which the function must not
         # see. Only a call tells them from other state, so the call is repeated without them.
-        sown = _sown(model, shapes().state)
+        sown = _sown_paths(model, shapes().state)
         if sown:
-            model, spare = merge(params, state, frozen, key, trains)
+            model, spare_key = merge(params, state, frozen, key, trains)
             nnx.pop(model, lambda path, _: path in sown)
-            result = keywords.call(function, model, batch, key=spare)
-        kept = {
+            result = keywords.call(function, model, batch, key=spare_key)
+        unchanged = {
             path: variable
             for path, variable in nnx.to_flat_state(_filled(shapes().state, state))
             if path in sown or (isinstance(variable, nnx.Intermediate) and not trains)
         }
-        return result, _read(model, shapes().state, kept)
+        return result, _values_at(model, shapes().state, unchanged)
 
     def loss_at(step: Array | None, model: PyTree, batch: PyTree, key: Array) -> PyTree:
         with arguments.naming_unknown(loss, "loss", ("key", "step")):
@@ -180,7 +200,9 @@ def parts(
         result, state = run(
             functools.partial(loss_at, step), params, batch, state, frozen, key, trains=True
         )
-        value, *further = result if isinstance(result, tuple) else (result,)
+        if not isinstance(result, tuple):
+            return result, state
+        value, *further = result
         return value, state, *further
 
     def evaluate(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
@@ -192,7 +214,7 @@ def parts(
 
     def score(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree) -> Any:
         def of_model(model: PyTree, batch: PyTree, key: Array) -> PyTree:
-            function = given["score"]
+            function = task_arguments["score"]
             offered = {"key": key} if arguments.needs_key(function) else {}
             with arguments.naming_unknown(function, "score", ("key",)):
                 return function(model, batch, **offered)
@@ -201,23 +223,30 @@ def parts(
 
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
-        return keywords.call(given["sample"], evaluated(params, state, frozen, streams_key), key=key)
+        return keywords.call(
+            task_arguments["sample"], evaluated(params, state, frozen, streams_key), key=key
+        )
 
     def export(params: PyTree, folder: Path, state: PyTree, frozen: PyTree) -> None:
-        given["export"](evaluated(params, state, frozen), folder)
+        task_arguments["export"](evaluated(params, state, frozen), folder)
 
-    made: dict[str, Any] = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
+    functions: dict[str, Any] = {"init": init, "loss": train, "score": score, "frozen": load_frozen}
     if not arguments.takes_step(loss):
-        made["loss"] = functools.partial(train, step=None)
-    if own["score"] in (None, loss):
-        if given.get("finish") is not None:
+        functions["loss"] = functools.partial(train, step=None)
+    if user_functions["score"] in (None, loss):
+        if task_arguments.get("finish") is not None:
             raise ValueError(
                 "Task.from_nnx: finish needs a score function, which returns the sums to finish"
             )
-        names = {getattr(metric, "name", None) for metric in given.get("metrics", ())}
-        made["score"] = LossAsScore(evaluate, names, is_declared=own["score"] is not None)
-    optional = {"sample": sample, "export": export}
-    return given | made | {name: one for name, one in optional.items() if own[name] is not None}
+        names = {getattr(metric, "name", None) for metric in task_arguments.get("metrics", ())}
+        functions["score"] = LossAsScore(
+            evaluate, names, is_declared=user_functions["score"] is not None
+        )
+    if user_functions["sample"] is not None:
+        functions["sample"] = sample
+    if user_functions["export"] is not None:
+        functions["export"] = export
+    return task_arguments | functions
 
 
 def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
@@ -227,43 +256,52 @@ def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
     number = 0
     for leaf in leaves:
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-            own = jax.random.fold_in(key, number)
-            number = number + 1
-            fresh.append(jax.random.split(own, leaf.shape) if leaf.shape else own)  # stacked layers
+            stream_key = jax.random.fold_in(key, number)
+            number += 1
+            if leaf.shape:  # stacked layers have a key each
+                stream_key = jax.random.split(stream_key, leaf.shape)
+            fresh.append(stream_key)
         else:
             fresh.append(jnp.zeros(leaf.shape, leaf.dtype))
     return jax.tree.unflatten(structure, fresh), jax.random.fold_in(key, number)
 
 
-def _filled(like: PyTree, values: PyTree) -> PyTree:
-    """Returns an `nnx.State` like another, with the values of a pure dict."""
-    return jax.tree.unflatten(jax.tree.structure(like), map(jnp.asarray, jax.tree.leaves(values)))
+def _filled(template: PyTree, values: PyTree) -> PyTree:
+    """Returns an `nnx.State` with the structure of `template` and the values of a pure dict."""
+    leaves = [jnp.asarray(leaf) for leaf in jax.tree.leaves(values)]
+    return jax.tree.unflatten(jax.tree.structure(template), leaves)
 
 
-def _read(model: Any, like: PyTree, kept: Mapping[_Path, Any] | None = None) -> PyTree:
-    """Returns a pure dict of a model's values at the paths of an `nnx.State`, or of the `kept` ones."""
+def _values_at(model: Any, template: PyTree, overrides: Mapping[_Path, Any] | None = None) -> PyTree:
+    """Returns a pure dict of a model's values at the paths of an `nnx.State`.
+
+    At the paths in `overrides`, those variables replace the model's.
+    """
     from flax import nnx
 
-    nodes = dict(nnx.iter_graph(model)) | dict(kept or {})
-    return nnx.to_pure_dict(nnx.map_state(lambda path, _: nodes[path], like))
+    nodes = dict(nnx.iter_graph(model)) | dict(overrides or {})
+    return nnx.to_pure_dict(nnx.map_state(lambda path, _: nodes[path], template))
 
 
-def _sown(model: Any, before: PyTree) -> set[_Path]:
+def _sown_paths(model: Any, before: PyTree) -> set[_Path]:
     """Returns the paths in an `nnx.State` of the variables that a call has grown or popped."""
     from flax import nnx
 
     nodes = dict(nnx.iter_graph(model))
-    found = set[_Path]()
+    paths: set[_Path] = set()
     for path, variable in nnx.to_flat_state(before):
-        old, new = (list(map(jnp.shape, jax.tree.leaves(one))) for one in (variable, nodes.get(path)))
+        old = [jnp.shape(leaf) for leaf in jax.tree.leaves(variable)]
+        new = [jnp.shape(leaf) for leaf in jax.tree.leaves(nodes.get(path))]
         if len(old) != len(new) or (old != new and isinstance(variable, nnx.Intermediate)):
-            found.add(path)
-    return found
+            paths.add(path)
+    return paths
 
 
-def _modes(model: Any) -> Iterator[tuple[Any, str]]:
+def _mode_attributes(model: Any) -> Iterator[tuple[Any, str]]:
     """Yields each module that has a training mode, with the name of that attribute."""
     from flax import nnx
 
     for _, module in nnx.iter_modules(model):
-        yield from ((module, name) for name in _MODES if hasattr(module, name))
+        for name in _MODES:
+            if hasattr(module, name):
+                yield module, name

@@ -24,7 +24,7 @@ def is_hidden(path: PurePath) -> bool:
 def natural_key(name: str) -> tuple[list[str | int], str]:
     """A sort key that compares numbers by value, so that part2 precedes part10."""
     name = unicodedata.normalize("NFC", name)  # macOS stores decomposed names
-    pieces = re.split(r"([0-9]{1,18})", name)
+    pieces = re.split(r"([0-9]{1,18})", name)  # the pieces at odd indices are the numbers
     return [int(piece) if index % 2 else piece for index, piece in enumerate(pieces)], name
 
 
@@ -44,7 +44,7 @@ def files(folder: Path, parents: frozenset[Path] = frozenset()) -> Iterator[Path
     if real in parents:
         return
     for path in entries(folder):
-        path.stat()
+        path.stat()  # raises for a broken link, which the tests below would skip
         if path.is_dir():
             yield from files(path, parents | {real})
         elif path.is_file():
@@ -60,11 +60,11 @@ def locate(path: Path, start_dir: Path | None) -> Path:
 
 
 def fingerprint(files: Iterable[Path]) -> str:
-    """Hashes the names, sizes and times of change of files, as a key of what was made from them."""
+    """Hashes the names, sizes and change times of files, as a cache key for data made from them."""
     digest = hashlib.sha256()
     for file in files:
         stat = file.stat()
-        version = stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns  # `cp -p` keeps the first time
+        version = stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns  # `cp -p` preserves mtime
         digest.update(b"%s\0%d %d %d\0" % (bytes(file.absolute()), *version))
     return digest.hexdigest()
 

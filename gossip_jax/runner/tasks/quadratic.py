@@ -28,7 +28,8 @@ class Equations(NamedTuple):
 
 def optimum(examples: Equations) -> np.ndarray:
     """Returns the least-squares solution, float64 [d]."""
-    inputs, target = (np.asarray(one, np.float64) for one in (examples.inputs, examples.target))
+    inputs = np.asarray(examples.inputs, np.float64)
+    target = np.asarray(examples.target, np.float64)
     return np.linalg.lstsq(inputs, target, rcond=None)[0]
 
 
@@ -42,8 +43,8 @@ def least_squares(dataset: Dataset, train_examples: int | None) -> Learner:
       dataset: holds `Equations`.
       train_examples: how many are trained on; None for all.
     """
-    best = optimum(take(dataset.train, slice(train_examples)))
-    best = jnp.asarray(best, jnp.float32)
+    solution = optimum(take(dataset.train, slice(train_examples)))
+    best = jnp.asarray(solution, jnp.float32)
 
     def init(key: Array) -> tuple[Any, Any]:
         return jnp.zeros(_DIMENSION), {}

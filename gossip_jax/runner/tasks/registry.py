@@ -27,7 +27,7 @@ class Traits(NamedTuple):
     paths: tuple[str, ...] = ()  # arguments stored as absolute paths, with a checksum, so they may move
     local: tuple[str, ...] = ()  # arguments that suit a machine, and change no result
     packs_frozen: bool = False  # its frozen uint16 are bits of bfloat16, and its uint8 are 4-bit codes
-    quantised_by: str = ""  # the flags that give such codes
+    quantised_by: str = ""  # the flags that make its frozen parameters such codes
 
 
 _PROVIDED = {
@@ -46,7 +46,7 @@ def is_built_in(task: str | None) -> bool:
 
 
 def is_published(task: str | None, dataset: str, text_file: object) -> bool:
-    """Returns whether the settings of these names select data that is the same for everyone."""
+    """Returns whether these settings select a built-in dataset, which is the same for everyone."""
     return task is None and dataset in TASKS and not text_file
 
 
@@ -56,20 +56,23 @@ def arguments_of(task: str | None) -> Traits:
 
 
 def frozen_for_export(task: str | None, frozen: PyTree) -> PyTree:
-    """Returns frozen parameters in their own dtypes: fine-tuning holds bfloat16 as uint16 bits."""
+    """Returns frozen parameters in their true dtypes: fine-tuning holds bfloat16 as uint16 bits."""
     if not arguments_of(task).packs_frozen:
         return frozen
-    return jax.tree.map(lambda one: one.view(jnp.bfloat16) if one.dtype == jnp.uint16 else one, frozen)
+    return jax.tree.map(
+        lambda leaf: leaf.view(jnp.bfloat16) if leaf.dtype == jnp.uint16 else leaf, frozen
+    )
 
 
 def is_quantised(task: str | None, frozen: PyTree) -> bool:
     """Returns whether frozen parameters are packed, several to a byte."""
-    has_codes = (one.dtype == jnp.uint8 for one in jax.tree.leaves(frozen))
-    return arguments_of(task).packs_frozen and any(has_codes)
+    if not arguments_of(task).packs_frozen:
+        return False
+    return any(leaf.dtype == jnp.uint8 for leaf in jax.tree.leaves(frozen))
 
 
 def memory_remedy(task: str | None, frozen: PyTree) -> str:
-    """Returns the task's own flags that make its frozen parameters smaller, if it has any."""
+    """Returns the flags of a task that would make its frozen parameters smaller, or ""."""
     return "" if is_quantised(task, frozen) else arguments_of(task).quantised_by
 
 

@@ -1,6 +1,6 @@
 """Partitions the training set into shards, IID or non-IID."""
 
-from typing import Any, Literal
+from typing import Literal
 
 import jax
 import numpy as np
@@ -18,7 +18,7 @@ Shards = Literal["iid", "dirichlet", "by_label", "two_pieces", "dirichlet_unequa
 EQUAL = ("iid", "dirichlet", "by_label")
 """The partitions of `divide`. The others are those of `divide_unequally`."""
 
-_MOST_DRAWS = 1_000
+_MAX_DRAWS = 1_000
 
 
 def divide[T](
@@ -48,9 +48,9 @@ def divide[T](
       Hsu, Qi, Brown, *Measuring the Effects of Non-Identical Data Distribution for Federated Visual
       Classification*, 2019 (https://arxiv.org/abs/1909.06335)
     """
-    equal = data.shard(train, num_workers)
+    iid_shards = data.shard(train, num_workers)
     if shards == "iid":
-        return equal
+        return iid_shards
     assert labels is not None
     random = _generator(key)
     order = random.permutation(len(labels))
@@ -66,21 +66,24 @@ def divide[T](
 def divide_unequally[T](
     train: T, ids: np.ndarray, num_workers: int, shards: Shards, alpha: float, key: Array
 ) -> T:
-    """Like `divide`, but keeps every example. Each leaf is an array of W objects, the workers' arrays.
+    """Like `divide`, but uses every example. Each leaf is an array of W objects, the workers' arrays.
 
-    `ids` are the examples' classes or, for `by_group`, their groups. These go to the workers in turn,
-    in ascending order. `two_pieces` sorts by class, cuts 2 W pieces, and gives each worker two at
-    random. `dirichlet_unequal` divides each class among the workers in Dirichlet proportions, and draws
-    again until no worker is empty.
+    `ids` are the examples' classes or, for `by_group`, their group IDs. `by_group` deals the IDs to the
+    workers round-robin, in ascending order. `two_pieces` sorts by class, cuts 2 W pieces, and gives
+    each worker two at random. `dirichlet_unequal` divides each class among the workers in Dirichlet
+    proportions, and draws again until every worker has an example.
 
     Raises:
       ValueError: a worker would have no example.
     """
     random = _generator(key)
-    (names, index) = np.unique(ids, return_inverse=True)
-    available, unit = (
-        (len(names), "groups") if shards == "by_group" else (len(ids) // 2, "pairs of examples")
-    )
+    names, index = np.unique(ids, return_inverse=True)
+    if shards == "by_group":
+        available = len(names)
+        unit = "groups"
+    else:
+        available = len(ids) // 2
+        unit = "pairs of examples"
     if available < num_workers:
         raise ValueError(
             f"with {flag('shards', shards)}, {flag('workers')} must be at most the {available} {unit} "
@@ -94,13 +97,18 @@ def divide_unequally[T](
     elif shards == "dirichlet_unequal":
         counts = _dirichlet_counts(np.bincount(index), num_workers, alpha, random)
         owner[by_class] = np.repeat(np.tile(np.arange(num_workers), len(names)), counts.ravel())
-    places = np.split(np.argsort(owner, kind="stable"), np.cumsum(np.bincount(owner))[:-1])
-    return jax.tree.map(lambda leaf: np.fromiter((leaf[own] for own in places), object), train)
+    ends = np.cumsum(np.bincount(owner))
+    indices_by_worker = np.split(np.argsort(owner, kind="stable"), ends[:-1])
+
+    def divided(leaf: np.ndarray) -> np.ndarray:
+        return np.fromiter((leaf[indices] for indices in indices_by_worker), object)
+
+    return jax.tree.map(divided, train)
 
 
 def sizes_of(shards: PyTree) -> np.ndarray:
     """Returns int [W]: the number of examples in each shard."""
-    return np.array([len(own) for own in jax.tree.leaves(shards)[0]])
+    return np.array([len(shard) for shard in jax.tree.leaves(shards)[0]])
 
 
 def _generator(key: Array) -> np.random.Generator:
@@ -112,7 +120,7 @@ def _dirichlet_counts(
     class_sizes: np.ndarray, num_workers: int, alpha: float, random: np.random.Generator
 ) -> np.ndarray:
     """Returns int [classes, W]: how many examples of each class each worker gets."""
-    for _ in range(_MOST_DRAWS):
+    for _ in range(_MAX_DRAWS):
         proportions = random.dirichlet(np.full(num_workers, alpha), len(class_sizes))
         ends = np.rint(proportions.cumsum(axis=1) * class_sizes[:, None]).astype(int)
         counts = np.diff(ends, prepend=0)
@@ -120,28 +128,33 @@ def _dirichlet_counts(
             return counts
     raise ValueError(
         f"{flag('shards', 'dirichlet_unequal')} left a worker without examples in each of "
-        f"{_MOST_DRAWS:,} draws: give fewer {flag('workers')} than {num_workers}, or a higher "
+        f"{_MAX_DRAWS:,} draws: give fewer {flag('workers')} than {num_workers}, or a higher "
         f"{flag('dirichlet_alpha')} than {alpha}"
     )
 
 
 def _dirichlet_order(
-    class_index: np.ndarray, num_classes: int, num_workers: int, alpha: float, random: Any
+    class_index: np.ndarray,
+    num_classes: int,
+    num_workers: int,
+    alpha: float,
+    random: np.random.Generator,
 ) -> np.ndarray:
     """Returns the indices of the first worker's examples, then the second's, and so on: int [n]."""
-    left = [list(np.flatnonzero(class_index == number)) for number in range(num_classes)]
+    remaining = [list(np.flatnonzero(class_index == number)) for number in range(num_classes)]
     size = len(class_index) // num_workers
-    taken = list[int]()
+    taken: list[int] = []
     for _ in range(num_workers):
         wanted = random.dirichlet(np.full(num_classes, alpha))
         needed = size
         while needed:
-            available = np.array([len(examples) for examples in left])
+            available = np.array([len(examples) for examples in remaining])
             proportions = np.where(available > 0, wanted, 0.0)
             if not proportions.sum() > 0:  # all its classes have run out
                 proportions = available.astype(float)
             counts = random.multinomial(needed, proportions / proportions.sum())
-            for examples, count in zip(left, np.minimum(counts, available), strict=True):
+            possible_counts = np.minimum(counts, available).tolist()
+            for examples, count in zip(remaining, possible_counts, strict=True):
                 taken += [examples.pop() for _ in range(count)]
                 needed -= count
     return np.array(taken)

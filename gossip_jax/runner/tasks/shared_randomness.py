@@ -15,23 +15,27 @@ def related(jaxpr: Jaxpr, chosen: set[int]) -> set[int]:
       jaxpr: takes one typed key.
       chosen: indices of its results.
     """
-    draws = _draws(jaxpr)
-    found = set[int]()
-    shared = {draw for index in chosen for draw in draws[index]}
-    while more := {index for index, own in enumerate(draws) if own & shared} - found:
-        found |= more
-        shared = shared.union(*(draws[index] for index in more))
-    return found - chosen
+    draws = _draws_of_results(jaxpr)
+    sharing: set[int] = set()
+    shared_draws = {draw for index in chosen for draw in draws[index]}
+    while True:
+        added = {index for index, drawn in enumerate(draws) if drawn & shared_draws} - sharing
+        if not added:
+            return sharing - chosen
+        sharing |= added
+        for index in added:
+            shared_draws |= draws[index]
 
 
-def _draws(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
+def _draws_of_results(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
     """Returns, for each result, the numbers of the derived keys from which it was drawn.
 
     Keys that are derived in the same way get the same number, as in two calls of `nnx.Rngs(key)`.
     """
-    numbers = dict[Var, int]()
-    described = dict[Hashable, int]()
-    draws = dict.fromkeys(jaxpr.invars, frozenset[Hashable]())  # of all that depends on the key
+    numbers: dict[Var, int] = {}
+    number_of_operation: dict[Hashable, int] = {}
+    # This has an entry for each variable that depends on the key.
+    draws = dict.fromkeys(jaxpr.invars, frozenset[Hashable]())
 
     def number(variable: Var | Literal) -> Hashable:
         if isinstance(variable, Literal):
@@ -43,14 +47,18 @@ def _draws(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
 
     for equation in jaxpr.eqns:
         operation = equation.primitive, *equation.params.items(), *map(number, equation.invars)
-        sources = [one for one in equation.invars if isinstance(one, Var) and one in draws]
-        inherited = frozenset[Hashable]().union(*(draws[one] for one in sources))
-        keys = {number(one) for one in sources if is_key(one)}
-        for place, result in enumerate(equation.outvars):
-            numbers[result] = described.setdefault((operation, place), len(described))
-            if sources:
+        random_inputs = [
+            variable for variable in equation.invars if isinstance(variable, Var) and variable in draws
+        ]
+        inherited = frozenset[Hashable]().union(*(draws[variable] for variable in random_inputs))
+        keys = {number(variable) for variable in random_inputs if is_key(variable)}
+        for position, result in enumerate(equation.outvars):
+            numbers[result] = number_of_operation.setdefault(
+                (operation, position), len(number_of_operation)
+            )
+            if random_inputs:
                 draws[result] = inherited if is_key(result) else inherited | keys
     return [
-        frozenset() if isinstance(one, Literal) else draws.get(one, frozenset())
-        for one in jaxpr.outvars
+        frozenset() if isinstance(variable, Literal) else draws.get(variable, frozenset())
+        for variable in jaxpr.outvars
     ]

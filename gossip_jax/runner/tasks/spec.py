@@ -1,4 +1,4 @@
-"""The trainer's view of a task, built in or a user's: how to load it and how to build its functions."""
+"""The trainer's view of a built-in or a user's task: how to load it and how to build its functions."""
 
 import dataclasses
 import enum
@@ -16,13 +16,13 @@ from gossip_jax.runner.tasks.task import Task
 
 
 class Reader(enum.IntEnum):
-    """How a user's files are read. Each version also has the limits of all later ones."""
+    """The versions of the reading of a user's files. Each also has the limits of all later ones."""
 
-    JSON_OR_TEXT = 1  # every file, as JSON or else as plain text
-    UNREPAIRED = 2  # records as they stand, from all files that a dataset's card may mean
-    PADDED = 3  # with the spaces around the cells of a CSV file
+    JSON_OR_TEXT = 1  # reads every file, as JSON or else as plain text
+    UNREPAIRED = 2  # reads records as they stand, from all files that a dataset's card may mean
+    PADDED = 3  # leaves the spaces around the cells of a CSV file
     PARTIAL = 4  # skips what it cannot use, and may take one set for validation and test
-    WHOLE = 5
+    WHOLE = 5  # the current version
 
 
 class Learner(NamedTuple):
@@ -39,16 +39,16 @@ class Learner(NamedTuple):
     count: Callable[[Any], Array] | None = None  # pyright: ignore[reportIncompatibleMethodOverride]
     """examples -> float32, the number of units that `loss` and `score` average over; None: examples"""
     eval_batch_size: int | None = None
-    """The examples that `score` gets at once; None: all"""
+    """The number of examples that `score` gets at once; None: all"""
     backward: Callable[[PyTree, PyTree, PyTree, Array], tuple[PyTree, PyTree]] | None = None
-    """Replaces `gradient`"""
+    """If given, `gradient` calls this function instead of differentiating `loss`"""
     finish: Callable[[PyTree], Mapping[str, float]] | None = None
-    """The total of all results of `score`, which are then sums -> each metric; called on the host"""
+    """total of the results of `score`, which are then sums -> each metric; called on the host"""
     loss_at: Callable[[Array], Callable[..., tuple[Array, PyTree]]] | None = None
     """steps done -> the `loss` of that step; None if the loss does not take the step"""
 
     def at(self, steps_done: Array | None) -> Learner:
-        """Returns the functions of the step that follows so many."""
+        """Returns the functions for the step that follows `steps_done` steps."""
         if self.loss_at is None or steps_done is None:
             return self
         return self._replace(loss=self.loss_at(steps_done))
@@ -81,11 +81,11 @@ class TaskSpec:
       labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
       groups: `examples -> [n]`, the IDs for `--shards by_group`, or None.
       stacked: `params -> booleans`, see `Task`; or None if the task does not say.
-      outputs_first: likewise.
+      outputs_first: `params -> booleans`, see `Task`; or None if the task does not say.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
       own: imports a user's task. Only for `--task`.
-      revision: of a built-in task. Increase it when a change alters the results of its runs.
+      revision: the version of a built-in task. Increase it when a change alters the task's results.
     """
 
     name: str

@@ -164,21 +164,21 @@ class Task:
                 f"{', '.join(sorted(unknown))}"
             )
         for name, value in self.defaults.items():
-            kind, wanted = _MAY_HAVE_DEFAULTS[name]
-            if value is not None and not isinstance(value, kind):
+            expected_type, description = _MAY_HAVE_DEFAULTS[name]
+            if value is not None and not isinstance(value, expected_type):
                 raise ValueError(
-                    f"Task: the default of {name} must be {wanted}; got {type(value).__name__}"
+                    f"Task: the default of {name} must be {description}; got {type(value).__name__}"
                 )
         if not isinstance(self.eval_batch_size, numbers.Integral) or self.eval_batch_size < 1:
             raise ValueError(f"Task: eval_batch_size must be 1 or more; got {self.eval_batch_size}")
-        optional = ("score", "count", "labels", "groups", "stacked", "sample", "export", "schedule")
-        for name in ("init", "loss", *optional, "outputs_first", "wrapper", "eval_params", "finish"):
+        for name in (*_REQUIRED_FUNCTIONS, *_OPTIONAL_FUNCTIONS):
             value = getattr(self, name)
-            if not callable(value) and (value is not None or name in ("init", "loss")):
+            is_left_out = value is None and name in _OPTIONAL_FUNCTIONS
+            if not (callable(value) or is_left_out):
                 raise ValueError(f"Task: {name} must be a function; got {type(value).__name__}")
         if self.finish is not None and self.score in (None, self.loss):
             raise ValueError("Task: finish needs a score function, which returns the sums to finish")
-        has_own_rate = not (self.optimizer is None or callable(self.optimizer))
+        has_own_rate = self.optimizer is not None and not callable(self.optimizer)
         if has_own_rate and self.wrapper is not None and keywords.takes(self.wrapper, "learning_rate"):
             raise ValueError(
                 "Task: the optimizer has its own learning rate, which the wrapper cannot get. Give the "
@@ -191,6 +191,21 @@ class Task:
             )
 
 
+_REQUIRED_FUNCTIONS = ("init", "loss")
+_OPTIONAL_FUNCTIONS = (
+    "score",
+    "count",
+    "labels",
+    "groups",
+    "stacked",
+    "sample",
+    "export",
+    "schedule",
+    "outputs_first",
+    "wrapper",
+    "eval_params",
+    "finish",
+)
 _MAY_HAVE_DEFAULTS = {
     "optimizer": (str, "a name (your own is Task(optimizer=...))"),
     "learning_rate": (numbers.Real, "a number (a schedule is Task(schedule=...))"),

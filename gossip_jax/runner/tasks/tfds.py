@@ -26,10 +26,16 @@ _READ_AT_ONCE = 1_000  # examples decoded together, which bounds the memory
 
 
 def default_dir(name: str) -> Path:
-    """Returns the first of $TFDS_DATA_DIR and ~/tensorflow_datasets that has the dataset."""
+    """Returns the first of $TFDS_DATA_DIR and ~/tensorflow_datasets that has the dataset.
+
+    If neither has it, the result is $TFDS_DATA_DIR if that is set.
+    """
     home = Path.home() / "tensorflow_datasets"
-    places = [Path(os.path.expanduser(os.environ.get("TFDS_DATA_DIR") or home)), home]
-    return next((place for place in places if os.path.isdir(_folder(name, place))), places[0])
+    preferred = Path(os.path.expanduser(os.environ.get("TFDS_DATA_DIR") or home))
+    for directory in (preferred, home):
+        if os.path.isdir(_folder(name, directory)):
+            return directory
+    return preferred
 
 
 def find(name: str, data_dir: Path) -> Path | None:
@@ -52,9 +58,16 @@ def version_in(folder: Path) -> Path | None:
     versions = _versions(folder)
     if versions:
         return versions[-1]
-    configs = {path.name: found[-1] for path in paths.entries(folder) if (found := _versions(path))}
-    if len(configs) < 2:
-        return next(iter(configs.values()), None)
+    configs: dict[str, Path] = {}  # the newest version of each
+    for path in paths.entries(folder):
+        config_versions = _versions(path)
+        if config_versions:
+            configs[path.name] = config_versions[-1]
+    if not configs:
+        return None
+    if len(configs) == 1:
+        (version,) = configs.values()
+        return version
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         metadata = json.loads((folder / ".config" / "metadata.json").read_bytes())
         return configs[metadata["default_config_name"]]
@@ -87,14 +100,14 @@ class Prepared:
 
         self._name = name
         self._files = list(paths.files(folder))
-        for file in self._files:  # the library would take a forbidden file for an absent one
+        for file in self._files:  # the library would take an unreadable file for a missing one
             file.open("rb").close()
         with self._failures_explained():
             self._builder: Any = tensorflow_datasets.builder_from_directory(folder)
             self.info = self._builder.info
 
     def examples(self, split: str) -> Iterator[dict[str, Any]]:
-        """Yields the decoded examples of a split, in their stored order. Raises like the class."""
+        """Yields the decoded examples of a split, in stored order. It raises the class's errors."""
         with self._failures_explained():
             count = 0
             total = self.info.splits[split].num_examples
@@ -106,24 +119,26 @@ class Prepared:
                 raise ValueError(f"{split} does not have the {total} examples of its description")
 
     def _decoded(self, split: str) -> Iterator[dict[str, Any]]:
-        kind = getattr(self.info.file_format, "value", "tfrecord")
-        if kind == "tfrecord":
+        file_format = getattr(self.info.file_format, "value", "tfrecord")
+        if file_format == "tfrecord":
             for file in self.info.splits[split].filepaths:
                 yield from map(self.info.features.deserialize_example_np, _tf_records(Path(file)))
             return
         try:
             source = self._builder.as_data_source(split=split)
         except NotImplementedError as error:
-            raise ValueError(f"it is prepared as {kind}, which needs TensorFlow") from error
+            raise ValueError(f"it is prepared as {file_format}, which needs TensorFlow") from error
         for start in range(0, len(source), _READ_AT_ONCE):
-            yield from source.__getitems__(range(len(source))[start:][:_READ_AT_ONCE])
+            end = min(start + _READ_AT_ONCE, len(source))
+            yield from source.__getitems__(range(start, end))
 
     @contextlib.contextmanager
     def _failures_explained(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # the library raises many kinds
-            for file in self._files:  # it reports an I/O error as damage
+        except Exception as error:  # the library raises many types of errors
+            # It also reports an I/O error as damage. Reading the files raises the true OSError.
+            for file in self._files:
                 checksum(file)
             raise ValueError(
                 f"{brief(error)}. Point {flag('data_dir')} at another copy, or prepare it in another "
@@ -143,7 +158,10 @@ def order(split: str, num_examples: int) -> list[int]:
 
 
 def _tf_records(file: Path) -> Iterator[bytes]:
-    """A record is a uint64 length, a checksum, the data and a checksum. Checksums are not verified."""
+    """Yields the records of a TFRecord file, without verifying their checksums.
+
+    A record is a uint64 length, a checksum, the data and another checksum.
+    """
     size = file.stat().st_size
     with file.open("rb") as stream:
         while header := stream.read(12):
@@ -158,5 +176,8 @@ def _folder(name: str, data_dir: Path) -> Path:
 
 
 def _versions(folder: Path) -> list[Path]:
-    found = paths.entries(folder) if folder.is_dir() else []
-    return [path for path in found if _VERSION.fullmatch(path.name) and exists(path / _INFO)]
+    """Returns the subfolders that hold a prepared version, from the oldest to the newest."""
+    if not folder.is_dir():
+        return []
+    entries = paths.entries(folder)
+    return [path for path in entries if _VERSION.fullmatch(path.name) and exists(path / _INFO)]

@@ -18,7 +18,7 @@ class Floats(NamedTuple):
 
     @classmethod
     def of(cls, tree: PyTree, place: object = 0) -> Floats:
-        """Describes a pytree of arrays. `place` stands for all else that must be equal."""
+        """Describes a pytree of arrays. `place` is any other value that must be exactly equal."""
         outline = (hashing.of_text(place), *outlines.of(tree))
         return cls(sketches.to_text(sketches.of(tree, place)), outline)
 
@@ -32,7 +32,7 @@ class Digest(str):
     """The exact digest of a part that holds floats, which another device may round differently.
 
     Attributes:
-      floats: returns their description, which may take a pass over the data.
+      floats: returns the description of the floats, which may take a pass over the data.
     """
 
     floats: Callable[[], Floats]

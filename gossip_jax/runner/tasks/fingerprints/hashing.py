@@ -24,14 +24,13 @@ def of_arrays(tree: PyTree) -> str:
         digest.update(f"{dtype.name}{np.shape(leaf)}".encode())
         rows = max(_CHUNK * len(array) // max(array.nbytes, 1), 1)
         for start in range(0, len(array), rows):
-            digest.update(
-                np.ascontiguousarray(array[start:][:rows], dtype).reshape(-1).view(np.uint8).data
-            )
+            chunk = np.ascontiguousarray(array[start : start + rows], dtype)
+            digest.update(chunk.reshape(-1).view(np.uint8).data)
     return digest.hexdigest()
 
 
 def on_host(leaf: ArrayLike) -> np.ndarray:
-    """Returns an array as NumPy's, and a random key as its bits."""
+    """Returns a leaf as a NumPy array. A random key is converted to its bits."""
     if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
         leaf = jax.random.key_data(leaf)
     return np.asarray(leaf)

@@ -23,16 +23,16 @@ from jaxtyping import PyTree
 from gossip_jax.runner.tasks.fingerprints import hashing
 
 Outline = tuple[str, ...]
-"""An entry for each array. That of floats is FORM:HASH:SAMPLE:PROBES:MEASURES, any other a hash."""
+"""An entry for each array: FORM:HASH:SAMPLE:PROBES:MEASURES for floats, and otherwise a hash."""
 
-_SAMPLED = 2**18  # values of an array, in whole rows
-_PROBES = 32
-_LEAST_CHANGED = 1 / 16  # the share of the probes, below which a difference is an edit
+_SAMPLED = 2**18  # the most values that are sampled from an array, in whole rows
+_NUM_PROBES = 32
+_MIN_CHANGED_SHARE = 1 / 16  # if a smaller share of the probes differs, the difference is an edit
 _LAST_BITS = 1e-6  # a difference so small is rounding, however few values have it
-_SUMS = 16
-_FEWEST_ROWS = 32  # for a column to have a magnitude of its own
+_NUM_SUMS = 16
+_MIN_ROWS = 32  # with fewer rows, all columns share one magnitude
 _LARGEST = 1e30  # a larger value is a mask
-_OF_NARROW_FLOATS = 0.02  # the least tolerance for a type with less than 32 bits
+_NARROW_FLOAT_TOLERANCE = 0.02  # the least tolerance for a type with less than 32 bits
 
 
 def of(tree: PyTree) -> Outline:
@@ -45,7 +45,7 @@ def are_close(before: Outline, after: Outline, tolerance: float) -> bool:
 
     Args:
       before: an outline.
-      after: another.
+      after: the outline to compare it with.
       tolerance: the largest relative error of an array, as a root mean square.
     """
     if len(before) != len(after):
@@ -55,6 +55,7 @@ def are_close(before: Outline, after: Outline, tolerance: float) -> bool:
 
 
 def _entry(array: np.ndarray) -> str:
+    """Returns the entry of one array in an `Outline`."""
     exact = hashing.of_arrays(array)
     dtype = jax.dtypes.canonicalize_dtype(array.dtype)
     if not (array.size and jnp.issubdtype(dtype, jnp.inexact)):
@@ -77,17 +78,18 @@ def _sample(array: np.ndarray) -> np.ndarray:
     sample = array[np.unravel_index(np.arange(count) * num_rows // count, array.shape[:-1])]
     if np.iscomplexobj(sample):
         sample = np.concatenate([np.real(sample), np.imag(sample)])
-    if len(sample) < _FEWEST_ROWS:
+    if len(sample) < _MIN_ROWS:
         sample = sample.reshape(-1, 1)
     with np.errstate(over="ignore"):
         return sample.astype(np.float32)
 
 
 def _probes(rows: np.ndarray) -> np.ndarray:
-    places = np.arange(rows.size)
-    if rows.size > _PROBES:
-        places = (_uniform()[:_PROBES] * rows.size).astype(np.int64)
-    bits = rows.ravel()[places].view(np.uint32)
+    """Returns one byte of a hash of each of a few values, at fixed random positions."""
+    positions = np.arange(rows.size)
+    if rows.size > _NUM_PROBES:
+        positions = (_uniform()[:_NUM_PROBES] * rows.size).astype(np.int64)
+    bits = rows.ravel()[positions].view(np.uint32)
     return (bits * np.uint32(0x9E3779B1) >> 24).astype(np.uint8)
 
 
@@ -96,22 +98,24 @@ def _measures(rows: np.ndarray) -> np.ndarray:
     magnitudes = np.sqrt(np.mean(rows**2, axis=0)) + 1 / _LARGEST
     values = (rows / magnitudes).ravel()
     values *= np.resize(np.where(_uniform() < 0.5, -1, 1), values.size)
-    parts = np.array_split(values, min(values.size, _SUMS))
+    parts = np.array_split(values, min(values.size, _NUM_SUMS))
     sums = [part.sum() / math.sqrt(part.size) for part in parts]
     return np.array([np.log(magnitudes).mean(), *sums], "<f4")
 
 
 def _is_rounded(before: str, after: str, tolerance: float) -> bool:
-    """Compares two unequal entries."""
+    """Returns whether rounding explains the difference between two unequal entries."""
     if before.partition(":")[0] != after.partition(":")[0]:
         return False
     form, _, old_sample, old_probes, old_measures = before.split(":")
     _, _, new_sample, new_probes, new_measures = after.split(":")
     factor, *sums = np.abs(_decoded(old_measures, "<f4") - _decoded(new_measures, "<f4"))
-    if np.mean(_decoded(old_probes, "u1") != _decoded(new_probes, "u1")) < _LEAST_CHANGED:
+    changed_share = np.mean(_decoded(old_probes, "u1") != _decoded(new_probes, "u1"))
+    if changed_share < _MIN_CHANGED_SHARE:
         return old_sample != new_sample and bool(max(factor, *sums) <= _LAST_BITS)
-    if int(form.partition("/")[0]) < 32:
-        tolerance = max(tolerance, _OF_NARROW_FLOATS)
+    num_bits = int(form.partition("/")[0])
+    if num_bits < 32:
+        tolerance = max(tolerance, _NARROW_FLOAT_TOLERANCE)
     return bool(factor <= tolerance / 4 and max(sums) <= tolerance)
 
 

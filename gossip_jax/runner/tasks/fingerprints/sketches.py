@@ -1,4 +1,4 @@
-"""Sketches of arrays, which tell an edit from the other rounding of another processor or version.
+"""Sketches of arrays, which tell an edit from the different rounding of another processor or version.
 
 No hash tolerates rounding. So a sketch hashes only shapes and integers. It measures floats in units of
 their last bit, and adds those up in a few buckets, with random weights. Rounding moves a bucket by some
@@ -27,24 +27,29 @@ Sketch = Int64[np.ndarray, " 33"]
 """The hash of all but the floats, the number of floats, and the buckets. Sums may wrap around."""
 
 _CHUNK = 1024 * _BUCKETS  # values, which fit a processor's cache
-_SHIFTS = 4093  # of the weights, so that each chunk has its own
+_SHIFTS = 4093  # the number of offsets into the weights, so that chunks get different weights
 _MEAN_WEIGHT = 96
-_OF_ONE, _OF_EACH = 512, 32  # the units by which rounding may move a single value, and all values
+_TOLERANCE_OF_ONE = 512  # the units by which rounding may move a single value
+_TOLERANCE_OF_EACH = 32  # the units by which rounding may move every value
 _NARROW_BITS = 7  # the last bit of a float with less than 32 bits is 2**7 units
-_SAMPLED, _SMALL = 4099, 1 / 64  # see `_floor`
+_SAMPLED = 4099  # the number of values that `_floor` looks at
+_SMALL = 1 / 64  # the quantile of their magnitudes that counts as small
 
 
 def of(tree: PyTree, place: object = 0) -> Sketch:
-    """Sketches a pytree of arrays. Its `place` tells apart the sketches that are added up."""
+    """Sketches a pytree of arrays. `place` distinguishes the sketches that are added together."""
     sketch = np.zeros(_SIZE, np.int64)
-    exact = list[object]([place])
-    for array in map(hashing.on_host, jax.tree.leaves(tree)):
+    exact: list[object] = [place]
+    for leaf in jax.tree.leaves(tree):
+        array = hashing.on_host(leaf)
         dtype = jax.dtypes.canonicalize_dtype(array.dtype)
         if not (array.size and jnp.issubdtype(dtype, jnp.inexact)):
             exact.append(hashing.of_arrays(array))
             continue
-        for part in (np.real(array), np.imag(array)) if np.iscomplexobj(array) else (array,):
-            exact.append((dtype.name, array.shape, floor := _floor(part)))
+        parts = (np.real(array), np.imag(array)) if np.iscomplexobj(array) else (array,)
+        for part in parts:
+            floor = _floor(part)
+            exact.append((dtype.name, array.shape, floor))
             shift = xxhash.xxh32_intdigest(repr((place, len(exact))).encode())
             sketch[1] += part.size
             sketch[2:] += _buckets(part, floor, shift)
@@ -52,23 +57,23 @@ def of(tree: PyTree, place: object = 0) -> Sketch:
     return sketch
 
 
-def are_close(one: Sketch, other: Sketch) -> bool:
+def are_close(sketch: Sketch, other: Sketch) -> bool:
     """Returns whether rounding explains the difference between two sketches."""
-    if (one[:2] != other[:2]).any():
+    if (sketch[:2] != other[:2]).any():
         return False
-    moved = np.abs((one - other)[2:].astype(float)) / _MEAN_WEIGHT
+    moved = np.abs((sketch - other)[2:].astype(float)) / _MEAN_WEIGHT
     # If some bucket has not moved at all, only a few values differ, and their errors cannot add up.
-    summed = _OF_EACH * math.sqrt(one[1] / _BUCKETS) if moved.all() else 0
-    return bool(moved.max() <= _OF_ONE + summed)
+    summed = _TOLERANCE_OF_EACH * math.sqrt(sketch[1] / _BUCKETS) if moved.all() else 0
+    return bool(moved.max() <= _TOLERANCE_OF_ONE + summed)
 
 
-def has_as_many_floats(one: Sketch, other: Sketch) -> bool:
+def has_as_many_floats(sketch: Sketch, other: Sketch) -> bool:
     """Returns whether two sketches cover floats, and equally many."""
-    return bool(0 < one[1] == other[1])
+    return bool(0 < sketch[1] == other[1])
 
 
 def to_text(sketch: Sketch) -> str:
-    """Returns a sketch as it is stored. Without floats, that is short."""
+    """Returns a sketch as it is stored. Trailing zeros are cut, so one without floats is short."""
     return base64.b64encode(sketch.astype("<i8").tobytes().rstrip(b"\0")).decode()
 
 
@@ -83,10 +88,15 @@ def _floor(array: np.ndarray) -> float:
     A value near 0 is often a difference, and has the rounding error of the larger values. The result is
     a power of two, and the odd factor keeps round numbers away from where rounding could change it.
     """
-    places = np.arange(count := min(array.size, _SAMPLED)) * array.size // count
-    sample = np.abs(array.flat[places].astype(np.float32))
+    count = min(array.size, _SAMPLED)
+    positions = np.arange(count) * array.size // count
+    sample = np.abs(array.flat[positions].astype(np.float32))
     sample = np.sort(sample[(sample > 1e-30) & (sample < 1e30)])
-    return 2.0 ** math.frexp(0.7391 * sample[int(_SMALL * len(sample))])[1] if len(sample) else 0.0
+    if not len(sample):
+        return 0.0
+    small_value = sample[int(_SMALL * len(sample))]
+    _, exponent = math.frexp(0.7391 * small_value)
+    return 2.0**exponent
 
 
 def _buckets(array: np.ndarray, floor: float, shift: int) -> np.ndarray:
@@ -99,9 +109,11 @@ def _buckets(array: np.ndarray, floor: float, shift: int) -> np.ndarray:
         with np.errstate(all="ignore"):
             values = flat[start : start + _CHUNK].astype(np.float32, copy=False)
             units = ((np.abs(values) + np.float32(floor)).view(np.int32) - zero) >> dropped
-        weighted = np.zeros(-(-len(values) // _BUCKETS) * _BUCKETS, np.int64)
-        weights = _weights()[(shift + number) % _SHIFTS :][: len(values)]
-        np.multiply(units * (values.view(np.int32) >> 31 | 1), weights, out=weighted[: len(values)])
+        weighted = np.zeros(math.ceil(len(values) / _BUCKETS) * _BUCKETS, np.int64)
+        offset = (shift + number) % _SHIFTS
+        weights = _weights()[offset : offset + len(values)]
+        signs = values.view(np.int32) >> 31 | 1  # -1 or 1, by the sign bit
+        np.multiply(units * signs, weights, out=weighted[: len(values)])
         total += weighted.reshape(-1, _BUCKETS).sum(axis=0)
     return total
 
