@@ -268,7 +268,7 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
             f"{setting}: there is no file {path}; if it has moved, give {flag('task_dir')}"
         )
     sources = Sources.of(path, path.parent)
-    name = f"{__package__}._files.{bytes(path).hex()}"  # by which other processes can import it
+    name = f"gossip_jax.runner.tasks._files.{bytes(path).hex()}"  # other processes can import this
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
@@ -380,7 +380,7 @@ def is_library(filename: str) -> bool:
     """Returns whether a file belongs to Python, to an installed package or to this one."""
     if filename.startswith("<ipython-input"):  # a cell, in some kernels
         return False
-    package = f"{Path(__file__).parents[2]}/"
+    package = f"{Path(__file__).parents[3]}/"  # the folder of gossip_jax
     python = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
     is_installed = "/site-packages/" in filename or "/dist-packages/" in filename
     return is_installed or filename.startswith(("<", package, *python))
