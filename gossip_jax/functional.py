@@ -13,8 +13,9 @@ any message; workers that disagree deadlock or mix wrong values. Under `jax.vmap
 round. On CPU devices, two exchanges in one step can deadlock: pass all arrays as one pytree.
 For a communication period τ, pass `active & (step % τ == 0)`.
 
-Below, θ_i are the parameters of worker i. Arithmetic is in float32 or wider, and results keep their
-dtypes. α and p may be traced, and the rules are differentiable.
+Below, θ_i are the parameters of worker i, α is the moving rate, and p is the communication probability.
+Arithmetic is in float32 or wider, and results keep their dtypes. α and p may be traced, and the rules
+are differentiable. The rules come first in this file, and the code that moves arrays follows them.
 
 Examples:
   >>> def step(params, key):
@@ -61,37 +62,45 @@ def draw_pairing(
 ) -> tuple[Array, Array]:
     """Pairs the workers at random. Each initiates with probability p; a pair is active if either does.
 
-    It needs no worker axis. If `jax.vmap` maps W workers on `axis_name`, it draws once for all of them.
+    This function needs no worker axis. If `jax.vmap` maps W workers on `axis_name`, it draws once for
+    all of them.
 
     Returns:
-      `partner`, int [W], and `active`, bool [W]. If W is odd, one worker has itself and is not active.
+      `partner`, int [W], and `active`, bool [W]. If W is odd, one worker is its own partner, and is not
+      active.
     """
-    order_key, initiates = _toss_coins(key, num_workers, p, axis_name)
+    order_key, initiates = _draw_initiators(key, num_workers, p, axis_name)
     workers = jnp.arange(num_workers)
-    pairs = jax.random.permutation(order_key, workers)[num_workers % 2 :].reshape(-1, 2)
+    shuffled = jax.random.permutation(order_key, workers)
+    num_unpaired = num_workers % 2
+    pairs = shuffled[num_unpaired:].reshape(-1, 2)
     partner = workers.at[pairs].set(pairs[:, ::-1])
-    return partner, (initiates | initiates[partner]) & (partner != workers)
+    active = (initiates | initiates[partner]) & (partner != workers)
+    return partner, active
 
 
 def draw_peers(
     key: Array, num_workers: int, p: ArrayLike, axis_name: Axis = "workers"
 ) -> tuple[Array, Array]:
-    """The thesis's draw: each worker selects any other, and contacts it with probability p.
+    """Draws peers as in the thesis: each worker selects any other, and contacts it with probability p.
 
     Returns:
       `partner`, int [W], and `active`, bool [W]. Several workers may select the same partner.
     """
-    offset_key, initiates = _toss_coins(key, num_workers, p, axis_name)
+    offset_key, initiates = _draw_initiators(key, num_workers, p, axis_name)
     workers = jnp.arange(num_workers)
-    partner = (workers + jax.random.randint(offset_key, (num_workers,), 1, num_workers)) % num_workers
-    return partner, initiates & (partner != workers)
+    offsets = jax.random.randint(offset_key, (num_workers,), minval=1, maxval=num_workers)
+    partner = (workers + offsets) % num_workers
+    active = initiates & (partner != workers)
+    return partner, active
 
 
 def elastic_update(params: PyTree, peer_params: PyTree, alpha: ArrayLike) -> PyTree:
     """Moves towards a peer by the moving rate α: `θ + α (θ_peer - θ)`. It needs no worker axis."""
     _check_fraction("alpha", alpha)
     params = _checked("params", params)
-    return _add_scaled(params, alpha, _gaps(params, _checked("peer_params", peer_params, like=params)))
+    peer_params = _checked("peer_params", peer_params, like=params)
+    return _add_scaled(params, alpha, _subtract(peer_params, params))
 
 
 def elastic_exchange(
@@ -100,8 +109,8 @@ def elastic_exchange(
     """Elastic Gossip: `θ_i + α Σ_k (θ_k - θ_i)`, over the k that i contacts or that contact i.
 
     With a pairing, the two workers of an active pair swap parameters and apply `elastic_update`. Both
-    sides move, so the sum over workers is preserved. A worker without a contact stays bit-exact, and a
-    round without any runs no collective.
+    sides move, so the sum over workers is preserved. A worker without a contact keeps its parameters
+    bit-exact, and a round without contacts runs no collective.
 
     Args:
       params: this worker's parameters.
@@ -112,7 +121,8 @@ def elastic_exchange(
     """
     _check_fraction("alpha", alpha)
     contacts = _contacts(partner, active, axis_name)
-    return _move_towards(params, contacts | contacts.T, alpha, axis_name)
+    peers = contacts | contacts.T  # both sides of a contact move, whichever initiated it
+    return _move_towards(params, peers, alpha, axis_name)
 
 
 def corrected_update(
@@ -121,9 +131,11 @@ def corrected_update(
     """Applies a pull d: returns `θ + d + c'` and `c' = c + gain d`. It needs no worker axis."""
     _check_fraction("gain", gain)
     params = _checked("params", params)
-    pull = _wide(_checked("pull", pull, like=params))
-    correction = _add_scaled(_wide(_checked("correction", correction, like=params)), gain, pull)
-    return _add_scaled(params, 1, jax.tree.map(jnp.add, pull, correction)), correction
+    pull = _widen(_checked("pull", pull, like=params))
+    correction = _widen(_checked("correction", correction, like=params))
+    new_correction = _add_scaled(correction, gain, pull)
+    change = jax.tree.map(jnp.add, pull, new_correction)
+    return _add_scaled(params, 1, change), new_correction
 
 
 def corrected_exchange(
@@ -144,15 +156,16 @@ def corrected_exchange(
 
     Args:
       params: this worker's parameters.
-      correction: its c, like the parameters but in float32 or wider. Start it at zero.
+      correction: this worker's c, shaped like the parameters, in float32 or wider. Start it at zero.
       partner: as in `elastic_exchange`.
       active: as in `elastic_exchange`.
       alpha: the moving rate α.
       gain: from 0 to 1. `gj.corrected_gossip` says how to choose it.
       axis_name: the worker axis.
     """
-    wide = _wide(_checked("params", params))
-    pull = _gaps(wide, elastic_exchange(wide, partner, active, alpha, axis_name))
+    before = _widen(_checked("params", params))
+    after = elastic_exchange(before, partner, active, alpha, axis_name)
+    pull = _subtract(after, before)
     return corrected_update(params, correction, pull, gain)
 
 
@@ -160,14 +173,15 @@ def pull_exchange(
     params: PyTree, partner: ArrayLike, active: ArrayLike, axis_name: Axis = "workers"
 ) -> PyTree:
     """Gossiping SGD (Jin et al., 2016), pull: an active worker moves halfway to its partner."""
-    return _move_towards(params, _contacts(partner, active, axis_name), 0.5, axis_name)
+    contacts = _contacts(partner, active, axis_name)
+    return _move_towards(params, contacts, 0.5, axis_name)
 
 
 def push_exchange(
     params: PyTree, partner: ArrayLike, active: ArrayLike, axis_name: Axis = "workers"
 ) -> PyTree:
     """Gossiping SGD, push: a worker takes the mean of itself and all workers that contact it."""
-    senders = _contacts(partner, active, axis_name).T
+    senders = _contacts(partner, active, axis_name).T  # entry [i, k]: whether k contacts i
     num_senders = senders[lax.axis_index(axis_name)].sum(dtype=float)
     return _move_towards(params, senders, 1 / (1 + num_senders), axis_name)
 
@@ -185,15 +199,18 @@ def easgd_exchange(
       axis_name: the worker axis. A single worker does not move.
     """
     _check_fraction("alpha", alpha)
-    params, center = _checked("params", params), _checked("center", center, like=params)
+    params = _checked("params", params)
+    center = _checked("center", center, like=params)
     active = _checked_array("active", active, "bool", ()) & (_num_workers(axis_name) > 1)
-    active = _rows(active, axis_name)[0]
-    params = _varying(params, axis_name)
+    active = _of_first_worker(active, axis_name)
+    params = _mark_varying(params, axis_name)
 
     def exchange() -> tuple[PyTree, PyTree]:
-        gaps = jax.tree.map(lambda gap: jnp.where(active, gap, 0), _gaps(params, center))
-        totals = jax.tree.map(lambda gap: -_sum(gap, axis_name), gaps)
-        return _add_scaled(params, alpha, gaps), _add_scaled(center, alpha, totals)
+        to_center = _subtract(center, params)  # c - θ_i
+        # Under a `jax.vmap` over runs, this branch is also taken if only another run is active.
+        to_center = jax.tree.map(lambda gap: jnp.where(active, gap, 0), to_center)
+        to_workers = jax.tree.map(lambda gap: -_sum_over_workers(gap, axis_name), to_center)
+        return _add_scaled(params, alpha, to_center), _add_scaled(center, alpha, to_workers)
 
     return lax.cond(_in_any_run(active), exchange, lambda: (params, center))
 
@@ -201,112 +218,171 @@ def easgd_exchange(
 def mean_gradient(grads: PyTree, axis_name: Axis = "workers") -> PyTree:
     """All-reduce SGD: the mean of the workers' gradients. Call it before the optimizer."""
     grads = _checked("grads", grads)
-    size = _num_workers(axis_name)
-    if jax.tree.leaves(grads) and lax.axis_size(_equal_along(grads, _axes(axis_name)[0])) > 1:
+    num_workers = _num_workers(axis_name)
+    device_axes, _ = _split_axes(axis_name)
+    if jax.tree.leaves(grads) and lax.axis_size(_replicated_axes(grads, device_axes)) > 1:
         raise ValueError("jax.shard_map has summed grads already: give each worker its own parameters")
-    return jax.tree.map(lambda g: (_sum(_wide(g), axis_name) / size).astype(g.dtype), grads)
+
+    def mean(grad: Array) -> Array:
+        total = _sum_over_workers(_widen(grad), axis_name)
+        return (total / num_workers).astype(grad.dtype)
+
+    return jax.tree.map(mean, grads)
 
 
-def _toss_coins(key: Array, num_workers: int, p: ArrayLike, axis_name: Axis) -> tuple[Array, Array]:
-    """Returns a key for choosing the partners, and bool [W]: who initiates."""
+# The next functions decide who communicates, and move parameters between the workers.
+
+
+def _draw_initiators(
+    key: Array, num_workers: int, p: ArrayLike, axis_name: Axis
+) -> tuple[Array, Array]:
+    """Returns a key for choosing the partners, and bool [W]: which workers initiate a contact."""
     if num_workers < 1:
         raise ValueError(f"num_workers must be at least 1; got {num_workers}")
     _check_fraction("p", p)
-    with suppress(NameError):  # there is no such axis
-        key = _rows(key, axis_name)[0] if lax.axis_size(axis_name) == num_workers else key
-    key, coin_key = jax.random.split(key)
-    return key, jax.random.bernoulli(coin_key, jnp.asarray(p, jnp.float32), (num_workers,))
+    with suppress(NameError):  # raised if there is no worker axis, which a draw does not need
+        if lax.axis_size(axis_name) == num_workers:
+            key = _of_first_worker(key, axis_name)
+    partner_key, coin_key = jax.random.split(key)
+    initiates = jax.random.bernoulli(coin_key, jnp.asarray(p, jnp.float32), (num_workers,))
+    return partner_key, initiates
 
 
 def _contacts(partner: ArrayLike, active: ArrayLike, axis_name: Axis) -> Array:
     """Returns bool [W, W], whose entry [i, k] says whether worker i contacts another worker k."""
-    size = _num_workers(axis_name)
-    selected = _rows(_checked_array("partner", partner, "integer", (size,)), axis_name)[0]
-    active = _rows(_checked_array("active", active, "bool", (size,)), axis_name)[0]
-    if not isinstance(partner, Tracer) and not all(0 <= k < size for k in jax.device_get(partner)):
-        raise ValueError(f"partner must hold workers from 0 to {size - 1}; got {partner}")
-    return jax.nn.one_hot(selected, size, dtype=bool) & active[:, None] & ~jnp.eye(size, dtype=bool)
+    num_workers = _num_workers(axis_name)
+    selected = _checked_array("partner", partner, "integer", (num_workers,))
+    selected = _of_first_worker(selected, axis_name)
+    active = _checked_array("active", active, "bool", (num_workers,))
+    active = _of_first_worker(active, axis_name)
+    if not isinstance(partner, Tracer) and not all(
+        0 <= k < num_workers for k in jax.device_get(partner)
+    ):
+        raise ValueError(f"partner must hold workers from 0 to {num_workers - 1}; got {partner}")
+    contacts = jax.nn.one_hot(selected, num_workers, dtype=bool) & active[:, None]
+    return contacts & ~jnp.eye(num_workers, dtype=bool)  # no worker contacts itself
 
 
 def _move_towards(params: PyTree, peers: Array, rate: ArrayLike, axis_name: Axis) -> PyTree:
     """Returns `θ_i + rate Σ_k (θ_k - θ_i)` on worker i, over the k for which `peers[i, k]` is true."""
     params = _checked("params", params)
     rate = jnp.asarray(rate, float)
-    on_devices, in_vmap = _axes(axis_name)
-    if on_devices and not in_vmap:
-        return _move_by_ppermute(_varying(params, axis_name), peers, rate, on_devices)
-    if lax.axis_size(on_devices) > 1:
+    device_axes, vmap_axes = _split_axes(axis_name)
+    if device_axes and not vmap_axes:
+        return _move_by_ppermute(_mark_varying(params, axis_name), peers, rate, device_axes)
+    if lax.axis_size(device_axes) > 1:
         raise ValueError(f"{axis_name} has several workers a device: use the optax form with gj.place")
-    rows = jax.tree.map(lambda leaf: _rows(leaf, axis_name), params)
-    return _move_by_gather(params, rows, peers, rate, lax.axis_index(axis_name))
+    replicas = jax.tree.map(lambda leaf: _stack_for_indexing(leaf, axis_name), params)
+    return _move_by_gather(params, replicas, peers, rate, lax.axis_index(axis_name))
 
 
 def _move_by_ppermute(params: PyTree, peers: Array, rate: Array, axes: tuple[str, ...]) -> PyTree:
-    """Across devices, `lax.ppermute` needs its permutation at compile time, but the pairs are random.
+    """Implements `_move_towards` for one worker on each device.
 
-    So W matchings are compiled: matching m swaps worker i with worker (m - i) mod W, which puts every
-    pair into exactly one. A round runs only those with one of its pairs, and all their workers send.
+    `lax.ppermute` needs its permutation at compile time, but the pairs are random. So W matchings are
+    compiled: matching m swaps worker i with worker (m - i) mod W, which puts every pair into exactly
+    one matching. A round runs only the matchings that hold one of its pairs. In those, all workers
+    send, and a worker ignores what it receives unless the sender is its peer.
     """
-    # `ppermute` numbers the workers in the order of the mesh's axes, so renumber them in that order.
-    size = len(peers)
-    names = tuple(name for name in _mesh_axes() if name in axes)
-    workers = jnp.arange(size)
-    me = lax.axis_index(names)
-    order = (
-        workers.reshape(list(map(lax.axis_size, axes))).transpose(list(map(axes.index, names))).ravel()
-    )
-    is_peer = peers[order[None], order[(workers[:, None] - workers[None]) % size]]  # [matching, worker]
-    matchings = [[(i, (m - i) % size) for i in range(size)] for m in range(size)]
-    swaps = [partial(lax.ppermute, axis_name=names, perm=matching) for matching in matchings]
+    num_workers = len(peers)
+    workers = jnp.arange(num_workers)
+
+    # `ppermute` numbers the workers in the order of the mesh's axes, which may differ from that of
+    # `axes`. This function numbers them as `ppermute` does; `index_in_peers` converts back.
+    mesh_axes = _mesh_axes()
+    ordered_axes = tuple(name for name in mesh_axes if name in axes)
+    me = lax.axis_index(ordered_axes)
+    grid = workers.reshape([lax.axis_size(name) for name in axes])
+    index_in_peers = grid.transpose([axes.index(name) for name in ordered_axes]).ravel()
+
+    # `is_peer[m, i]` says whether worker i moves towards the worker that matching m gives it.
+    receivers = index_in_peers[None]
+    senders = index_in_peers[(workers[:, None] - workers[None]) % num_workers]
+    is_peer = peers[receivers, senders]
+
+    swaps = []
+    for m in range(num_workers):
+        matching = [(i, (m - i) % num_workers) for i in range(num_workers)]
+        swaps.append(partial(lax.ppermute, axis_name=ordered_axes, perm=matching))
+
     # All devices of a mesh enter a `ppermute` together, also those of other runs, such as other seeds.
-    runs = tuple(name for name in _mesh_axes() if name not in axes + _equal_along(peers, _mesh_axes()))
+    # So a matching is in use if any run needs it.
+    run_axes = tuple(
+        name for name in mesh_axes if name not in axes + _replicated_axes(peers, mesh_axes)
+    )
     in_use = _in_any_run(is_peer.any(axis=1))
-    in_use = lax.psum(in_use, runs) > 0 if lax.axis_size(runs) > 1 else in_use
+    if lax.axis_size(run_axes) > 1:
+        in_use = lax.psum(in_use, run_axes) > 0
 
     def add_matching(m: Array, gaps: PyTree) -> PyTree:
         def swap_and_add() -> PyTree:
-            added = jax.tree.map(jnp.add, gaps, _gaps(params, lax.switch(m, swaps, params)))
+            received = lax.switch(m, swaps, params)
+            added = jax.tree.map(jnp.add, gaps, _subtract(received, params))
             return _select(is_peer[m, me], added, gaps)
 
         return lax.cond(in_use[m], swap_and_add, lambda: gaps)
 
-    def exchange() -> PyTree:  # not unrolled: CPU devices could enter conditionals in different orders
-        gaps = lax.fori_loop(0, size, add_matching, jax.tree.map(jnp.zeros_like, _wide(params)))
-        return _select(is_peer[:, me].any(), _add_scaled(params, rate, gaps), params)
+    def exchange() -> PyTree:
+        zeros = jax.tree.map(jnp.zeros_like, _widen(params))
+        # If this loop were unrolled, CPU devices could enter its conditionals in different orders.
+        gaps = lax.fori_loop(0, num_workers, add_matching, zeros)  # Σ_k (θ_k - θ_i)
+        has_peer = is_peer[:, me].any()
+        return _select(has_peer, _add_scaled(params, rate, gaps), params)
 
     return lax.cond(in_use.any(), exchange, lambda: params)
 
 
 @jax.custom_jvp
-def _move_by_gather(params: PyTree, rows: PyTree, peers: Array, rate: Array, me: Array) -> PyTree:
-    """Under `jax.vmap` nothing is sent: a worker reads its peers' rows, one at a time."""
-    size = len(peers)
-    workers = jnp.arange(len(peers))
+def _move_by_gather(params: PyTree, replicas: PyTree, peers: Array, rate: Array, me: Array) -> PyTree:
+    """Implements `_move_towards` under `jax.vmap`, where nothing is sent.
+
+    `replicas` holds the parameters of all workers, as leaves [W, ...]. Worker `me` reads the rows of
+    its peers, one at a time.
+    """
+    num_workers = len(peers)
+    workers = jnp.arange(num_workers)
 
     def add_next_peer(_: ArrayLike, carry: tuple[ArrayLike, PyTree]) -> tuple[Array, PyTree]:
-        previous, moved = carry
-        k = jnp.where(peers[me] & (workers > previous), workers, size).min()
-        added = _add_scaled(moved, rate, _gaps(params, jax.tree.map(lambda leaf: leaf[k], rows)))
-        return k, _select(k < size, added, moved)
+        previous_peer, moved = carry
+        is_remaining = peers[me] & (workers > previous_peer)
+        peer = jnp.where(is_remaining, workers, num_workers).min()  # W if no peer remains
+        peer_params = jax.tree.map(lambda leaf: leaf[peer], replicas)
+        added = _add_scaled(moved, rate, _subtract(peer_params, params))
+        return peer, _select(peer < num_workers, added, moved)
 
-    first = add_next_peer(0, (-1, _wide(params)))  # a pairing needs only this gather
-    _, moved = lax.fori_loop(1, peers.sum(axis=1).max(), add_next_peer, first)
+    # The first peer is read outside the loop, which a pairing then never enters.
+    carry = add_next_peer(0, (-1, _widen(params)))
+    max_peers = peers.sum(axis=1).max()
+    _, moved = lax.fori_loop(1, max_peers, add_next_peer, carry)
     return jax.tree.map(lambda new, old: new.astype(old.dtype), moved, params)
 
 
 @_move_by_gather.defjvp
-def _(primals: PyTree, tangents: PyTree) -> tuple[PyTree, PyTree]:
-    def move(params: PyTree, rows: PyTree, peers: Array, rate: Array, me: Array) -> PyTree:
-        """The same as one sum, since a loop of traced length has no reverse-mode derivative."""
-        i, k = jnp.nonzero(peers, size=2 * len(peers), fill_value=len(peers))
-        gaps = jax.tree.map(lambda x: segment_sum(_gaps(x[i], x[k]), i, len(x))[me], rows)
-        return _add_scaled(params, rate, gaps)
+def _move_by_gather_jvp(primals: PyTree, tangents: PyTree) -> tuple[PyTree, PyTree]:
+    """Differentiates the move as one sum, since a loop of traced length has no reverse mode."""
+
+    def move(params: PyTree, replicas: PyTree, peers: Array, rate: Array, me: Array) -> PyTree:
+        num_workers = len(peers)
+        # Each worker initiates at most one contact, which moves at most two workers. The unused
+        # entries are out of range, so `segment_sum` drops them.
+        i, k = jnp.nonzero(peers, size=2 * num_workers, fill_value=num_workers)
+
+        def sum_gaps(rows: Array) -> Array:
+            mine = rows[i]
+            theirs = rows[k]
+            return segment_sum(_subtract(theirs, mine), i, len(rows))[me]
+
+        return _add_scaled(params, rate, jax.tree.map(sum_gaps, replicas))
 
     return jax.jvp(move, primals, tangents)
 
 
-def _gaps(params: PyTree, others: PyTree) -> PyTree:
-    return jax.tree.map(jnp.subtract, _wide(others), _wide(params))
+# The next functions are arithmetic on pytrees.
+
+
+def _subtract(tree: PyTree, other: PyTree) -> PyTree:
+    """Returns `tree - other`, in float32 or wider."""
+    return jax.tree.map(jnp.subtract, _widen(tree), _widen(other))
 
 
 def _add_scaled(tree: PyTree, rate: ArrayLike, gaps: PyTree) -> PyTree:
@@ -319,67 +395,92 @@ def _add_scaled(tree: PyTree, rate: ArrayLike, gaps: PyTree) -> PyTree:
 
 
 def _select(flag: Array, new: PyTree, old: PyTree) -> PyTree:
-    return jax.tree.map(partial(jnp.where, flag), new, old)  # a product with a mask would let NaN in
+    """Returns `new` if the flag is set, and otherwise `old`. A product with a mask would let NaN in."""
+    return jax.tree.map(partial(jnp.where, flag), new, old)
 
 
-def _wide(tree: PyTree) -> PyTree:
-    return jax.tree.map(lambda x: x.astype(jnp.float32) if x.dtype.itemsize < 4 else x, tree)
+def _widen(tree: PyTree) -> PyTree:
+    """Converts the leaves that are narrower than float32 to float32."""
+    return jax.tree.map(
+        lambda leaf: leaf.astype(jnp.float32) if leaf.dtype.itemsize < 4 else leaf, tree
+    )
 
 
 # The next functions hide the differences between jax.vmap, jax.pmap and jax.shard_map.
 
 
 def _mesh_axes() -> tuple[str, ...]:
+    """Returns the names of the axes that `jax.pmap` or `jax.shard_map` maps over devices."""
     return jax.sharding.get_abstract_mesh().manual_axes
 
 
-def _axes(axis_name: Axis) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _split_axes(axis_name: Axis) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Returns the worker axes across devices, and those of `jax.vmap` with more than one worker."""
     names = axis_name if isinstance(axis_name, tuple | list) else [axis_name]
-    on_devices = tuple(name for name in names if name in _mesh_axes())
-    return on_devices, tuple(n for n in names if n not in on_devices and lax.axis_size(n) > 1)
+    device_axes = tuple(name for name in names if name in _mesh_axes())
+    vmap_axes = tuple(name for name in names if name not in device_axes and lax.axis_size(name) > 1)
+    return device_axes, vmap_axes
 
 
 def _stack(value: Array, axis_name: Axis) -> Array:
     """Stacks the values of the workers that `jax.vmap` maps together. Nothing is sent."""
     stack = value[None]
-    for name in reversed(_axes(axis_name)[1]):
-        if _equal_along(0, _mesh_axes()):
+    _, vmap_axes = _split_axes(axis_name)
+    for name in reversed(vmap_axes):
+        # A constant is known to be replicated only inside `jax.shard_map` with check_vma=True.
+        if _replicated_axes(0, _mesh_axes()):
             raise ValueError("workers under jax.vmap inside jax.shard_map need its check_vma=False")
         stack = lax.all_gather(stack, name, tiled=True)
     return stack
 
 
-def _rows(value: Array, axis_name: Axis) -> Array:
-    """`_stack`, for reading single rows."""
-    if jax.typeof(stack := _stack(value, axis_name)).sharding.spec[0]:
+def _stack_for_indexing(value: Array, axis_name: Axis) -> Array:
+    """Like `_stack`, but raises ValueError if the rows are sharded, and so cannot be read singly."""
+    stack = _stack(value, axis_name)
+    if jax.typeof(stack).sharding.spec[0]:
         raise ValueError("the workers of jax.vmap are sharded over devices: map them by jax.shard_map")
     return stack
 
 
-def _sum(value: Array, axis_name: Axis) -> Array:
-    return lax.psum(_stack(value, axis_name).sum(axis=0), _axes(axis_name)[0])
+def _of_first_worker(value: Array, axis_name: Axis) -> Array:
+    """Returns worker 0's value under `jax.vmap`. Across devices, each worker keeps its value."""
+    return _stack_for_indexing(value, axis_name)[0]
+
+
+def _sum_over_workers(value: Array, axis_name: Axis) -> Array:
+    device_axes, _ = _split_axes(axis_name)
+    return lax.psum(_stack(value, axis_name).sum(axis=0), device_axes)
 
 
 @jax.custom_batching.custom_vmap
 def _in_any_run(flags: Array) -> Array:
-    """Under a `jax.vmap` over runs, their union: with a batched flag, `lax.cond` runs both branches."""
+    """Returns the flags; under a `jax.vmap` over runs, such as seeds, whether any run sets each flag.
+
+    The result is not batched. With a batched predicate, `lax.cond` would always run both branches.
+    """
     return flags
 
 
-_in_any_run.def_vmap(lambda _size, _is_batched, flags: (_in_any_run(flags.any(axis=0)), False))
+@_in_any_run.def_vmap
+def _in_any_run_vmap(_size: int, _is_batched: PyTree, flags: Array) -> tuple[Array, bool]:
+    # The recursive call serves an enclosing `jax.vmap`. False says that the result is not batched.
+    return _in_any_run(flags.any(axis=0)), False
 
 
-def _varying(tree: PyTree, axis_name: Axis) -> PyTree:
+def _mark_varying(tree: PyTree, axis_name: Axis) -> PyTree:
     """Changes no value, but tells `jax.shard_map` that the leaves may differ between workers."""
     return jax.tree.map(lambda leaf: jnp.where(lax.axis_index(axis_name) >= 0, leaf, leaf), tree)
 
 
-def _equal_along(tree: PyTree, names: tuple[str, ...]) -> tuple[str, ...]:
-    """Those axes along which `jax.shard_map`, with check_vma=True, knows all leaves to be equal."""
-    leaves = lax.axis_index(names), *jax.tree.leaves(tree)
-    checked, *varying = (jax.typeof(leaf).manual_axis_type.varying for leaf in leaves)
-    return tuple(checked.difference(*varying))
+def _replicated_axes(tree: PyTree, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the axes among `names` along which `jax.shard_map` knows all leaves to be equal.
+
+    It knows that only with check_vma=True. Otherwise no value is typed as varying, not even an axis
+    index, and the result is empty.
+    """
+    tracked = jax.typeof(lax.axis_index(names)).manual_axis_type.varying
+    varying = [jax.typeof(leaf).manual_axis_type.varying for leaf in jax.tree.leaves(tree)]
+    return tuple(tracked.difference(*varying))
 
 
 # The remaining functions check arguments, while JAX traces.
@@ -396,10 +497,13 @@ def _num_workers(axis_name: Axis) -> int:
 
 
 def _checked(name: str, tree: PyTree, like: PyTree = None) -> PyTree:
-    def leaf(path: jax.tree_util.KeyPath, own: ArrayLike, value: ArrayLike) -> Array:
-        return _checked_array(name + jax.tree_util.keystr(path), value, "floating", jnp.shape(own))
+    """Converts the leaves to arrays, and checks that they are floats with the shapes of `like`."""
 
-    return jax.tree.map_with_path(leaf, tree if like is None else like, tree)
+    def check_leaf(path: jax.tree_util.KeyPath, template: ArrayLike, leaf: ArrayLike) -> Array:
+        return _checked_array(name + jax.tree_util.keystr(path), leaf, "floating", jnp.shape(template))
+
+    templates = tree if like is None else like
+    return jax.tree.map_with_path(check_leaf, templates, tree)
 
 
 def _checked_array(name: str, value: ArrayLike, kind: str, shape: tuple[int, ...]) -> Array:
@@ -413,5 +517,6 @@ def _checked_array(name: str, value: ArrayLike, kind: str, shape: tuple[int, ...
 
 
 def _check_fraction(name: str, value: Any) -> None:
+    """Raises ValueError unless the value is a scalar from 0 to 1. A traced scalar always passes."""
     if jnp.ndim(value) or not (isinstance(value, Tracer) or 0 <= float(value) <= 1):
         raise ValueError(f"{name} must be one number from 0 to 1; got {value}")
