@@ -31,9 +31,9 @@ def mixing_matrix(round: Round) -> Float[Array, "... W W"]:
     weights = graph_weights(round)
     sources = round.graph.sources
     num_workers = round.num_workers
-    into = np.broadcast_to(np.arange(num_workers), sources.shape)
-    own = jnp.diag(1 - weights.sum(axis=0))
-    return own.at[into, sources].add(weights)
+    receivers = np.broadcast_to(np.arange(num_workers), sources.shape)
+    self_weights = jnp.diag(1 - weights.sum(axis=0))
+    return self_weights.at[receivers, sources].add(weights)
 
 
 def preserves_sum(round: Round, may_miss: bool) -> bool:
@@ -43,8 +43,8 @@ def preserves_sum(round: Round, may_miss: bool) -> bool:
       round: the round, or its shapes.
       may_miss: whether workers may be inactive.
     """
-    is_whole = set(round.num_routes) <= {0, round.graph.num_routes}
-    return round.peer is not None or measures.keeps_sum(round.graph, is_whole, may_miss)
+    uses_all_routes_or_none = set(round.num_routes) <= {0, round.graph.num_routes}
+    return round.peer is not None or measures.keeps_sum(round.graph, uses_all_routes_or_none, may_miss)
 
 
 def graph_weights(round: Round, route: RouteIndex = EVERY_ROUTE) -> Float[Array, "... W"]:
@@ -62,15 +62,17 @@ def edge_weights(round: Round) -> EdgeWeights:
     graph = round.graph
 
     def of_peers(edges: Edges) -> Array:
-        every = contacts.candidates(round)
-        degree = contacts.degrees(every.receiver, every.receiver != every.source, graph.num_workers)
+        candidates = contacts.candidates(round)
+        degree = contacts.degrees(
+            candidates.receiver, candidates.receiver != candidates.source, graph.num_workers
+        )
         return 1 / (1 + jnp.maximum(degree[edges.receiver], degree[edges.source])).astype(float)
 
     def of_routes(edges: Edges) -> Array:
         num_turns = (contacts.degrees(graph.turns, round.routes, graph.num_turns) > 0).sum()
-        alone = contacts.look_up(graph.turn_weights, edges.route, edges.receiver)
-        together = contacts.look_up(graph.weights, edges.route, edges.receiver)
-        return jnp.where(num_turns == 1, alone, together)
+        in_one_turn = contacts.look_up(graph.turn_weights, edges.route, edges.receiver)
+        in_whole_graph = contacts.look_up(graph.weights, edges.route, edges.receiver)
+        return jnp.where(num_turns == 1, in_one_turn, in_whole_graph)
 
     weight = of_routes if round.peer is None else of_peers
     return EdgeWeights(lambda edges: jnp.where(contacts.is_contact(round, edges), weight(edges), 0))
@@ -79,8 +81,10 @@ def edge_weights(round: Round) -> EdgeWeights:
 def gather_by_route(round: Round, matrix: Num[Array, "W W"]) -> Num[Array, "E W"]:
     """Returns `matrix[i, k]` for each route and worker i, where k is its source on that route."""
     graph = round.graph
-    into = np.broadcast_to(np.arange(graph.num_workers), graph.sources.shape)
-    return jnp.where(graph.first_route_mask, matrix[into, graph.sources], jnp.zeros((), matrix.dtype))
+    receivers = np.broadcast_to(np.arange(graph.num_workers), graph.sources.shape)
+    return jnp.where(
+        graph.first_route_mask, matrix[receivers, graph.sources], jnp.zeros((), matrix.dtype)
+    )
 
 
 def symmetrise(owner: str, round: Round) -> Round:
@@ -101,7 +105,7 @@ def symmetrise(owner: str, round: Round) -> Round:
     if round.graph.has_only_matchings:
         return round
     counts = round.num_routes
-    total = round.graph.num_routes
-    if set(counts) - {0} != {total}:
-        counts = range(min(counts), min(2 * max(counts), total) + 1)
+    num_routes = round.graph.num_routes
+    if set(counts) - {0} != {num_routes}:  # the inverses can double the number of routes in use
+        counts = range(min(counts), min(2 * max(counts), num_routes) + 1)
     return round.replace(routes=round.routes | round.routes[..., inverse], num_routes=counts)

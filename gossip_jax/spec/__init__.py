@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import optax
 
+from gossip_jax._base._typing import PyTree
 from gossip_jax._base.signatures import parameters_of
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
@@ -48,9 +49,9 @@ class Option:
 
 def moving_rate(default: float | Callable[[int], float], shown: str = "") -> Option:
     """Returns the option α, which is traced."""
-    return Option(
-        "alpha", float, "Moving rate α.", default, shown=shown or f"{default:g}", is_traced=True
-    )
+    if not shown:
+        shown = f"{default:g}"
+    return Option("alpha", float, "Moving rate α.", default, shown=shown, is_traced=True)
 
 
 def communication_period(default: int = 1) -> Option:
@@ -190,7 +191,7 @@ class Spec:
 
     def has(self, option: str) -> bool:
         """Whether the protocol has an option of this name."""
-        return option in {one.name for one in self.options}
+        return option in {known.name for known in self.options}
 
     @property
     def traced(self) -> tuple[str, ...]:
@@ -210,7 +211,8 @@ class Spec:
             `follows_learning_rate`, and `key` if `needs_key`.
         """
         is_delayed = options.pop("delayed", False)
-        protocol: Any = (self.make or self.factory)(**options)
+        create = self.make or self.factory
+        protocol: Any = create(**options)
         if not isinstance(protocol, Protocol):
             raise TypeError(
                 f"Spec: {self.name} must return a gossip_jax.spec.Protocol, which says "
@@ -224,7 +226,7 @@ class Spec:
         """Combines a local optimizer with the protocol that `build(**options)` creates."""
         return self.build(**options).join(local)
 
-    def count(self, rounds: Round, params: Any, **options: Any) -> Traffic:
+    def count(self, rounds: Round, params: PyTree, **options: Any) -> Traffic:
         """Counts the traffic of stacked rounds, assuming one device per worker.
 
         Args:
@@ -236,25 +238,29 @@ class Spec:
           ValueError: an option is unknown; or one that affects the traffic is missing, and the factory
             has no default for it, or another one than the command line.
         """
-        known = {option.name: option.default_for(rounds.num_workers) for option in self.options}
-        arguments, counted = self._parameters
-        unknown = options.keys() - known.keys() - arguments.keys()
+        defaults = {option.name: option.default_for(rounds.num_workers) for option in self.options}
+        factory_parameters, traffic_parameters = self._parameters
+        unknown = options.keys() - defaults.keys() - factory_parameters.keys()
         if unknown:
-            has = f"it has {', '.join(known)}" if known else "it has none"
-            raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {has}")
-        needed = [name for name in known if name in counted]
+            hint = f"it has {', '.join(defaults)}" if defaults else "it has none"
+            raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {hint}")
+        needed = [name for name in defaults if name in traffic_parameters]
         for name in needed:
-            is_unambiguous = name not in arguments or arguments[name].default == known[name]
-            if name not in options and not is_unambiguous:
+            # A caller could mean the factory's default or the command line's, so these must agree.
+            parameter = factory_parameters.get(name)
+            has_one_default = parameter is None or parameter.default == defaults[name]
+            if name not in options and not has_one_default:
                 raise ValueError(f"{self.name}: what it sends depends on {name}, which must be given")
-        if _takes_any_keyword(counted):
-            needed = list(known)
-        return self.traffic(rounds, params, **{name: (known | options)[name] for name in needed})
+        if _takes_any_keyword(traffic_parameters):
+            needed = list(defaults)
+        values = defaults | options
+        return self.traffic(rounds, params, **{name: values[name] for name in needed})
 
     @functools.cached_property
     def _parameters(self) -> tuple[Mapping[str, inspect.Parameter], Mapping[str, inspect.Parameter]]:
-        return {**parameters_of(self.factory)}, {**parameters_of(self.traffic)}  # which can be pickled
+        """The parameters of `factory` and of `traffic`, as plain dicts, which can be pickled."""
+        return dict(parameters_of(self.factory)), dict(parameters_of(self.traffic))
 
 
 def _takes_any_keyword(parameters: Mapping[str, inspect.Parameter]) -> bool:
-    return any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())

@@ -8,6 +8,7 @@ import jax
 import optax
 from jax import Array
 
+from gossip_jax._base._typing import PyTree
 from gossip_jax._base.signatures import parameters_of
 
 _INTERNALS = ("_opt", "_every_k_schedule", "_should_skip_update_fn")
@@ -16,25 +17,25 @@ _INTERNALS = ("_opt", "_every_k_schedule", "_should_skip_update_fn")
 def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps an `update` or `apply`, to pass on `optimizer_step=` if the state accumulates gradients.
 
-    It is the index of the optimizer step in progress, by which the local optimizer reads its schedules.
-    Rounds count micro-steps instead.
+    That argument is the index of the optimizer step in progress, by which the local optimizer reads its
+    schedules. Rounds count micro-steps instead.
     """
 
-    def wrapped(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
-        nodes = jax.tree.leaves(state, is_leaf=_is_accumulator)
-        found = next(filter(_is_accumulator, nodes), None)
-        if found:
-            extra_args["optimizer_step"] = found.gradient_step
+    def wrapped(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any) -> PyTree:
+        for node in jax.tree.leaves(state, is_leaf=_is_accumulator):
+            if _is_accumulator(node):
+                extra_args["optimizer_step"] = node.gradient_step
+                break
         return step(updates, state, params, **extra_args)
 
     return wrapped
 
 
 def tolerating_optimizer_step(update: Callable[..., Any]) -> Callable[..., Any]:
-    """Keeps `optimizer_step=` from a user's `update` that takes no such argument."""
-    parameters = parameters_of(update)
-    if any(name == "optimizer_step" or one.kind is one.VAR_KEYWORD for name, one in parameters.items()):
-        return update
+    """Wraps a user's `update` that takes no `optimizer_step=`, so that this argument is dropped."""
+    for name, parameter in parameters_of(update).items():
+        if name == "optimizer_step" or parameter.kind is parameter.VAR_KEYWORD:
+            return update
     return lambda *args, optimizer_step=None, **extra_args: update(*args, **extra_args)
 
 
@@ -44,7 +45,7 @@ def accumulates(state: optax.OptState) -> bool:
     def is_sum(node: object) -> bool:
         return isinstance(node, optax.MultiStepsState | optax.ApplyEvery)
 
-    return any(map(is_sum, jax.tree.leaves(state, is_leaf=is_sum)))
+    return any(is_sum(node) for node in jax.tree.leaves(state, is_leaf=is_sum))
 
 
 def _is_accumulator(node: Any) -> bool:
@@ -57,11 +58,14 @@ def as_multi_steps(optimizer: Any) -> Any:
     A `should_skip_update_fn` rules that out, unless it sees gradients that are already averaged. optax
     has no public access to these parts, so a version without them also gives None.
     """
-    steps: Any = getattr(optimizer.update, "__self__", None)
-    if type(steps) is not optax.MultiSteps or not all(hasattr(steps, name) for name in _INTERNALS):
+    multi_steps: Any = getattr(optimizer.update, "__self__", None)
+    if type(multi_steps) is not optax.MultiSteps or not all(
+        hasattr(multi_steps, name) for name in _INTERNALS
+    ):
         return None
-    skip_name = getattr(steps._should_skip_update_fn, "__qualname__", "")
-    return steps if skip_name.startswith("MultiSteps.__init__") else None
+    skip_name = getattr(multi_steps._should_skip_update_fn, "__qualname__", "")
+    never_skips = skip_name.startswith("MultiSteps.__init__")  # optax defines its default there
+    return multi_steps if never_skips else None
 
 
 def is_last_micro_step(steps: Any, state: optax.MultiStepsState) -> Array:
@@ -71,6 +75,6 @@ def is_last_micro_step(steps: Any, state: optax.MultiStepsState) -> Array:
 
 def with_inner_update(steps: Any, update: Callable[..., Any]) -> optax.MultiSteps:
     """Returns a copy of `steps` that passes the accumulated gradient to another `update`."""
-    changed = copy.copy(steps)
-    changed._opt = optax.GradientTransformationExtraArgs(steps.inner_opt.init, update)
-    return changed
+    copied = copy.copy(steps)
+    copied._opt = optax.GradientTransformationExtraArgs(steps.inner_opt.init, update)
+    return copied

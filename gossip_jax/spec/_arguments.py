@@ -1,5 +1,6 @@
 """Checks of the arguments of a protocol's `update`."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -14,11 +15,12 @@ from gossip_jax.spec import _order
 _SHARE_ROUND = "If the step is mapped (jax.vmap, Placement.map), give the round in_axes=None"
 
 
-def checked_round(owner: str, params: Any, round: Any, axis_name: str) -> Round:
+def checked_round(owner: str, params: PyTree, round: Any, axis_name: str) -> Round:
     """Returns `round` after checking it and `params` against the worker axis.
 
     Raises:
-      ValueError: one is missing, the round is for another number of workers, or the axis is not bound.
+      ValueError: `params` or `round` is missing, the round is for another number of workers, or the
+        axis is not bound.
       TypeError: `round` is not a `Round`, or a parameter is not floating point.
     """
     if params is None:
@@ -51,7 +53,11 @@ def checked_round(owner: str, params: Any, round: Any, axis_name: str) -> Round:
 
 
 def check_rate_is_known(owner: str, learning_rate: optax.ScalarOrSchedule | None) -> None:
-    """For a protocol whose state follows the learning rate. An array may be another at each step."""
+    """Raises ValueError unless the learning rate is a schedule or a Python number.
+
+    A protocol whose state follows the learning rate has to know how the rate changes. An array does not
+    tell that, since it may be a different one at each step.
+    """
     if learning_rate is None or isinstance(learning_rate, jax.Array):
         raise ValueError(
             f"{owner}: its state follows the local optimizer's learning rate. Pass its schedule as "
@@ -61,14 +67,17 @@ def check_rate_is_known(owner: str, learning_rate: optax.ScalarOrSchedule | None
 
 
 def check_readable(params: PyTree, axis_name: axis.AxisName) -> None:
-    """Raises what `axis.replica_rows` would. Inside a conditional, that no longer sees the sharding."""
+    """Raises ValueError if the workers' replicas are sharded so that single ones cannot be read.
+
+    `axis.replica_rows` raises the same error, but inside a conditional it no longer sees the sharding.
+    """
     workers = axis.bound(axis_name)
     for leaf in jax.tree.leaves(params)[:1]:
         axis.replica_rows(leaf, workers)
 
 
 def refuse_masked(owner: str, round: object) -> None:
-    """For a protocol that counts all workers. Raises ValueError if the round may mark some inactive."""
+    """Raises ValueError if the round may mark workers as inactive, which the protocol cannot handle."""
     if getattr(round, "inactive", None) is not None:
         raise ValueError(
             f"{owner} counts all workers, and the round marks some as inactive; local_sgd and diloco "
@@ -76,22 +85,25 @@ def refuse_masked(owner: str, round: object) -> None:
         )
 
 
-def check_floating(owner: str, tree: Any) -> None:
+def check_floating(owner: str, tree: PyTree) -> None:
     """Raises TypeError, naming the leaf, unless every leaf has a floating-point dtype."""
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
         dtype = getattr(leaf, "dtype", None)
         if dtype is None or not jnp.issubdtype(dtype, jnp.floating):
             name = jax.tree_util.keystr(path) or "the only leaf"
-            fix = "Keep other values out of the parameters, or wrap the transformation in optax.masked"
+            remedy = (
+                "Keep other values out of the parameters, or wrap the transformation in optax.masked"
+            )
             if dtype is not None and jnp.issubdtype(dtype, jnp.complexfloating):
-                fix = "Put optax.contrib.split_real_and_imaginary around the whole optimizer"
+                remedy = "Put optax.contrib.split_real_and_imaginary around the whole optimizer"
+            actual = dtype or type(leaf).__name__
             raise TypeError(
                 f"{owner}: every parameter must be an array of floating point; {name} is "
-                f"{dtype or type(leaf).__name__}. {fix}"
+                f"{actual}. {remedy}"
             )
 
 
-def check_all_trained(updates: Any, params: Any) -> None:
+def check_all_trained(updates: PyTree, params: PyTree) -> None:
     """Raises ValueError if a parameter has no update, as equinox has none for frozen layers."""
     trained = {path for path, _ in jax.tree.leaves_with_path(updates)}
     for path, _ in jax.tree.leaves_with_path(params):
@@ -103,7 +115,7 @@ def check_all_trained(updates: Any, params: Any) -> None:
             )
 
 
-def refuse_chaining(owner: str) -> Any:
+def refuse_chaining(owner: str) -> Callable[..., Any]:
     """Returns an `update` that raises, for a protocol that has to wrap the local optimizer."""
 
     def update(*_: Any, **__: Any) -> Any:
@@ -124,11 +136,16 @@ def require_fixed(owner: str, round: Round, may_be_silent: bool) -> None:
       may_be_silent: whether a round that uses no route is allowed too.
     """
     num_routes = round.graph.num_routes
-    allowed = {0, num_routes} if may_be_silent or not num_routes else {num_routes}
-    if round.peer is not None or round.inactive is not None or not set(round.num_routes) <= allowed:
+    allowed_counts = {0, num_routes} if may_be_silent else {num_routes}
+    if (
+        round.peer is not None
+        or round.inactive is not None
+        or not set(round.num_routes) <= allowed_counts
+    ):
+        or_none = " or none" if may_be_silent else ""
         period = "" if may_be_silent else ", with a period of 1"
         raise ValueError(
-            f"{owner}: every round must use all routes{' or none' if may_be_silent else ''} of one "
+            f"{owner}: every round must use all routes{or_none} of one "
             f"and the same graph, with no worker missing: use the schedule "
             f"gossip_jax.schedules.static(graph){period}"
         )

@@ -8,6 +8,7 @@ import optax
 from jax import Array
 from jaxtyping import Float
 
+from gossip_jax._base._typing import PyTree
 from gossip_jax._base.wire import at_least_float32
 from gossip_jax.spec import _arguments
 from gossip_jax.spec._protocol import Protocol
@@ -16,9 +17,9 @@ from gossip_jax.spec._protocol import Protocol
 class InFlight(NamedTuple):
     """State of a `delayed` protocol."""
 
-    total: Any  # the weighted sum of the replicas in flight to this worker, in float32 or wider
+    total: PyTree  # the weighted sum of the replicas in flight to this worker, in float32 or wider
     weight: Float[Array, ""]  # the sum of their weights
-    inner: Any  # the state of the protocol itself
+    inner: PyTree  # the state of the protocol itself
 
 
 def delayed(protocol: optax.GradientTransformation) -> Protocol:
@@ -74,16 +75,17 @@ def delayed(protocol: optax.GradientTransformation) -> Protocol:
             "which support a delay; this is none of them, or has wire_bits"
         )
 
-    def init(params: Any) -> InFlight:
+    def init(params: PyTree) -> InFlight:
         zeros = jax.tree.map(lambda leaf: jnp.zeros_like(at_least_float32(leaf)), params)
         return InFlight(zeros, jnp.zeros((), float), protocol.init(params))
 
-    def update(updates: Any, state: InFlight, params: Any = None, *, round: Any = None, **_: Any):
+    def update(updates: PyTree, state: InFlight, params: PyTree = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round("delayed", params, round, protocol.axis_name)
+        # This step's messages go into the state, and those of the previous step are applied.
         total, weight = halves.send(params, state.inner, round)
         updates, inner = halves.take(updates, state.inner, params, round, state.total, state.weight)
         return updates, InFlight(total, weight.astype(float), inner)
 
-    late = Protocol(init, update, "after", protocol.axis_name)
-    late.origin = protocol.origin  # it sends the same
-    return late
+    delayed_protocol = Protocol(init, update, "after", protocol.axis_name)
+    delayed_protocol.origin = protocol.origin  # the delay does not change the traffic
+    return delayed_protocol

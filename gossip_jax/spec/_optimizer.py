@@ -1,4 +1,4 @@
-"""`apply_gradients`, and its implementations, in which a silent step is only the local optimizer's."""
+"""`apply_gradients` and its implementations, in which a silent step runs only the local optimizer."""
 
 import functools
 from collections.abc import Callable
@@ -10,6 +10,8 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import axis
+from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import AxisName
 from gossip_jax.exchange._conditional import cond, when_in_stages
 from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
 from gossip_jax.spec import _arguments
@@ -21,8 +23,8 @@ Synchronise = Callable[..., tuple[Any, Any]]
 Update = Callable[[Any, Any, Any], tuple[Any, Any]]
 """(grads, state, params) -> (updates, state)"""
 
-_MIN_SPLIT_SIZE = 2**16
-_MIN_LOOPED_SIZE = 2**15  # of the mean leaf
+_MIN_SPLIT_SIZE = 2**16  # the number of parameters from which a silent step is compiled separately
+_MIN_LOOPED_SIZE = 2**15  # the mean size of a leaf from which the loops of `exchange.when` pay
 
 
 class Optimizer(optax.GradientTransformationExtraArgs):
@@ -45,11 +47,11 @@ class Optimizer(optax.GradientTransformationExtraArgs):
 
 def apply_gradients(
     optimizer: optax.GradientTransformation | optax.MultiSteps,
-    grads: Any,
-    state: Any,
-    params: Any,
+    grads: PyTree,
+    state: PyTree,
+    params: PyTree,
     **extra_args: Any,
-) -> tuple[Any, Any]:
+) -> tuple[PyTree, PyTree]:
     """Runs one optimizer step, and returns the new parameters and the new state.
 
     The result is that of `optimizer.update` followed by `optax.apply_updates`, up to rounding, and the
@@ -89,7 +91,7 @@ def apply_gradients(
 def then(first: Any, synchronise: Synchronise) -> Apply:
     """Returns the `apply` of `optax.chain(first, protocol)`, if the protocol needs only `θ + u`."""
 
-    def apply(grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+    def apply(grads: PyTree, state: PyTree, params: PyTree, **extra_args: Any) -> tuple[PyTree, PyTree]:
         _arguments.check_all_trained(grads, params)
         first_state, protocol_state = state
         params, first_state = apply_gradients(first, grads, first_state, params, **extra_args)
@@ -101,61 +103,74 @@ def then(first: Any, synchronise: Synchronise) -> Apply:
 
 def apply_by_round(
     optimizer: optax.GradientTransformation,
-    axis_name: Any,
-    grads: Any,
-    state: Any,
-    params: Any,
+    axis_name: AxisName,
+    grads: PyTree,
+    state: PyTree,
+    params: PyTree,
     **extra_args: Any,
-) -> tuple[Any, Any]:
+) -> tuple[PyTree, PyTree]:
     """Runs a step that is compiled twice: for a silent round, and for any other."""
     update = functools.partial(optimizer.update, **extra_args)
     round = extra_args.get("round")
     if not _may_split(round, params, axis_name):
         return step(update, grads, state, params)
     assert round is not None
+    # `num_routes` holds the possible numbers of routes in use, which here begin with 0.
     silent = functools.partial(update, round=round.replace(num_routes=range(1)))
     active = functools.partial(update, round=round.replace(num_routes=round.num_routes[1:]))
-    apply = either(routes_in_use(round).any(), active, silent, axis_name, _loops_pay(params, axis_name))
+    is_active = routes_in_use(round).any()
+    loops = _loops_pay(params, axis_name)
+    apply = either(is_active, active, silent, axis_name, loops)
     return apply(grads, state, params)
 
 
-def step(update: Update, grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
+def step(update: Update, grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
     """Returns the parameters and the state after an update."""
     updates, state = update(grads, state, params)
     return optax.apply_updates(params, updates), state
 
 
 def either(
-    is_active: Array, active: Update, silent: Update, axis_name: Any, loops: bool = True
+    is_active: Array, active: Update, silent: Update, axis_name: AxisName, loops: bool = True
 ) -> Apply:
     """Returns a step that uses one of two updates, like `lax.cond` but in place.
 
-    `loops` says whether to use those of `exchange.when`, or two plain conditionals.
+    Args:
+      is_active: whether this step communicates.
+      active: the update of a step that does.
+      silent: the update of a step that does not.
+      axis_name: the worker axis.
+      loops: whether each branch runs in a loop of one iteration, as in `exchange.when`. Otherwise the
+        step has two plain conditionals.
     """
 
     @functools.partial(jax.jit, inline=True)  # traced once, for its types and for the step
-    def silent_step(carry: Any) -> Any:
+    def silent_step(carry: PyTree) -> PyTree:
         grads, state, params = carry
         params, state = step(silent, grads, state, params)
         return grads, state, params
 
-    def active_step(carry: Any) -> Any:
+    def active_step(carry: PyTree) -> PyTree:
         grads, state, params = carry
         updates, state = active(grads, state, params)
         # The updates are held during the exchange. In the gradients' place, they need no more memory.
         held = updates if _types(updates) == _types(grads) else grads
         return held, state, optax.apply_updates(params, updates)
 
-    def apply(*carry: Any) -> tuple[Any, Any]:
-        # A step may widen the state, as float32 gradients do with a bfloat16 momentum.
-        if _types(jax.eval_shape(silent_step, carry)) != _types(jax.eval_shape(lambda: carry)):
+    def apply(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
+        carry = grads, state, params
+        types_after = _types(jax.eval_shape(silent_step, carry))
+        types_before = _types(jax.eval_shape(lambda: carry))
+        # A step may widen the state, as float32 gradients do with a bfloat16 momentum. It then cannot
+        # run in place.
+        if types_after != types_before:
             _, state, params = jax.lax.cond(is_active, active_step, silent_step, carry)
         elif axis.is_on_gpu():  # each conditional and loop waits for the host: a silent step gets one
             _, state, params = when_in_stages(is_active, [active_step], carry, axis_name, silent_step)
         elif not loops:
-            typed = functools.partial(exchange.varying, axis_name=axis_name)
-            carry = cond(~is_active, lambda carry: typed(silent_step(carry)), typed(carry))
-            _, state, params = cond(is_active, lambda carry: typed(active_step(carry)), carry)
+            varying = functools.partial(exchange.varying, axis_name=axis_name)
+            carry = cond(~is_active, lambda carry: varying(silent_step(carry)), varying(carry))
+            _, state, params = cond(is_active, lambda carry: varying(active_step(carry)), carry)
         else:
             carry = exchange.when(~is_active, silent_step, carry, axis_name)
             _, state, params = exchange.when(is_active, active_step, carry, axis_name)
@@ -164,12 +179,12 @@ def either(
     return apply
 
 
-def is_small(params: Any) -> bool:
+def is_small(params: PyTree) -> bool:
     """Whether one more pass over the parameters costs less than compiling the step twice."""
     return sum(getattr(leaf, "size", 1) for leaf in jax.tree.leaves(params)) < _MIN_SPLIT_SIZE
 
 
-def _loops_pay(params: optax.Params, axis_name: axis.AxisName) -> bool:
+def _loops_pay(params: optax.Params, axis_name: AxisName) -> bool:
     """Whether the loops of `exchange.when` are worth their compile time, which grows with the leaves.
 
     On a CPU device with one worker they only save memory, that of the updates.
@@ -180,13 +195,20 @@ def _loops_pay(params: optax.Params, axis_name: axis.AxisName) -> bool:
     return sum(sizes) >= len(sizes) * _MIN_LOOPED_SIZE
 
 
-def _types(tree: Any) -> Any:
+def _types(tree: PyTree) -> PyTree:
+    """Returns the structure of a tree, and the shape and dtype of each leaf."""
     return jax.tree.structure(tree), [(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(tree)]
 
 
-def _may_split(round: Any, params: Any, axis_name: Any) -> bool:
-    """Whether only the run decides if this round is silent, and the parameters are worth the split."""
-    if not isinstance(round, Round) or round.step.ndim or round.is_silent or 0 not in round.num_routes:
+def _may_split(round: Any, params: PyTree, axis_name: AxisName) -> bool:
+    """Whether a silent round should get a branch of its own.
+
+    It should if only the running program knows whether this round is silent, and if the parameters are
+    large enough to repay the compilation.
+    """
+    if not isinstance(round, Round) or round.step.ndim > 0:
+        return False
+    if round.is_silent or 0 not in round.num_routes:
         return False
     if is_small(params):
         return False

@@ -28,10 +28,10 @@ class SendReceive(NamedTuple):
 
 
 class Correcting(NamedTuple):
-    """The parts of a protocol that corrects every step, so that its exchanges can run apart."""
+    """The parts of a protocol that corrects every step, so that its exchanges can run separately."""
 
     gossip: optax.GradientTransformationExtraArgs
-    """The exchange, without a state. It adds the pull to an update."""
+    """The stateless exchange, which adds the pull to an update."""
     learn: Callable[[Any, PyTree, Array, Array], PyTree]
     """(state, pull, step, this worker's weight in the exchange) -> state"""
     correct: Callable[[PyTree, Any, Array], PyTree]
@@ -39,14 +39,14 @@ class Correcting(NamedTuple):
 
 
 class Turns(NamedTuple):
-    """When a periodic protocol acts, so that a loop can compile its other steps without it."""
+    """The steps at which a periodic protocol acts, so that a loop can compile the others without it."""
 
     is_due: Callable[[Round], Any]
     """stacked rounds on the host -> bool [T]"""
     idle: Join = lambda local: optax.chain(local, optax.identity())
     """Returns the optimizer of a step that is not due, which has the same state."""
     period: int | None = None
-    """τ, if it is due only at multiples of τ."""
+    """The period τ, if the protocol acts only at multiples of τ."""
 
 
 class Protocol(optax.GradientTransformationExtraArgs):
@@ -64,7 +64,7 @@ class Protocol(optax.GradientTransformationExtraArgs):
       goes_by_step: whether it reads only the step of a round, and so needs no communication schedule.
       make_apply: maps the local optimizer to the `apply` of the combination, for `apply_gradients`. By
         default, silent rounds are compiled separately from the others.
-      turns: its steps, if they are not just those whose round has a route in use.
+      turns: the steps at which it acts. Default: those whose round has a route in use.
     """
 
     place: Literal["before", "after"] | Join
@@ -87,15 +87,18 @@ class Protocol(optax.GradientTransformationExtraArgs):
         init: Callable[..., Any],
         update: Callable[..., Any],
         place: Literal["before", "after"] | Join = "after",
-        axis_name: Any = "workers",
+        axis_name: AxisName = "workers",
         late: SendReceive | None = None,
         goes_by_step: bool = False,
         make_apply: Callable[[Any], Apply] | None = None,
         turns: Turns | None = None,
     ):
-        update = _checking_result(_accumulation.tolerating_optimizer_step(update))
+        update = _accumulation.tolerating_optimizer_step(update)
+        update = _checking_result(update)
         update = _sharing_round(update, axis_name)
-        protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
+        if place == "after":
+            update = _checking_updates(update)
+        protocol = super().__new__(cls, init, update)
         protocol.place = place
         protocol.axis_name = axis_name
         protocol.late = late
@@ -114,12 +117,13 @@ class Protocol(optax.GradientTransformationExtraArgs):
             apply = self.make_apply(optax.with_extra_args_support(local))
         else:
             apply = functools.partial(_optimizer.apply_by_round, joined, self.axis_name)
-        update, apply = map(_accumulation.passing_optimizer_step, (joined.update, apply))
-        return Optimizer(joined.init, *(_sharing_round(one, self.axis_name) for one in (update, apply)))
+        update = _sharing_round(_accumulation.passing_optimizer_step(joined.update), self.axis_name)
+        apply = _sharing_round(_accumulation.passing_optimizer_step(apply), self.axis_name)
+        return Optimizer(joined.init, update, apply)
 
 
 def built_in[**P](factory: Callable[P, Protocol]) -> Callable[P, Protocol]:
-    """Decorates one of our factories, so that its protocols know their `origin`."""
+    """Decorates a built-in factory, so that its protocols record their `origin`."""
 
     @functools.wraps(factory)
     def make(*arguments: P.args, **options: P.kwargs) -> Protocol:
@@ -133,6 +137,8 @@ def built_in[**P](factory: Callable[P, Protocol]) -> Callable[P, Protocol]:
 
 
 def _sharing_round(step: Callable[..., PyTree], axis_name: AxisName) -> Callable[..., PyTree]:
+    """Wraps an `update` or `apply`, so that all workers of a `jax.vmap` follow the same round."""
+
     @functools.wraps(step)
     def with_one_round(*arguments: PyTree, **extra_args: PyTree) -> PyTree:
         if "round" in extra_args:
@@ -143,7 +149,9 @@ def _sharing_round(step: Callable[..., PyTree], axis_name: AxisName) -> Callable
 
 
 def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
-    def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+    """Wraps the `update` of a protocol that follows the optimizer, to check how it was chained."""
+
+    def checked(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any) -> PyTree:
         _arguments.check_all_trained(updates, params)
         _order.note_exchange(params)
         _order.check_not_scaled()
@@ -153,6 +161,8 @@ def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _checking_result(update: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    """Wraps an `update`, to raise TypeError unless it returns a pair."""
+
     @functools.wraps(update)
     def checked(*arguments: PyTree, **extra_args: PyTree) -> PyTree:
         result = update(*arguments, **extra_args)
