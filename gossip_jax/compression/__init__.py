@@ -17,6 +17,7 @@ from jax import Array, lax
 from jax.typing import DTypeLike
 
 from gossip_jax._base import checks, limits
+from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import _bitpack
 from gossip_jax.compression._bitpack import as_bytes
 from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
@@ -26,7 +27,7 @@ Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 
 
 _MAX_BLOCK = 2**16  # entries of a chunk or tile, so that an index fits in two bytes
-_MAX_COMPARED_BINS = 4  # comparing with so few compiles and runs faster than indexing
+_MAX_COMPARED_BINS = 4  # up to this many bins, comparisons compile and run faster than indexing
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,7 +50,7 @@ class Compressor:
     decode: Decode
     mask: Decode | None = None
 
-    def message(self, like: Any) -> Any:
+    def message(self, like: PyTree) -> PyTree:
         """The shapes and dtypes of the messages for a pytree of arrays, or of their shapes."""
         key = jax.eval_shape(lambda: jax.random.key(0))
 
@@ -65,7 +66,7 @@ def identity() -> Compressor:
     def encode(array: Array, key: Array) -> Array:
         return as_bytes(array.ravel())
 
-    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+    def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         return message.view(dtype).reshape(shape)
 
     return Compressor("identity()", encode, decode)
@@ -107,55 +108,63 @@ def top_k(
       2318
     """
     fraction = checks.in_range("top_k", "fraction", fraction, "(0, 1]")
-    chunk = _block_side("chunk", chunk, _MAX_BLOCK)
-    tile = _block_side("tile", tile, 256)
+    chunk = _checked_block_side("chunk", chunk, _MAX_BLOCK)
+    tile = _checked_block_side("tile", tile, 256)
     if chunk and tile:
         raise ValueError(f"top_k: give chunk or tile, not both; got chunk={chunk} and tile={tile}")
     if not isinstance(values, Compressor | None):
         raise TypeError(f"top_k: values must be a compressor, such as quantise_std(2); got {values!r}")
-    is_packed = bool(tile or values) if pack_indices is None else pack_indices
+    packs_by_default = tile is not None or values is not None
+    is_packed = packs_by_default if pack_indices is None else pack_indices
     index_dtype = np.dtype("uint16" if chunk or tile else "int32")
-    chunks = functools.partial(Blocks.chunks, chunk=chunk)
-    blocks = functools.partial(Blocks.tiles, tile=tile) if tile else chunks
+    if tile:
+        blocks = functools.partial(Blocks.tiles, tile=tile)
+    else:
+        blocks = functools.partial(Blocks.chunks, chunk=chunk)
     sparsifier = _TopK(fraction, blocks, values or identity(), is_packed, index_dtype)
-    arguments = [
-        f"{fraction:g}",
-        chunk and f"{chunk}",
-        tile and f"tile={tile}",
-        values and f"values={values.name}",
-        is_packed != bool(tile or values) and f"pack_indices={is_packed}",
-    ]
-    name = f"top_k({', '.join(argument for argument in arguments if argument)})"
-    return sparsifier.as_compressor(name)
+
+    arguments = [f"{fraction:g}"]
+    if chunk:
+        arguments.append(f"{chunk}")
+    if tile:
+        arguments.append(f"tile={tile}")
+    if values:
+        arguments.append(f"values={values.name}")
+    if is_packed != packs_by_default:
+        arguments.append(f"pack_indices={is_packed}")
+    return sparsifier.as_compressor(f"top_k({', '.join(arguments)})")
 
 
-def _block_side(name: str, value: int | None, most: int) -> int | None:
+def _checked_block_side(name: str, value: int | None, maximum: int) -> int | None:
     if value is None:
         return None
     value = checks.at_least_one("top_k", name, value)
-    limits.check("top_k", name, value, most)
+    limits.check("top_k", name, value, maximum)
     return value
 
 
 @dataclasses.dataclass(frozen=True)
 class _TopK[Cut: (Blocks, JoinedBlocks)]:
-    """A message is the encoded values, [blocks, k], followed by their indices within the blocks."""
+    """The implementation of `top_k`.
+
+    A message holds the encoded values, [blocks, k], followed by their indices within the blocks.
+    """
 
     fraction: float
-    blocks: Callable[[Sequence[int]], Cut]  # of an array of a shape
+    blocks: Callable[[Sequence[int]], Cut]  # maps an array's shape to its division into blocks
     values: Compressor
     is_packed: bool
-    index_dtype: np.dtype  # unless they are packed
+    index_dtype: np.dtype  # the dtype of indices that are not bit-packed
 
     def as_compressor(self, name: str) -> Compressor:
         return Compressor(name, self.encode, self.decode, self.mask)
 
     @staticmethod
     def of(compressor: Compressor) -> _TopK[Any] | None:
-        """Inverts `as_compressor`. None for any other, also if a user replaced one of the functions."""
-        found = getattr(compressor.decode, "__self__", None)
-        if isinstance(found, _TopK) and compressor == found.as_compressor(compressor.name):
-            return found
+        """Inverts `as_compressor`. Returns None for other compressors, or if a part was replaced."""
+        sparsifier = getattr(compressor.decode, "__self__", None)
+        if isinstance(sparsifier, _TopK) and compressor == sparsifier.as_compressor(compressor.name):
+            return sparsifier
         return None
 
     def encode(self, array: Array, key: Array) -> Array:
@@ -165,7 +174,8 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
 
         def select(rows: Array) -> tuple[Array, Array]:
             _, indices = lax.top_k(jnp.abs(rows), self.kept(blocks.size))
-            indices = jnp.sort(indices, axis=1) if self.is_packed else indices
+            if self.is_packed:  # the code of packed indices needs them in ascending order
+                indices = jnp.sort(indices, axis=1)
             return jnp.take_along_axis(rows, indices.view(jnp.uint32), 1, mode="clip"), indices
 
         values, indices = blockwise(select, blocks.split(array))
@@ -175,11 +185,12 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
             index_bytes = indices.astype(self.index_dtype).ravel().view(jnp.uint8)
         return jnp.concatenate([self.values.encode(values, key), index_bytes])
 
-    def decode(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+    def decode(self, message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         if not math.prod(shape):
             return jnp.zeros(shape, dtype)
         value_bytes, indices = self._parse(message, shape)
-        return self._scatter(self.values.decode(value_bytes, indices.shape, dtype, key), indices, shape)
+        values = self.values.decode(value_bytes, indices.shape, dtype, key)
+        return self._scatter(values, indices, shape)
 
     def entries(
         self, message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array
@@ -189,15 +200,15 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
         values = self.values.decode(value_bytes, indices.shape, dtype, key)
         return values.ravel(), self.blocks(shape).positions(indices).ravel()
 
-    def mask(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+    def mask(self, message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         if not math.prod(shape):
             return jnp.zeros(shape, bool)
         _, indices = self._parse(message, shape)
         return self._scatter(jnp.ones(indices.shape, bool), indices, shape)
 
     def kept(self, size: int) -> int:
-        """k, for a block of `size` entries."""
-        return _count(self.fraction, size)
+        """Returns k, the number of entries that are selected from a block of `size` entries."""
+        return _num_selected(self.fraction, size)
 
     def index_bytes(self, count: int, size: int) -> int:
         """The bytes that the indices of `count` blocks of `size` entries take."""
@@ -208,13 +219,18 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
     def _parse(self, message: Array, shape: Sequence[int]) -> tuple[Array, Array]:
         """Splits a message into the bytes of its values, and its indices: int32 [blocks, k]."""
         blocks = self.blocks(shape)
-        layout = blocks.count, self.kept(blocks.size)
-        end = message.size - self.index_bytes(blocks.count, blocks.size)
+        k = self.kept(blocks.size)
+        boundary = message.size - self.index_bytes(blocks.count, blocks.size)
+        value_bytes = message[:boundary]
+        index_bytes = message[boundary:]
         if self.is_packed:
-            return message[:end], _bitpack.unpack_indices(message[end:], *layout, blocks.size)
-        return message[:end], message[end:].view(self.index_dtype).astype(jnp.int32).reshape(layout)
+            indices = _bitpack.unpack_indices(index_bytes, blocks.count, k, blocks.size)
+        else:
+            indices = index_bytes.view(self.index_dtype).astype(jnp.int32).reshape(blocks.count, k)
+        return value_bytes, indices
 
     def _scatter(self, values: Array, indices: Array, shape: Sequence[int]) -> Array:
+        """Returns an array of `shape` with the values at their indices, and zeros elsewhere."""
         blocks = self.blocks(shape)
 
         def place(values: Array, indices: Array) -> Array:
@@ -237,17 +253,17 @@ def random_k(fraction: float) -> Compressor:
     """
     fraction = checks.in_range("random_k", "fraction", fraction, "(0, 1]")
 
-    def entries(size: int, key: Array) -> Array:
+    def selected_indices(size: int, key: Array) -> Array:
         with jax.threefry_partitionable(True):  # the same entries whatever the user's setting is
-            return jax.random.permutation(key, size)[: _count(fraction, size)]
+            return jax.random.permutation(key, size)[: _num_selected(fraction, size)]
 
     def encode(array: Array, key: Array) -> Array:
-        return as_bytes(array.ravel()[entries(array.size, key)])
+        return as_bytes(array.ravel()[selected_indices(array.size, key)])
 
-    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+    def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         size = math.prod(shape)
         array = jnp.zeros(size, dtype)
-        return array.at[entries(size, key)].set(message.view(dtype)).reshape(shape)
+        return array.at[selected_indices(size, key)].set(message.view(dtype)).reshape(shape)
 
     return Compressor(f"random_k({fraction:g})", encode, decode)
 
@@ -259,8 +275,8 @@ def sign() -> Compressor:
         scale = jnp.abs(array).mean() if array.size else jnp.zeros((), array.dtype)
         return jnp.concatenate([as_bytes(scale[None]), jnp.packbits(array.ravel() >= 0)])
 
-    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
-        (scale,), bits = _header(message, 1, dtype)
+    def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
+        (scale,), bits = _split_header(message, 1, dtype)
         is_positive = jnp.unpackbits(bits, count=math.prod(shape)) == 1
         return jnp.where(is_positive, scale, -scale).reshape(shape)
 
@@ -292,8 +308,8 @@ def quantise(bits: int) -> Compressor:
         level = jnp.round(array / jnp.where(largest == 0, 1, largest) * levels).astype(jnp.int32)
         return jnp.concatenate([as_bytes(largest[None]), _bitpack.pack(level + levels, bits)])
 
-    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
-        (largest,), codes = _header(message, 1, dtype)
+    def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
+        (largest,), codes = _split_header(message, 1, dtype)
         level = _bitpack.unpack(codes, math.prod(shape), bits) - levels
         return (level.astype(dtype) * (largest / levels)).reshape(shape)
 
@@ -332,25 +348,27 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
     def encode(array: Array, key: Array) -> Array:
         flat = array.ravel().astype(array.dtype if array.dtype.itemsize >= 4 else jnp.float32)
         mean = flat.sum() / max(flat.size, 1)
-        width = jnp.sqrt(jnp.square(flat - mean).sum() / max(flat.size - 1, 1)) * (sigmas / bins)
+        variance = jnp.square(flat - mean).sum() / max(flat.size - 1, 1)
+        width = jnp.sqrt(variance) * (sigmas / bins)
         width = jnp.where((width > 0) & jnp.isfinite(width), width, 1)
         levels = jnp.clip(jnp.round((flat - mean) / width), -bins // 2, bins // 2 - 1)
         codes = levels.astype(jnp.int32) + bins // 2
         # Summing offsets from the bins' centres keeps the sums small, and so accurate in long arrays.
-        offsets, counts = _sums_and_counts(flat - mean - levels * width, codes, bins)
+        offset_sums, counts = _sums_and_counts(flat - mean - levels * width, codes, bins)
         centres = jnp.arange(-bins // 2, bins // 2, dtype=flat.dtype) * width
-        offsets /= jnp.maximum(counts, 1).astype(flat.dtype)
-        table = (mean + (centres + offsets)).astype(array.dtype)
+        mean_offsets = offset_sums / jnp.maximum(counts, 1).astype(flat.dtype)
+        table = (mean + (centres + mean_offsets)).astype(array.dtype)
         return jnp.concatenate([as_bytes(table), _bitpack.pack(codes, bits)])
 
-    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
-        table, codes = _header(message, bins, dtype)
-        codes = _bitpack.unpack(codes, math.prod(shape), bits).reshape(shape)
+    def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
+        table, packed = _split_header(message, bins, dtype)
+        codes = _bitpack.unpack(packed, math.prod(shape), bits).reshape(shape)
         if bins > _MAX_COMPARED_BINS:
             return table[codes]
         return lax.select_n(codes, *(jnp.broadcast_to(mean, shape) for mean in table))
 
-    return Compressor(f"quantise_std({bits}{'' if sigmas == 6 else f', {sigmas:g}'})", encode, decode)
+    name = f"quantise_std({bits})" if sigmas == 6 else f"quantise_std({bits}, {sigmas:g})"
+    return Compressor(name, encode, decode)
 
 
 def _sums_and_counts(values: Array, codes: Array, bins: int) -> tuple[Array, Array]:
@@ -358,17 +376,20 @@ def _sums_and_counts(values: Array, codes: Array, bins: int) -> tuple[Array, Arr
     if bins > _MAX_COMPARED_BINS:
         counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins)
         return jax.ops.segment_sum(values, codes, bins), counts
-    is_in = codes[None] == lax.iota(jnp.int32, bins)[:, None]
-    terms = jnp.where(is_in, lax.stop_gradient(values)[None], 0), is_in.astype(jnp.int32)
-    zeros = tuple(np.zeros((), one.dtype) for one in terms)
-    return lax.reduce(terms, zeros, lambda a, b: (a[0] + b[0], a[1] + b[1]), [1])  # in one kernel
+    is_in_bin = codes[None] == lax.iota(jnp.int32, bins)[:, None]
+    terms = jnp.where(is_in_bin, lax.stop_gradient(values)[None], 0), is_in_bin.astype(jnp.int32)
+    zeros = tuple(np.zeros((), term.dtype) for term in terms)
+    # One reduction computes both results, in a single kernel.
+    return lax.reduce(terms, zeros, lambda a, b: (a[0] + b[0], a[1] + b[1]), [1])
 
 
-def _header(message: Array, count: int, dtype: Any) -> tuple[Array, Array]:
+def _split_header(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Array]:
     """Splits a message into its first `count` numbers and the remaining bytes."""
     end = count * np.dtype(dtype).itemsize
     return message[:end].view(dtype), message[end:]
 
 
-def _count(fraction: float, size: int) -> int:
-    return min(max(math.ceil(fraction * size - 1e-9), 1), size)
+def _num_selected(fraction: float, size: int) -> int:
+    """Returns a fraction of `size` entries, rounded up, and at least one if there is any."""
+    count = math.ceil(fraction * size - 1e-9)  # a rounding error of the product must not add an entry
+    return min(max(count, 1), size)

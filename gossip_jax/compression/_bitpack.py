@@ -1,6 +1,7 @@
 """Packing values, small integers and sorted indices into bytes.
 
-Through bytes, JAX would silently take a derivative of zero, so that is refused or gets a warning.
+JAX would silently give a value that passes through bytes a derivative of zero. So differentiating such
+a value raises an error or a warning.
 """
 
 import math
@@ -33,14 +34,21 @@ def unpack(message: Array, count: int, width: int) -> Array:
     return _regrouped(message, 8, width)[:count].astype(jnp.int32)
 
 
-def _regrouped(fields: Array, old: int, new: int) -> Array:
-    """Cuts a stream of fields of `old` bits into fields of `new` bits, which may straddle them."""
-    period = math.lcm(old, new)  # in bits: both kinds of field end there
-    offsets = np.arange(0, period, old)[None, None] - np.arange(0, period, new)[None, :, None]
-    left, right = (np.clip(sign * offsets, 0, 31).astype(np.uint32) for sign in (1, -1))
-    length = period // old
-    runs = jnp.pad(fields.astype(jnp.uint32), (0, -fields.size % length)).reshape(-1, 1, length)
-    return ((runs << left >> right).sum(2, jnp.uint32) & np.uint32(2**new - 1)).ravel()
+def _regrouped(fields: Array, old_width: int, new_width: int) -> Array:
+    """Cuts a stream of fields of `old_width` bits into fields of `new_width` bits.
+
+    A new field may straddle several old ones, and is the sum of those, each shifted to its place.
+    """
+    period = math.lcm(old_width, new_width)  # after this many bits, an old and a new field end together
+    old_starts = np.arange(0, period, old_width)[None, None]
+    new_starts = np.arange(0, period, new_width)[None, :, None]
+    offsets = old_starts - new_starts  # [1, new field, old field]
+    left_shifts = np.clip(offsets, 0, 31).astype(np.uint32)
+    right_shifts = np.clip(-offsets, 0, 31).astype(np.uint32)
+    fields_per_period = period // old_width
+    padded = jnp.pad(fields.astype(jnp.uint32), (0, -fields.size % fields_per_period))
+    shifted = padded.reshape(-1, 1, fields_per_period) << left_shifts >> right_shifts
+    return (shifted.sum(2, jnp.uint32) & np.uint32(2**new_width - 1)).ravel()
 
 
 def pack_indices(indices: Array, size: int) -> Array:
@@ -54,9 +62,11 @@ def pack_indices(indices: Array, size: int) -> Array:
     if count == size:
         return jnp.zeros(0, jnp.uint8)
     width, length = _elias_fano(count, size)
-    ones = np.arange(count, dtype=np.uint32)[None] + (indices >> width).astype(jnp.uint32)
-    ones = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * length + ones).ravel()
-    bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32).at[ones >> 3].add(1 << (ones & 7))
+    # The n-th index of a row sets the bit at n plus its high bits. The rows' bitmaps are concatenated.
+    bit_in_row = np.arange(count, dtype=np.uint32)[None] + (indices >> width).astype(jnp.uint32)
+    set_bits = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * length + bit_in_row).ravel()
+    bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32)
+    bitmap = bitmap.at[set_bits >> 3].add(1 << (set_bits & 7))
     return jnp.concatenate([pack(indices & (2**width - 1), width), bitmap.astype(jnp.uint8)])
 
 
@@ -69,11 +79,13 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
     end = packed_size(rows * count, width)
     low = unpack(message[:end], rows * count, width).reshape(rows, count)
     bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
-    # Each one writes its position to its rank in the row. The zeros write past the end.
+    # Each set bit writes its position to its rank in the row. The other bits write past the end.
     rank = jnp.where(bits == 1, lax.cumsum(bits, 1) - 1, count)
-    row, position = (lax.broadcasted_iota(jnp.int32, bits.shape, side) for side in (0, 1))
-    ones = jnp.zeros_like(low).at[row, rank].set(position, mode="drop")
-    return ((ones - ranks) << width) | low
+    row = lax.broadcasted_iota(jnp.int32, bits.shape, 0)
+    position = lax.broadcasted_iota(jnp.int32, bits.shape, 1)
+    bit_in_row = jnp.zeros_like(low).at[row, rank].set(position, mode="drop")
+    high = bit_in_row - ranks
+    return (high << width) | low
 
 
 def packed_indices_size(rows: int, count: int, size: int) -> int:
@@ -85,7 +97,7 @@ def packed_indices_size(rows: int, count: int, size: int) -> int:
 
 
 def _elias_fano(count: int, size: int) -> tuple[int, int]:
-    """The low bits of an index, and the length of a row's bitmap."""
+    """Returns the number of low bits of an index, and the length of a row's bitmap."""
     width = (size // count).bit_length() - 1
     return width, count + ((size - 1) >> width)
 
@@ -122,4 +134,4 @@ def _warn(primals: tuple[Array], tangents: tuple[Array]) -> tuple[Array, Array]:
     warnings.warn(
         f"a compressor's message is bytes, so its derivative is zero. {_REMEDY}", stacklevel=1
     )
-    return *primals, *tangents
+    return primals[0], tangents[0]

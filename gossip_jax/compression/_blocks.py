@@ -43,6 +43,7 @@ class Blocks:
 
     @property
     def _grid(self) -> tuple[int, int]:
+        """The number of blocks down and across the matrix."""
         return -(-self.rows // self.height), -(-self.columns // self.width)
 
     @property
@@ -76,9 +77,9 @@ class Blocks:
         return matrix[: self.rows, : self.columns].reshape(shape)
 
     def positions(self, indices: Array) -> Array:
-        """Converts indices [count, k] within blocks to uint32 ones in the flattened array.
+        """Converts indices [count, k] within blocks to uint32 positions in the flattened array.
 
-        Those of padding are past its end.
+        An entry of the padding gets a position past the array's end.
         """
         block = lax.broadcasted_iota(jnp.uint32, indices.shape, 0)
         indices = indices.astype(jnp.uint32)
@@ -93,12 +94,12 @@ class Blocks:
 class JoinedBlocks:
     """Like `Blocks`, for a vector that holds several flattened arrays with equally large blocks."""
 
-    stacks: tuple[tuple[int, Blocks], ...]  # how many arrays in a row are cut alike, and how
+    stacks: tuple[tuple[int, Blocks], ...]  # (number of consecutive arrays, the blocks of each)
 
     @property
     def count(self) -> int:
         """The number of blocks."""
-        return sum(number * one.count for number, one in self.stacks)
+        return sum(num_arrays * layout.count for num_arrays, layout in self.stacks)
 
     @property
     def size(self) -> int:
@@ -107,43 +108,50 @@ class JoinedBlocks:
 
     def split(self, array: Array) -> Array:
         """One row for each block: [count, size]."""
-        pieces = as_stacks(array, [(number, one.entries) for number, one in self.stacks])
-        rows = [jax.vmap(one.split)(piece) for (_, one), piece in zip(self.stacks, pieces, strict=True)]
+        pieces = as_stacks(array, [(num_arrays, layout.entries) for num_arrays, layout in self.stacks])
+        rows = []
+        for (_, layout), piece in zip(self.stacks, pieces, strict=True):
+            rows.append(jax.vmap(layout.split)(piece))
         return concatenated(rows).reshape(self.count, self.size)
 
     def join(self, blocks: Array, shape: Sequence[int]) -> Array:
         """The inverse of `split`."""
         arrays = [
-            jax.vmap(functools.partial(one.join, shape=[one.entries]))(rows)
-            for one, rows in self._by_stack(blocks)
+            jax.vmap(functools.partial(layout.join, shape=[layout.entries]))(rows)
+            for layout, rows in self._by_stack(blocks)
         ]
         return concatenated(arrays).reshape(shape)
 
     def positions(self, indices: Array) -> Array:
         """As `Blocks.positions`."""
-        found = []
+        positions_by_stack = []
         start = 0
-        end = sum(number * one.entries for number, one in self.stacks)
-        for one, rows in self._by_stack(indices):
-            within = jax.vmap(one.positions)(rows)
-            starts = start + one.entries * lax.broadcasted_iota(jnp.uint32, rows.shape, 0)
-            found.append(jnp.where(within < one.entries, starts + within, end))
-            start += len(rows) * one.entries
-        return concatenated(found).reshape(indices.shape)
+        end = sum(num_arrays * layout.entries for num_arrays, layout in self.stacks)
+        for layout, rows in self._by_stack(indices):
+            within = jax.vmap(layout.positions)(rows)
+            starts = start + layout.entries * lax.broadcasted_iota(jnp.uint32, rows.shape, 0)
+            positions_by_stack.append(jnp.where(within < layout.entries, starts + within, end))
+            start += len(rows) * layout.entries
+        return concatenated(positions_by_stack).reshape(indices.shape)
 
     def _by_stack(self, rows: Array) -> list[tuple[Blocks, Array]]:
-        pieces = as_stacks(rows, [(number, one.count, rows.shape[1]) for number, one in self.stacks])
-        return [(one, piece) for (_, one), piece in zip(self.stacks, pieces, strict=True)]
+        """Divides the rows of all blocks among the stacks, each as [arrays, blocks, row length]."""
+        pieces = as_stacks(
+            rows, [(num_arrays, layout.count, rows.shape[1]) for num_arrays, layout in self.stacks]
+        )
+        return [(layout, piece) for (_, layout), piece in zip(self.stacks, pieces, strict=True)]
 
 
 def as_stacks(array: Array, shapes: Sequence[tuple[int, ...]]) -> list[Array]:
     """Cuts the entries of an array into arrays of these shapes."""
-    return list(map(jnp.reshape, lax.split(array.ravel(), list(map(math.prod, shapes))), shapes))
+    pieces = lax.split(array.ravel(), [math.prod(shape) for shape in shapes])
+    return [jnp.reshape(piece, shape) for piece, shape in zip(pieces, shapes, strict=True)]
 
 
-def _even_part(size: int, most: int) -> int:
-    parts = -(-size // most)
-    return -(-size // parts)
+def _even_part(size: int, maximum: int) -> int:
+    """Returns the length of the fewest equal parts, none longer than `maximum`, that cover `size`."""
+    num_parts = -(-size // maximum)
+    return -(-size // num_parts)
 
 
 def blockwise(function: Callable[..., Any], *arrays: Array) -> Any:
@@ -154,13 +162,13 @@ def blockwise(function: Callable[..., Any], *arrays: Array) -> Any:
     """
     mesh = jax.sharding.get_abstract_mesh()
     axes = inner_axes()
-    count = len(arrays[0])
-    shards = math.prod(mesh.shape[name] for name in axes)
-    if not axes or count < shards or mesh.explicit_axes or axis.varying_over(arrays):
+    num_rows = len(arrays[0])
+    num_shards = math.prod(mesh.shape[name] for name in axes)
+    if not axes or num_rows < num_shards or mesh.explicit_axes or axis.varying_over(arrays):
         return function(*arrays)
-    padded = [jnp.pad(array, ((0, -count % shards), (0, 0))) for array in arrays]
-    rows = jax.P(axes)
+    padded = [jnp.pad(array, ((0, -num_rows % num_shards), (0, 0))) for array in arrays]
+    by_rows = jax.P(axes)
     mapped = jax.shard_map(
-        function, in_specs=rows, out_specs=rows, axis_names=set(axes), check_vma=False
+        function, in_specs=by_rows, out_specs=by_rows, axis_names=set(axes), check_vma=False
     )
-    return jax.tree.map(lambda result: result[:count], mapped(*padded))
+    return jax.tree.map(lambda result: result[:num_rows], mapped(*padded))

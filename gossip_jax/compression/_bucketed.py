@@ -1,4 +1,4 @@
-"""Compressing a group of arrays as one, with the results and the bytes of compressing each alone."""
+"""Compressing a bucket of arrays as one, with the results and the bytes of compressing each alone."""
 
 import dataclasses
 import itertools
@@ -17,30 +17,36 @@ from gossip_jax.compression._blocks import Blocks, JoinedBlocks, as_stacks
 def grouped(
     compressor: Compressor, leaves: Sequence[Array], largest: float = MAX_BYTES
 ) -> tuple[Groups, list[Compressor]]:
-    """Groups the leaves of up to `largest` bytes, and returns a compressor for each group's array.
+    """Puts the leaves of up to `largest` bytes into buckets. Returns these, and a compressor for each.
 
     Leaves of one shape are stacked. Top-k treats blocks independently, so it joins all leaves whose
     blocks are equally large.
     """
-    sparse = _TopK.of(compressor)
-    if sparse is None:
-        groups = Groups.stacks(leaves, largest)
-        return groups, [
-            _stacked(compressor) if len(group) > 1 else compressor for group in groups.indices
+    sparsifier = _TopK.of(compressor)
+    if sparsifier is None:
+        buckets = Groups.stacks(leaves, largest)
+        compressors = [
+            _stacked(compressor) if len(bucket) > 1 else compressor for bucket in buckets.indices
         ]
-    blocks = {i: sparse.blocks(leaf.shape) for i, leaf in enumerate(leaves) if leaf.size}
-    kinds = [
-        (kind, blocks[i].size) if leaf.size and (kind := kind_of(leaf, largest)) else None
-        for i, leaf in enumerate(leaves)
-    ]
-    groups = Groups.vectors(leaves, kinds)
-    indices = list(groups.indices)
-    compressors = [compressor] * len(groups.indices)
-    for number, group in enumerate(indices):
-        if len(group) > 1:
-            indices[number] = tuple(sorted(group, key=lambda i: (blocks[i].count, leaves[i].shape)))
-            compressors[number] = _by_blocks(sparse, [blocks[i] for i in indices[number]])
-    return dataclasses.replace(groups, indices=tuple(indices)), compressors
+        return buckets, compressors
+
+    blocks = {i: sparsifier.blocks(leaf.shape) for i, leaf in enumerate(leaves) if leaf.size}
+    kinds = []
+    for i, leaf in enumerate(leaves):
+        kind = kind_of(leaf, largest) if leaf.size else None
+        kinds.append(None if kind is None else (kind, blocks[i].size))
+    buckets = Groups.vectors(leaves, kinds)
+    indices = []
+    compressors = []
+    for bucket in buckets.indices:
+        if len(bucket) == 1:
+            indices.append(bucket)
+            compressors.append(compressor)
+        else:  # leaves that are cut alike become neighbours, so that they can be stacked
+            ordered = tuple(sorted(bucket, key=lambda i: (blocks[i].count, leaves[i].shape)))
+            indices.append(ordered)
+            compressors.append(_joined_top_k(sparsifier, [blocks[i] for i in ordered]))
+    return dataclasses.replace(buckets, indices=tuple(indices)), compressors
 
 
 def _stacked(compressor: Compressor) -> Compressor:
@@ -51,37 +57,46 @@ def _stacked(compressor: Compressor) -> Compressor:
 
     def of_stack(read: Decode) -> Decode:
         def read_all(messages: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
-            return for_each_row(lambda one: read(one, shape[1:], dtype, key), messages)
+            return for_each_row(lambda message: read(message, shape[1:], dtype, key), messages)
 
         return read_all
 
-    mask = compressor.mask and of_stack(compressor.mask)
+    mask = None if compressor.mask is None else of_stack(compressor.mask)
     return Compressor(compressor.name, encode, of_stack(compressor.decode), mask)
 
 
-def _by_blocks(sparse: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
-    """Top-k of several joined arrays. The selected values of each are still compressed alone."""
-    blocks = JoinedBlocks(tuple((len(list(run)), one) for one, run in itertools.groupby(members)))
-    size = blocks.size
-    counts = [one.count for one in members]
-    values = _stacked(sparse.values)
-    stacks = [(len(list(run)), count, sparse.kept(size)) for count, run in itertools.groupby(counts)]
-    # Packed alone, each array's indices would end with unused bits, which are counted as traffic.
-    counted = sum(sparse.index_bytes(count, size) for count in counts)
-    unused = counted - sparse.index_bytes(blocks.count, size)
+def _joined_top_k(sparsifier: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
+    """Returns top-k for several joined arrays. Each array's selected values are compressed alone."""
+    blocks = JoinedBlocks(tuple(_run_lengths(members)))
+    block_counts = [member.count for member in members]
+    values = _stacked(sparsifier.values)
+    k = sparsifier.kept(blocks.size)
+    # The selected values of consecutive arrays with equally many blocks form one stack.
+    shapes = [(num_arrays, num_blocks, k) for num_arrays, num_blocks in _run_lengths(block_counts)]
+    # Packed alone, each array's indices would end with unused bits, which are counted as traffic. So
+    # the message is padded by as many bytes as joining saves.
+    separate_bytes = sum(sparsifier.index_bytes(count, blocks.size) for count in block_counts)
+    padding = separate_bytes - sparsifier.index_bytes(blocks.count, blocks.size)
 
     def encode(rows: Array, key: Array) -> Array:
-        messages = [values.encode(stack, key).ravel() for stack in as_stacks(rows, stacks)]
-        return jnp.concatenate([*messages, jnp.zeros(unused, jnp.uint8)])
+        messages = [values.encode(stack, key).ravel() for stack in as_stacks(rows, shapes)]
+        return jnp.concatenate([*messages, jnp.zeros(padding, jnp.uint8)])
 
     def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
-        sizes = [values.message(jax.ShapeDtypeStruct(stack, dtype)).size for stack in stacks[:-1]]
-        pieces = jnp.split(message[: message.size - unused], list(itertools.accumulate(sizes)))
-        decoded = [
-            values.decode(piece.reshape(stack[0], -1), stack, dtype, key)
-            for piece, stack in zip(pieces, stacks, strict=True)
-        ]
+        stacks = [jax.ShapeDtypeStruct(stack_shape, dtype) for stack_shape in shapes]
+        sizes = [values.message(stack).size for stack in stacks[:-1]]
+        pieces = jnp.split(message[: message.size - padding], list(itertools.accumulate(sizes)))
+        decoded = []
+        for piece, stack_shape in zip(pieces, shapes, strict=True):
+            messages = piece.reshape(stack_shape[0], -1)
+            decoded.append(values.decode(messages, stack_shape, dtype, key))
         return concatenated(decoded).reshape(shape)
 
-    of_each = Compressor(values.name, encode, decode)
-    return dataclasses.replace(sparse, blocks=lambda _: blocks, values=of_each).as_compressor("top_k")
+    joined_values = Compressor(values.name, encode, decode)
+    joined = dataclasses.replace(sparsifier, blocks=lambda _: blocks, values=joined_values)
+    return joined.as_compressor("top_k")
+
+
+def _run_lengths[T](items: Sequence[T]) -> list[tuple[int, T]]:
+    """Returns `(length, item)` for each stretch of consecutive equal items."""
+    return [(len(list(stretch)), item) for item, stretch in itertools.groupby(items)]
