@@ -4,7 +4,7 @@ Every function sees one worker's values, and runs under a worker axis that `jax.
 `jax.shard_map` or `gossip_jax.place` has bound. W is the number of workers, E the number of routes.
 
 `_weighted.py` decides which edges of a weighted sum take routes. For those, `_fold.py` decides how a
-replica is cut, grouped and coded, and `_transport.py` calls `lax.ppermute`.
+replica is cut, bucketed and coded, and `_transport.py` calls `lax.ppermute`.
 """
 
 import functools
@@ -47,21 +47,22 @@ Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""
 
 Weights = ArrayLike | Callable[[ArrayLike], Float[Array, " W"]] | EdgeWeights
-"""A table [E, W], one worker's column [E], a function from a route to its row, or one of edges."""
+"""A table [E, W], one worker's column [E], a function from a route to its row, or `EdgeWeights`."""
 
-_FEW_ROWS = 16
-_FUSED_TERMS = 8  # of a sum on CPU; for more, XLA first writes out the array that they are cut from
+_FEW_ROWS = 16  # a mean of up to this many rows is one plain sum
+# The most slices that XLA adds in one pass on CPU. For more, it first writes out the sliced array.
+_FUSED_TERMS = 8
 
 
 def receive(
-    tree: Any,
+    tree: PyTree,
     round: Round,
     axis_name: AxisName,
     combine: Combine,
-    into: Any,
+    into: PyTree,
     wire_dtype: np.dtype | None = None,
     wire_bits: int | None = None,
-) -> Any:
+) -> PyTree:
     """Sends a pytree along the routes in use, and folds the received values into an accumulator.
 
     For each route in use, in the graph's order, every leaf of `into` becomes
@@ -99,14 +100,14 @@ def receive(
 
 
 def mix(
-    updates: Any,
-    params: Any,
+    updates: PyTree,
+    params: PyTree,
     round: Round,
     weights: Weights,
     axis_name: AxisName,
     wire_dtype: np.dtype | None = None,
     wire_bits: int | None = None,
-) -> Any:
+) -> PyTree:
     """Adds `Σ_e weights[e, i] (θ_k - θ_i)` to worker i's updates, where k is its source on route e.
 
     The sum is over the round's contacts. Differences are taken in float32 or wider, and entries that
@@ -135,35 +136,43 @@ def mix(
 
     @axis.per_leaf
     def move(total: Array, mine: Array, theirs: Array, weight: Array) -> Array:
-        wide, mine, theirs = map(wire.at_least_float32, (total, mine, theirs))
+        wide = wire.at_least_float32(total)
+        mine = wire.at_least_float32(mine)
+        theirs = wire.at_least_float32(theirs)
         step = _finite.scaled_difference(weight, theirs, mine).astype(wide.dtype)
         # Select instead of multiplying by a zero weight: 0 * NaN is NaN.
         return lax.select(weight != 0, _finite.cast(wide + step, total.dtype), total)
 
     moves = WeightedSum(
-        _by_edge(weights, round, axis_name), move, True, axis_name, wire_dtype, wire_bits
+        weights=_by_edge(weights, round, axis_name),
+        add=move,
+        of_differences=True,
+        axis_name=axis_name,
+        wire_dtype=wire_dtype,
+        wire_bits=wire_bits,
     )
     return moves.add_to(updates, params, round)
 
 
 def _by_edge(weights: Weights, round: Round, axis_name: AxisName) -> EdgeWeights:
-    """Converts any form of the weights. A worker's weights come from its own table or function."""
+    """Converts any form of the weights to `EdgeWeights`. An edge takes its receiver's weights."""
     if isinstance(weights, EdgeWeights):
         return weights
     workers = axis.bound(axis_name)
 
-    def own_weight(route: ArrayLike) -> Array:
+    def weight_on_route(route: ArrayLike) -> Array:
         if callable(weights):
             return weights(route)[workers.worker()]
         return select_worker(weights, axis_name)[route]
 
-    def at(edges: Edges) -> Array:
+    def weight_of_edges(edges: Edges) -> Array:
         if np.ndim(edges.route) == 0:  # this worker's own edge on a route
-            return own_weight(edges.route)
-        column = jax.vmap(own_weight)(jnp.arange(round.graph.num_routes))
+            return weight_on_route(edges.route)
+        # These are the edges of all workers on this device, so each needs its receiver's column.
+        column = jax.vmap(weight_on_route)(jnp.arange(round.graph.num_routes))
         return stack_replicas(column, workers)[edges.receiver % workers.num_replicas, edges.route]
 
-    return EdgeWeights(at)
+    return EdgeWeights(weight_of_edges)
 
 
 def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:
@@ -173,12 +182,12 @@ def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:
 
 
 def weighted_neighbour_sum(
-    tree: Any,
+    tree: PyTree,
     round: Round,
     weights: Weights,
     axis_name: AxisName,
     wire_dtype: Any = None,
-) -> Any:
+) -> PyTree:
     """Returns `Σ_e weights[e] θ_k` over the contacts, where k is this worker's source on route e.
 
     The sum is in float32 or wider, so that `wire.subtract_self` loses no precision. Both functions
@@ -201,7 +210,13 @@ def weighted_neighbour_sum(
     if round.num_workers == 1 or round.is_silent:
         return zeros
     note_exchange(round)
-    sums = WeightedSum(_by_edge(weights, round, axis_name), add, False, axis_name, wire_dtype)
+    sums = WeightedSum(
+        weights=_by_edge(weights, round, axis_name),
+        add=add,
+        of_differences=False,
+        axis_name=axis_name,
+        wire_dtype=wire_dtype,
+    )
     return sums.add_to(zeros, tree, round)
 
 
@@ -211,7 +226,8 @@ def total_weight(round: Round, weights: Weights, axis_name: AxisName) -> Float[A
     by_edge = _by_edge(weights, round, axis_name)
     if workers.num_devices == 1 and (round.peer is not None or not round.graph.has_full_routes):
         return weighted_neighbour_sum(jnp.ones((), float), round, by_edge, axis_name)
-    edges = Edges(*(select_worker(table, axis_name) for table in contacts.on_route(round.graph)))
+    all_edges = contacts.on_route(round.graph)
+    edges = Edges(*(select_worker(field, axis_name) for field in all_edges))  # those into this worker
     return jnp.where(contacts.is_contact(round, edges), by_edge.at(edges), 0).sum()
 
 
@@ -221,9 +237,9 @@ def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> 
     if workers.num_devices == 1 and round.num_workers > 1 and not round.is_silent:
         note_exchange(round)
         sources = select_worker(round.graph.sources, axis_name)
-        return jnp.where(
-            routes_in_use(round), replica_rows(value, workers)[sources], jnp.zeros_like(value)
-        )
+        in_use = routes_in_use(round)
+        received = replica_rows(value, workers)[sources]
+        return jnp.where(in_use, received, jnp.zeros_like(value))
 
     def store(total: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
         return total.at[route].set(theirs)
@@ -239,7 +255,7 @@ def of_sources(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Call
     return _by_edge(receive_scalar(value, round, axis_name), round, axis_name).at
 
 
-def all_gather(tree: Any, axis_name: AxisName) -> Any:
+def all_gather(tree: PyTree, axis_name: AxisName) -> PyTree:
     """Returns the values of all workers on every worker, as leaves [W, ...]."""
     workers = axis.bound(axis_name)
 
@@ -250,12 +266,17 @@ def all_gather(tree: Any, axis_name: AxisName) -> Any:
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
     if not leaves:
         return tree
-    groups = _messages(leaves, workers)
-    return structure.unflatten(jax.vmap(groups.split)(list(map(gather, groups.join(leaves)))))
+    buckets = _message_buckets(leaves, workers)
+    gathered = [gather(message) for message in buckets.join(leaves)]
+    return structure.unflatten(jax.vmap(buckets.split)(gathered))
 
 
-def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Groups:
-    """Groups leaves for a collective. Except over gloo, XLA combines plain ones without a copy."""
+def _message_buckets(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Groups:
+    """Decides which leaves are joined into one message of a collective.
+
+    Coded leaves are joined, and over gloo all leaves are. Otherwise each leaf stays alone, because XLA
+    combines the collectives without a copy.
+    """
     if workers.num_devices == 1 or not (is_coded or uses_gloo()):
         return _buckets.Groups.vectors(leaves, [None] * len(leaves))
     largest = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
@@ -263,8 +284,8 @@ def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _bu
 
 
 def mean(
-    tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None, weights: Array | None = None
-) -> Any:
+    tree: PyTree, axis_name: AxisName, wire_dtype: np.dtype | None = None, weights: Array | None = None
+) -> PyTree:
     """Returns the mean of every leaf over workers, on every worker, with the bytes of one all-reduce.
 
     The mean of finite values is finite, even if their sum would overflow.
@@ -274,27 +295,29 @@ def mean(
       axis_name: the worker axis.
       wire_dtype: the dtype in which floating-point leaves are sent. Both the values and their mean are
         rounded to it. Default: each leaf's own dtype.
-      weights: positive numbers [W], equal on all workers: what each counts. They are applied after the
-        rounding, so the mean of equal values is their rounded value. Default: all count equally.
+      weights: the positive weight of each worker, [W], equal on all workers. They are applied after the
+        rounding, so the mean of equal values is their rounded value. Default: equal weights.
 
     Raises:
       ValueError: the axis is not bound; or `jax.shard_map` knows a leaf to be equal on all workers.
     """
-    workers, of_rows, of_devices = _averaging(tree, axis_name, weights)
+    workers, row_weights, device_weights = _prepare_mean(tree, axis_name, weights)
 
     def mean_on_device(leaf: Array) -> Array:
         leaf = wire.round_to(leaf, wire_dtype)
         if workers.replicas is None:
             return leaf
-        return wire.round_to(_mean_of_rows(replica_rows(leaf, workers), of_rows), wire_dtype)
+        device_mean = _mean_of_rows(replica_rows(leaf, workers), row_weights)
+        return wire.round_to(device_mean, wire_dtype)
 
     leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
-    groups = _messages(leaves, workers, is_coded=wire_dtype is not None)
-    means = [mean_on_device(message) for message in groups.join(leaves)]
-    # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
-    if workers.num_devices > 1 or not (workers.devices is None or inner_axes()):
-        means = [_mean_over_devices(message, workers, wire_dtype, of_devices) for message in means]
-    return structure.unflatten(groups.split(means))
+    buckets = _message_buckets(leaves, workers, is_coded=wire_dtype is not None)
+    means = [mean_on_device(message) for message in buckets.join(leaves)]
+    # On a single device the all-reduce is left out if the mesh has other, automatic axes, because XLA
+    # cannot compile it there.
+    if workers.num_devices > 1 or (workers.devices is not None and not inner_axes()):
+        means = [_mean_over_devices(message, workers, wire_dtype, device_weights) for message in means]
+    return structure.unflatten(buckets.split(means))
 
 
 def towards_mean(
@@ -303,28 +326,38 @@ def towards_mean(
     """Moves each worker by the mean of the rounded values minus its own rounded values.
 
     The moves sum to zero, so a change below the precision of `wire_dtype` is never lost, as it would be
-    in a rounded `mean`. It sends as much as that does, and has the same arguments. The leaves must be
-    in float32 or wider.
+    in a rounded `mean`. It has the traffic and the arguments of `mean`. The leaves must be in float32
+    or wider.
     """
-    workers, of_rows, of_devices = _averaging(tree, axis_name, weights)
+    workers, row_weights, device_weights = _prepare_mean(tree, axis_name, weights)
 
     def moved(leaf: Array) -> Array:
-        own = wire.round_to(leaf, wire_dtype)
-        local = own if workers.replicas is None else _exact_mean(replica_rows(own, workers), of_rows)
-        move = _finite.difference(local, own)
+        rounded = wire.round_to(leaf, wire_dtype)
+        if workers.replicas is None:
+            device_mean = rounded
+        else:
+            device_mean = _exact_mean(replica_rows(rounded, workers), row_weights)
+        move = _finite.difference(device_mean, rounded)
         if workers.num_devices > 1 and leaf.size:
-            move += _gap_over_devices(wire.round_to(local, wire_dtype), workers, wire_dtype, of_devices)
+            sent = wire.round_to(device_mean, wire_dtype)
+            move += _gap_over_devices(sent, workers, wire_dtype, device_weights)
         return leaf + move
 
     leaves, structure = jax.tree.flatten(tree)
-    groups = _messages(leaves, workers, is_coded=True)
-    return structure.unflatten(groups.split(list(map(moved, groups.join(leaves)))))
+    buckets = _message_buckets(leaves, workers, is_coded=True)
+    results = [moved(message) for message in buckets.join(leaves)]
+    return structure.unflatten(buckets.split(results))
 
 
-def _averaging(
+def _prepare_mean(
     tree: PyTree, axis_name: AxisName, weights: Array | None
 ) -> tuple[Axis, Array | None, Array | None]:
-    """Checks what is to be averaged. Returns the axis, and the weights of its rows and its devices."""
+    """Checks that the leaves can be averaged over workers, and divides the weights by device.
+
+    Returns:
+      The worker axis; the weights of this device's workers, [R]; and the total weight of each device,
+      [D]. Both are None if `weights` is.
+    """
     workers = axis.bound(axis_name)
     worker_axes = axis.varying_over(workers.worker())
     for leaf in jax.tree.leaves(tree):
@@ -344,40 +377,44 @@ def _averaging(
 def _mean_over_devices(
     leaf: Array, workers: Axis, wire_dtype: np.dtype | None, weights: Array | None
 ) -> Array:
+    """Returns the mean of a leaf over devices, with their `weights` [D] if these are not None."""
     if not jnp.issubdtype(leaf.dtype, jnp.floating):
-        return lax.pmean(_own_term(leaf, workers, weights), workers.devices)
+        return lax.pmean(_device_term(leaf, workers, weights), workers.devices)
     dtype = np.dtype(wire_dtype or leaf.dtype)
-    count = workers.num_devices
+    num_devices = workers.num_devices
     is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
     # On CPU, XLA would send bfloat16 as float32. With check_vma=True, only a sum is typed as shared.
-    is_widened = dtype == jnp.bfloat16 and axis.compiled_for() == "cpu" and not axis.varying_over(leaf)
-    if (is_narrow or is_widened) and count > 1 and leaf.size:
+    xla_would_widen = (
+        dtype == jnp.bfloat16 and axis.compiled_for() == "cpu" and not axis.varying_over(leaf)
+    )
+    if (is_narrow or xla_would_widen) and num_devices > 1 and leaf.size:
         return _scattered_mean(leaf, workers, dtype, weights)
-    summand = (_own_term(leaf, workers, weights) * _finite.summand_scale(count)).astype(dtype)
+    summand = (_device_term(leaf, workers, weights) * _finite.summand_scale(num_devices)).astype(dtype)
     if dtype == jnp.bfloat16 and inner_axes() and axis.compiled_for() == "cpu":
         summand = summand.astype(jnp.float32)  # XLA would do that too, but aborts beside automatic axes
     total = lax.psum(summand, workers.devices).astype(dtype)
-    return _finite.cast(_finite.mean_from_scaled_sum(total, count), leaf.dtype)
+    return _finite.cast(_finite.mean_from_scaled_sum(total, num_devices), leaf.dtype)
 
 
-def _own_term(leaf: Array, workers: Axis, weights: Array | None) -> Array:
-    return (
-        leaf if weights is None else _finite.weighted(leaf, weights[workers.device()] / weights.mean())
-    )
+def _device_term(leaf: Array, workers: Axis, weights: Array | None) -> Array:
+    """Scales a leaf by this device's relative weight, so that a plain mean becomes the weighted one."""
+    if weights is None:
+        return leaf
+    return _finite.weighted(leaf, weights[workers.device()] / weights.mean())
 
 
 def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
-    """A mean that is sent in a narrow dtype but summed in float32: each device reduces one slice.
+    """Returns a mean that is sent in a narrow dtype but summed in float32. Each device reduces a slice.
 
     An all-reduce would sum in the narrow dtype, and on CPU XLA would send bfloat16 as float32.
     """
-    count = workers.num_devices
+    num_devices = workers.num_devices
 
     def of_shard(leaf: Array, weights: Array | None) -> Array:
-        slices = _slices(leaf, count)
+        slices = _slices(leaf, num_devices)
         received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
-        own = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
-        means = lax.all_gather(wire.encode(own, dtype, True), workers.devices, tiled=True)
+        slice_mean = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
+        means = lax.all_gather(wire.encode(slice_mean, dtype, True), workers.devices, tiled=True)
         return wire.decode(means, dtype, leaf.dtype)[: leaf.size].reshape(leaf.shape)
 
     @jax.custom_jvp
@@ -385,8 +422,12 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
         return on_shards(of_shard, leaf, weights)
 
     @scattered.defjvp
-    def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
-        return scattered(*primals), _mean_tangent(tangents[0], workers, primals[1])
+    def scattered_jvp(
+        primals: PyTree, tangents: PyTree
+    ) -> tuple[Array, Array]:  # bits have no derivative
+        leaf, weights = primals
+        leaf_tangent, _ = tangents
+        return scattered(leaf, weights), _mean_tangent(leaf_tangent, workers, weights)
 
     return scattered(leaf, weights)
 
@@ -394,31 +435,37 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
     """Returns the mean minus this device's rounded values, with the messages of `_scattered_mean`.
 
-    The device that reduces a slice answers each with its gap, which rounds far less than the mean. It
-    adds what that rounding loses to its own gap.
+    The device that reduces a slice sends each other device its gap to the mean. A gap is small, so it
+    has a far smaller rounding error than the mean would have. The reducing device makes up for that
+    error in its own gap, so that the gaps still sum to zero.
     """
-    count = workers.num_devices
+    num_devices = workers.num_devices
 
-    def transposed(rows: Array) -> Array:
+    def all_to_all(rows: Array) -> Array:
         received = lax.all_to_all(wire.encode(rows, dtype, True), workers.devices, 0, 0)
         return wire.decode(received, dtype, rows.dtype)
 
     def of_shard(leaf: Array, weights: Array | None, device: Array) -> Array:
-        rows = transposed(_slices(leaf, count))
+        rows = all_to_all(_slices(leaf, num_devices))
         mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)
-        # A device that counts little would have to move far, and so takes only a part.
+        # A device of little weight would have to move far, and so makes up for only part of the error.
         share = 1 if weights is None else jnp.maximum(weights[device] / weights.mean(), 0.25)
-        lost = _mean_of_rows(_finite.without_masks(gaps), weights) * (count / share)
-        return transposed(gaps).at[device].add(-lost).ravel()[: leaf.size].reshape(leaf.shape)
+        excess = _mean_of_rows(_finite.without_masks(gaps), weights) * (num_devices / share)
+        gap_slices = all_to_all(gaps).at[device].add(-excess)
+        return gap_slices.ravel()[: leaf.size].reshape(leaf.shape)
 
     @jax.custom_jvp
     def scattered(leaf: Array, weights: Array | None) -> Array:
         return on_shards(of_shard, leaf, weights, workers.device())
 
     @scattered.defjvp
-    def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
-        return scattered(*primals), _mean_tangent(tangents[0], workers, primals[1]) - tangents[0]
+    def scattered_jvp(
+        primals: PyTree, tangents: PyTree
+    ) -> tuple[Array, Array]:  # bits have no derivative
+        leaf, weights = primals
+        leaf_tangent, _ = tangents
+        return scattered(leaf, weights), _mean_tangent(leaf_tangent, workers, weights) - leaf_tangent
 
     return scattered(leaf, weights)
 
@@ -429,19 +476,21 @@ def _slices(leaf: Array, count: int) -> Array:
 
 
 def _mean_tangent(tangent: Array, workers: Axis, weights: Array | None) -> Array:
-    own = tangent * _own_term(jnp.ones((), tangent.dtype), workers, weights)
-    return varying(lax.pmean(own, workers.devices), workers.devices)
+    """Returns the tangent of a mean over devices, which is the same mean of the tangents."""
+    term = tangent * _device_term(jnp.ones((), tangent.dtype), workers, weights)
+    return varying(lax.pmean(term, workers.devices), workers.devices)
 
 
 def _exact_mean(rows: Array, weights: Array | None) -> Array:
     """`_mean_of_rows`, without a rounding error where all rows are equal."""
     mean = _mean_of_rows(rows, weights)
-    error = jnp.where((rows == rows[:1]).all(axis=0), _finite.difference(rows[0], mean), 0)
+    are_equal = (rows == rows[:1]).all(axis=0)
+    error = jnp.where(are_equal, _finite.difference(rows[0], mean), 0)
     return mean + lax.stop_gradient(error)
 
 
 def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
-    """The mean over the first axis."""
+    """Returns the mean over the first axis. It is finite even if the sum would overflow."""
     dtype = rows.dtype
     count = len(rows)
     # In float32 at least, because a bfloat16 sum of many equal values stops growing.
@@ -451,20 +500,20 @@ def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
     if not jnp.issubdtype(rows.dtype, jnp.floating):
         return (rows.sum(0, rows.dtype) / count).astype(dtype)
     rows = rows * _finite.summand_scale(count)
-    # Either ends in a reduction. XLA would repeat a sum of slices for each worker that receives it.
+    # Both sums end in a reduction: XLA would repeat a sum of slices for each worker that receives it.
     total = rows.sum(0) if count <= _FEW_ROWS else _sum_of_many(rows)
     return _finite.mean_from_scaled_sum(total, count).astype(dtype)
 
 
 def _sum_of_many(rows: Array) -> Array:
     """Sums a few terms at a time, which is more accurate, and needs no copy of all rows."""
-    whole = len(rows) - len(rows) % _FUSED_TERMS
-    parts = functools.reduce(jnp.add, jnp.split(rows[:whole], _FUSED_TERMS))
-    rows = jnp.concatenate([parts, rows[whole:]])
+    num_divisible = len(rows) - len(rows) % _FUSED_TERMS
+    partial_sums = functools.reduce(jnp.add, jnp.split(rows[:num_divisible], _FUSED_TERMS))
+    rows = jnp.concatenate([partial_sums, rows[num_divisible:]])
     while len(rows) > 1:
-        terms = min(len(rows), _FUSED_TERMS)
-        zeros = jnp.zeros_like(rows[: -len(rows) % terms])
-        rows = jnp.concatenate([rows, zeros])
-        groups = rows.reshape(terms, len(rows) // terms, *rows.shape[1:])
-        rows = jnp.tensordot(jnp.ones(terms, rows.dtype), groups, 1, precision=lax.Precision.HIGHEST)
+        num_terms = min(len(rows), _FUSED_TERMS)
+        num_missing = -len(rows) % num_terms
+        rows = jnp.concatenate([rows, jnp.zeros_like(rows[:num_missing])])
+        terms = rows.reshape(num_terms, len(rows) // num_terms, *rows.shape[1:])
+        rows = jnp.tensordot(jnp.ones(num_terms, rows.dtype), terms, 1, precision=lax.Precision.HIGHEST)
     return rows[0]

@@ -1,24 +1,33 @@
-"""Conditionals around communication."""
+"""Conditionals around communication, which update their operands in place.
+
+Several independent runs, such as seeds, may be batched by an outer `jax.vmap`. A predicate then differs
+between the runs, and `lax.cond` would always execute both branches. The conditionals here execute a
+branch only if some run needs it, and the other runs discard its result.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
 from jax.core import eval_jaxpr
 from jax.custom_batching import custom_vmap
+from jax.extend.core import Jaxpr
 from jaxtyping import Bool
 
 from gossip_jax._base import axis
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import AxisName
 
+_Constants = list[list[Array]]
+"""The constants of each of several traced functions."""
+
 
 def when(
-    predicate: Bool[Array, ""], change: Callable[[Any], Any], tree: Any, axis_name: AxisName
-) -> Any:
+    predicate: Bool[Array, ""], change: Callable[[Any], Any], tree: PyTree, axis_name: AxisName
+) -> PyTree:
     """Returns `change(tree)` if `predicate` holds and `tree` otherwise, without copying it.
 
     Args:
@@ -33,10 +42,10 @@ def when(
 def when_in_stages(
     predicate: Bool[Array, ""],
     changes: Sequence[Callable[[Any], Any]],
-    tree: Any,
+    tree: PyTree,
     axis_name: AxisName,
     otherwise: Callable[[Any], Any] | None = None,
-) -> Any:
+) -> PyTree:
     """Like `when`, for several changes in sequence. Each frees its temporary memory before the next.
 
     `otherwise` is the change if `predicate` does not hold. It runs without a loop, which is in place on
@@ -44,7 +53,7 @@ def when_in_stages(
     """
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
 
-    def trace(change: Callable[[Any], Any]) -> Any:
+    def trace(change: Callable[[Any], Any]) -> Jaxpr:
         def change_leaves(*leaves: Array) -> list[Array]:
             changed = change(structure.unflatten(leaves))
             return varying(structure.flatten_up_to(changed), axis_name)
@@ -52,68 +61,80 @@ def when_in_stages(
         return jax.make_jaxpr(change_leaves)(*leaves)
 
     stages = [trace(change) for change in changes]
-    other = trace(otherwise) if otherwise else jax.make_jaxpr(lambda *leaves: leaves)(*leaves)
-    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), stages, other, leaves))
+    if otherwise is None:
+        else_branch = jax.make_jaxpr(lambda *leaves: leaves)(*leaves)
+    else:
+        else_branch = trace(otherwise)
+    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), stages, else_branch, leaves))
 
 
-def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Array]) -> list[Array]:
-    """Evaluates traced functions on `leaves` inside a `cond`, each as a loop of one iteration.
+def _in_place(
+    predicate: Array, stages: list[Jaxpr], else_branch: Jaxpr, leaves: list[Array]
+) -> list[Array]:
+    """Evaluates the stages on `leaves` if the predicate holds, each as a loop of one iteration.
 
     XLA often copies the operands of a conditional, also in the branch that returns them unchanged, but
-    it updates the carry of a loop in place. The conditional keeps it from hoisting work out of the
+    it updates the carry of a loop in place. The conditional keeps XLA from hoisting work out of the
     loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
-    `other` is the traced function of the other branch.
     """
 
-    def choose(predicate: Array, run: Callable[[Any], Any], constants: Any, leaves: Any) -> Any:
-        otherwise = functools.partial(eval_jaxpr, other.jaxpr, constants[-1])
-        return lax.cond(predicate, run, lambda leaves: otherwise(*leaves), leaves)
+    def run_else_branch(constants: _Constants, leaves: list[Array]) -> list[Array]:
+        return eval_jaxpr(else_branch.jaxpr, constants[-1], *leaves)
 
-    def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
-        def run(leaves: Any) -> Any:
-            is_running = jnp.zeros_like(is_needed)
-            for stage, own in zip(stages, constants[:-1], strict=True):
-                # Depending on the previous loop's flag keeps XLA from overlapping the two.
-                is_running, leaves = _loop_once(is_needed & ~is_running, is_due, stage, own, leaves)
-            if other.jaxpr.outvars == other.jaxpr.invars:
-                return leaves
-            others = eval_jaxpr(other.jaxpr, constants[-1], *leaves)  # XLA drops them for a single run
-            return list(map(functools.partial(lax.select, is_due), leaves, others))
-
+    def looped(predicate: Array, constants: _Constants, leaves: list[Array]) -> list[Array]:
         is_needed, is_due = _over_runs(predicate)
-        return choose(is_needed, run, constants, leaves)
 
-    def plain(predicate: Array, constants: Any, leaves: Any) -> Any:
-        def run(leaves: Any) -> Any:
-            for stage, own in zip(stages, constants[:-1], strict=True):
-                leaves = eval_jaxpr(stage.jaxpr, own, *leaves)
+        def run(leaves: list[Array]) -> list[Array]:
+            is_running = jnp.zeros_like(is_needed)
+            for stage, stage_constants in zip(stages, constants[:-1], strict=True):
+                # Depending on the previous loop's flag keeps XLA from overlapping the two loops.
+                flag = is_needed & ~is_running
+                is_running, leaves = _loop_once(flag, is_due, stage, stage_constants, leaves)
+            if else_branch.jaxpr.outvars == else_branch.jaxpr.invars:  # it changes nothing
+                return leaves
+            # Runs that are not due take the other branch. With a single run, XLA drops this work.
+            alternatives = run_else_branch(constants, leaves)
+            return _select_each(is_due, leaves, alternatives)
+
+        return lax.cond(is_needed, run, lambda leaves: run_else_branch(constants, leaves), leaves)
+
+    def plain(predicate: Array, constants: _Constants, leaves: list[Array]) -> list[Array]:
+        def run(leaves: list[Array]) -> list[Array]:
+            for stage, stage_constants in zip(stages, constants[:-1], strict=True):
+                leaves = eval_jaxpr(stage.jaxpr, stage_constants, *leaves)
             return leaves
 
-        return choose(predicate, run, constants, leaves)
+        return lax.cond(predicate, run, lambda leaves: run_else_branch(constants, leaves), leaves)
 
-    return _with_derivative_of(plain, looped, predicate, [*stages, other], leaves)
+    return _with_derivative_of(plain, looped, predicate, [*stages, else_branch], leaves)
 
 
 def _loop_once(
-    flag: Array, is_due: Array, stage: Any, constants: list[Array], leaves: list[Array]
+    flag: Array, is_due: Array, stage: Jaxpr, constants: list[Array], leaves: list[Array]
 ) -> tuple[Array, list[Array]]:
     """Evaluates `stage` in a loop that clears `flag`, and carries only the leaves that change.
 
-    Under a `jax.vmap` over runs, those that are not due keep their leaves. All runs share the flag,
+    Under a `jax.vmap` over runs, a run that is not due keeps its leaves. All runs share the flag,
     since JAX transposes the carry of a loop whose condition differs between them.
     """
     changed = [i for i, result in enumerate(stage.jaxpr.outvars) if result is not stage.jaxpr.invars[i]]
 
-    def merged(carried: dict[int, Array]) -> list[Array]:
+    def all_leaves(carried: dict[int, Array]) -> list[Array]:
         return [carried.get(i, leaf) for i, leaf in enumerate(leaves)]
 
-    @jax.jit  # batched once, as in `cond`
+    @jax.jit  # so that `jax.vmap` batches it only once, as in `cond`
     def body(carry: tuple[Array, dict[int, Array]]) -> tuple[Array, dict[int, Array]]:
-        new = eval_jaxpr(stage.jaxpr, constants, *merged(old := carry[1]))
-        return jnp.zeros_like(carry[0]), {i: lax.select(is_due, new[i], old[i]) for i in changed}
+        flag, old = carry
+        new = eval_jaxpr(stage.jaxpr, constants, *all_leaves(old))
+        return jnp.zeros_like(flag), {i: lax.select(is_due, new[i], old[i]) for i in changed}
 
-    flag, ends = lax.while_loop(lambda carry: carry[0], body, (flag, {i: leaves[i] for i in changed}))
-    return flag, merged(ends)
+    carried = {i: leaves[i] for i in changed}
+    flag, carried = lax.while_loop(lambda carry: carry[0], body, (flag, carried))
+    return flag, all_leaves(carried)
+
+
+def _select_each(predicate: Array, if_true: list[Array], if_false: list[Array]) -> list[Array]:
+    return [lax.select(predicate, new, old) for new, old in zip(if_true, if_false, strict=True)]
 
 
 def for_first(
@@ -125,53 +146,75 @@ def for_first(
     host. On CPU it skips the others, which keeps XLA from hoisting work out of the loop.
     """
 
-    def skipping(change: Callable[..., list[Array]], count: Array, items: Array, leaves: Any) -> Any:
-        def body(leaves: Any, index: Array) -> tuple[Any, None]:
+    def skipping(
+        change: Callable[..., list[Array]], count: Array, items: Array, leaves: list[Array]
+    ) -> list[Array]:
+        def body(leaves: list[Array], index: Array) -> tuple[list[Array], None]:
             item = items[index]
             return cond(index < count, lambda leaves: change(leaves, item), leaves), None
 
-        return lax.scan(body, leaves, jnp.arange(len(items)))[0]
+        leaves, _ = lax.scan(body, leaves, jnp.arange(len(items)))
+        return leaves
 
-    def stopping(change: Callable[..., list[Array]], count: Array, items: Array, leaves: Any) -> Any:
-        def body(index: Array, leaves: Any) -> Any:
-            is_due = _over_runs(index < count)[1]
-            return list(
-                map(functools.partial(lax.select, is_due), change(leaves, items[index]), leaves)
-            )
+    def stopping(
+        change: Callable[..., list[Array]], count: Array, items: Array, leaves: list[Array]
+    ) -> list[Array]:
+        def body(index: Array, leaves: list[Array]) -> list[Array]:
+            _, is_due = _over_runs(index < count)
+            return _select_each(is_due, change(leaves, items[index]), leaves)
 
-        return lax.fori_loop(0, _over_runs(count)[0], body, leaves)
+        largest_count, _ = _over_runs(count)
+        return lax.fori_loop(0, largest_count, body, leaves)
 
     if axis.is_on_cpu():
         return skipping(change, count, items, leaves)
     traced = jax.make_jaxpr(change)(leaves, items[0])
 
-    def run(loop: Callable[..., Any], control: Any, constants: Any, leaves: Any) -> Any:
-        evaluate = functools.partial(eval_jaxpr, traced.jaxpr, *constants)
-        return loop(lambda leaves, item: evaluate(*leaves, item), *control, leaves)
+    def run(
+        loop: Callable[..., list[Array]],
+        control: tuple[Array, Array],
+        constants: _Constants,
+        leaves: list[Array],
+    ) -> list[Array]:
+        def traced_change(leaves: list[Array], item: Array) -> list[Array]:
+            return eval_jaxpr(traced.jaxpr, constants[0], *leaves, item)
 
+        count, items = control
+        return loop(traced_change, count, items, leaves)
+
+    # A loop of traced length has no reverse-mode derivative.
     plain = functools.partial(run, skipping)
     fast = functools.partial(run, stopping)
     return _with_derivative_of(plain, fast, (count, items), [traced], leaves)
 
 
 def _with_derivative_of(
-    plain: Callable[..., Any], fast: Callable[..., Any], control: Any, stages: list[Any], leaves: Any
+    plain: Callable[..., Any],
+    fast: Callable[..., Any],
+    control: PyTree,
+    stages: list[Jaxpr],
+    leaves: list[Array],
 ) -> list[Array]:
     """Calls `fast(control, constants, leaves)`, which has the result and the derivative of `plain`.
 
     A custom derivative may not close over traced values, so both take the constants of the traced
     functions that they evaluate, `stages`, as an argument. `control` has no derivative.
     """
-    effects = [effect for stage in stages for effect in stage.effects]
-    names = dict.fromkeys(one.name for one in effects if type(one).__name__ == "NamedAxisEffect")
-    axes = [(name, lax.axis_size(name)) for name in names]
+    axis_sizes = {}  # of the named axes that the stages use
+    for stage in stages:
+        for effect in stage.effects:
+            if type(effect).__name__ == "NamedAxisEffect":  # JAX does not export this class
+                name = cast(Any, effect).name
+                axis_sizes[name] = lax.axis_size(name)
+    axes = list(axis_sizes.items())
     function = jax.custom_jvp(fast)
 
-    def derivative(primals: Any, tangents: Any) -> Any:
-        return jax.jvp(functools.partial(plain, primals[0]), primals[1:], tangents[1:])
+    def derivative(primals: PyTree, tangents: PyTree) -> PyTree:
+        plain_with_control = functools.partial(plain, primals[0])
+        return jax.jvp(plain_with_control, primals[1:], tangents[1:])
 
     @function.defjvp
-    def _(*arguments: Any) -> Any:
+    def function_jvp(*arguments: Any) -> Any:
         # JAX may call this after leaving the `vmap` that bound the worker axis.
         rule, shapes = jax.make_jaxpr(derivative, axis_env=axes, return_shape=True)(*arguments)
         results = eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
@@ -180,16 +223,17 @@ def _with_derivative_of(
     return function(control, [list(stage.consts) for stage in stages], leaves)
 
 
-def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:
-    """`lax.cond` whose other branch is the identity.
+def cond(predicate: Array, change: Callable[[Any], Any], tree: PyTree) -> PyTree:
+    """Returns `change(tree)` if the predicate holds, and otherwise `tree`.
 
-    Under a `jax.vmap` over runs, `lax.cond` always runs `change`; this one only if a run needs it.
+    Under a `jax.vmap` over runs, `lax.cond` would always execute `change`. This function does so only
+    if some run needs it.
     """
-    is_needed, is_kept = _over_runs(predicate)
+    is_needed, is_due = _over_runs(predicate)
 
     @jax.jit  # or else `jax.vmap` would batch it again for each enclosing loop and conditional
     def changed(tree: PyTree) -> PyTree:
-        return jax.tree.map(functools.partial(jnp.where, is_kept), change(tree), tree)
+        return jax.tree.map(functools.partial(jnp.where, is_due), change(tree), tree)
 
     return lax.cond(is_needed, changed, lambda tree: tree, tree)
 
@@ -199,21 +243,29 @@ def in_any_run(predicate: Array) -> Array:
 
     As the condition of a loop, it spares JAX a pass over the whole carry in every iteration.
     """
-    return _over_runs(predicate)[0]
+    holds_in_any, _ = _over_runs(predicate)
+    return holds_in_any
 
 
 @custom_vmap
-def _over_runs(predicate: Array) -> tuple[Array, Array]:
-    """Whether it holds in any run; and if so, whether in this one. Without runs, that is constant.
+def _over_runs(value: Array) -> tuple[Array, Array]:
+    """Returns the maximum of a flag or a count over the runs of a `jax.vmap`, and this run's value.
 
-    For a count, the first result is the largest of any run.
+    The maximum is not batched, so it can control a conditional or a loop. The second result is meant
+    for the code inside, where it selects the runs that keep their results. Without a `jax.vmap`, that
+    code is reached only if the flag is set. So the second result is then always True, which lets XLA
+    remove the selection.
     """
-    return predicate, predicate.astype(bool) | True
+    always = value.astype(bool) | True  # a constant, but with the shape and the varying axes of `value`
+    return value, always
 
 
 @_over_runs.def_vmap
-def _(size: int, is_batched: PyTree, predicate: Array) -> tuple[tuple[Array, Array], tuple[bool, bool]]:
-    return (_over_runs(predicate.max())[0], predicate), (False, True)
+def _over_runs_vmap(
+    size: int, is_batched: PyTree, values: Array
+) -> tuple[tuple[Array, Array], tuple[bool, bool]]:
+    maximum, _ = _over_runs(values.max())  # the recursive call serves an enclosing `jax.vmap`
+    return (maximum, values), (False, True)  # the results, and whether each is batched
 
 
 def switch(index: Array, branches: Sequence[Callable[[PyTree], PyTree]], tree: PyTree) -> PyTree:
@@ -222,39 +274,49 @@ def switch(index: Array, branches: Sequence[Callable[[PyTree], PyTree]], tree: P
     def chosen(index: Array, tree: PyTree) -> PyTree:
         return lax.switch(index, branches, tree)
 
-    def in_turn(index: Array, tree: PyTree) -> PyTree:
-        def body(turn: Array, result: PyTree) -> PyTree:
-            return cond(index == turn.astype(index.dtype), lambda _: chosen(turn, tree), result)
+    def chosen_by_loop(index: Array, tree: PyTree) -> PyTree:
+        """Visits every branch. With a batched index, `lax.switch` would execute all of them."""
+
+        def body(branch: Array, result: PyTree) -> PyTree:
+            return cond(index == branch.astype(index.dtype), lambda _: chosen(branch, tree), result)
 
         return lax.fori_loop(0, len(branches), body, tree)
 
     function = custom_vmap(chosen)
 
     @function.def_vmap
-    def _(size: int, is_batched: PyTree, index: Array, tree: PyTree) -> tuple[PyTree, PyTree]:
-        in_axes = jax.tree.map(lambda one: 0 if one else None, tuple(is_batched))
-        result = jax.vmap(in_turn if is_batched[0] else chosen, in_axes)(index, tree)
+    def function_vmap(
+        size: int, is_batched: PyTree, index: Array, tree: PyTree
+    ) -> tuple[PyTree, PyTree]:
+        in_axes = jax.tree.map(lambda batched: 0 if batched else None, tuple(is_batched))
+        index_is_batched = is_batched[0]
+        choose = chosen_by_loop if index_is_batched else chosen
+        result = jax.vmap(choose, in_axes)(index, tree)
         return result, jax.tree.map(lambda _: True, result)
 
     return function(index, tree)
 
 
-def varying(tree: Any, axis_name: AxisName) -> Any:
+def varying(tree: PyTree, axis_name: AxisName) -> PyTree:
     """Returns the same values, typed as varying between workers.
 
     With `check_vma=True`, `jax.shard_map` requires both branches of a conditional to have equal types,
-    and the result of an exchange varies between workers. XLA removes the select, but slowly, so only
-    leaves whose type has to change get one. So do 16-bit floats: without it, XLA may skip their
-    rounding in a worker's own arithmetic, and equal replicas would seem to differ.
+    and the result of an exchange varies between workers. A select on the worker's index changes the
+    type. XLA removes it, but slowly, so only leaves whose type has to change get one. So do 16-bit
+    floats: without it, XLA may skip their rounding in a worker's own arithmetic, and equal replicas
+    would seem to differ.
     """
-    always = functools.cache(lambda: axis.worker_index(axis_name) >= 0)
-    axes = axis.would_vary_over(lambda: axis.worker_index(axis_name))
+    varying_true = functools.cache(lambda: axis.worker_index(axis_name) >= 0)
+    worker_axes = axis.would_vary_over(lambda: axis.worker_index(axis_name))
 
-    def typed(leaf: Array) -> Array:
-        is_typed = isinstance(leaf, Array) and (not axes or axes <= axis.varying_over(leaf))
-        if is_typed and leaf.dtype not in (jnp.bfloat16, jnp.float16):
+    def mark_varying(leaf: Array) -> Array:
+        is_varying = isinstance(leaf, Array) and (
+            not worker_axes or worker_axes <= axis.varying_over(leaf)
+        )
+        if is_varying and leaf.dtype not in (jnp.bfloat16, jnp.float16):
             return leaf
-        # `jnp.where` would return an empty array as it is.
-        return jnp.where(always(), leaf, leaf) if jnp.size(leaf) else lax.select(always(), leaf, leaf)
+        if jnp.size(leaf) == 0:  # `jnp.where` would return an empty array as it is
+            return lax.select(varying_true(), leaf, leaf)
+        return jnp.where(varying_true(), leaf, leaf)
 
-    return jax.tree.map(typed, tree)
+    return jax.tree.map(mark_varying, tree)

@@ -27,7 +27,7 @@ from gossip_jax.exchange._conditional import cond, for_first, varying
 from gossip_jax.exchange._transport import Swap, Transport, uses_gloo
 from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
 
-MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
+MAX_UNROLLED_ROUTES = 4  # within one device, up to this many routes that are always in use are unrolled
 
 RouteLoop = Literal["unrolled", "all", "single", "in_use"]
 """How routes are visited: all of them, unrolled or in a loop; the only one in use; or those in use."""
@@ -40,12 +40,21 @@ _calls = contextvars.ContextVar[list[tuple[Round, object]] | None]("calls", defa
 
 def exchanges_once(step: Callable[[], object], round: Round) -> bool:
     """Traces a step. Returns whether it sends once, over this very round and in no conditional."""
-    with _calls.set(calls := []):
+    calls: list[tuple[Round, object]] = []
+    with _calls.set(calls):
         step()
-    offered = list(map(id, jax.tree.leaves(round))), round.graph, get_opaque_trace_state()
-    return [(list(map(id, jax.tree.leaves(one))), one.graph, trace) for one, trace in calls] == [
-        offered
-    ]
+    if len(calls) != 1:
+        return False
+    sent_round, trace_state = calls[0]
+    return (
+        _leaf_ids(sent_round) == _leaf_ids(round)
+        and sent_round.graph == round.graph
+        and trace_state == get_opaque_trace_state()  # a conditional has a trace of its own
+    )
+
+
+def _leaf_ids(round: Round) -> list[int]:
+    return [id(leaf) for leaf in jax.tree.leaves(round)]
 
 
 def note_exchange(round: Round) -> None:
@@ -65,28 +74,39 @@ def fold_received(
     wire_bits: int | None = None,
     weight_on: Callable[[ArrayLike], Array] | None = None,
 ) -> PyTree:
-    """`exchange.receive`. With `weight_on`, `combine` gets this worker's weight in place of the route.
+    """Implements `exchange.receive`, whose arguments it takes.
 
-    It must then be elementwise, as it may get a group of leaves, and change nothing if the weight is 0.
+    With `weight_on`, which maps a route to this worker's weight on it, `combine` gets that weight in
+    place of the route. `combine` must then be elementwise, since it may get a bucket of joined leaves,
+    and must change nothing if the weight is 0.
     """
     if round.num_workers == 1 or round.is_silent:
         return into
-    runs = axes_of_runs(round, axis_name)
-    may_be_silent = 0 in round.num_routes and not runs
-    active = round.replace(num_routes=round.num_routes[1:]) if may_be_silent else round
+    run_axes = axes_of_runs(round, axis_name)
+    may_be_silent = 0 in round.num_routes and not run_axes
+    active_round = round
+    if may_be_silent:  # inside the conditional below, at least one route is in use
+        active_round = round.replace(num_routes=round.num_routes[1:])
 
     def exchange(into: PyTree) -> PyTree:
         leaves, structure = jax.tree.flatten(varying(tree, axis_name))
         noise = _lattice.shared_noise(round.step) if wire_bits else None
         totals = varying(structure.flatten_up_to(into), axis_name)
         workers = axis.bound(axis_name)
-        plan = plan_exchange(leaves, totals, active, workers, bool(wire_bits), weight_on is not None)
+        plan = plan_exchange(
+            leaves,
+            totals,
+            active_round,
+            workers,
+            has_wire_bits=bool(wire_bits),
+            is_elementwise=weight_on is not None,
+        )
         transport = Transport(round.graph, workers, wire_dtype, plan.checks_vma)
         coder = None
         if wire_bits and noise:
             coder = _lattice.Coder(transport, wire_bits, noise, plan.skips_idle)
-        run = _Exchange(plan, active, leaves, transport, coder, combine, weight_on, runs).run
-        return structure.unflatten(run(totals))
+        planned = _Exchange(plan, active_round, leaves, transport, coder, combine, weight_on, run_axes)
+        return structure.unflatten(planned.run(totals))
 
     if may_be_silent:
         return cond(routes_in_use(round).any(), exchange, varying(into, axis_name))
@@ -97,23 +117,23 @@ def fold_received(
 class Part:
     """Leaves that are sent together, and are combined before the next part is sent."""
 
-    indices: list[int]  # of its leaves in the replica
+    indices: list[int]  # the positions of the part's leaves in the replica
     messages: Groups  # how the leaves are joined for sending
     totals: Groups  # how their accumulators are joined for combining
-    coded: list[int]  # the messages that are sent in `wire_bits`
+    coded: list[int]  # the positions of the messages that are sent in `wire_bits`
 
-    def of(self, arrays: list[Array]) -> list[Array]:
-        """Selects its own from the arrays of all leaves."""
+    def select(self, arrays: list[Array]) -> list[Array]:
+        """Returns this part's arrays, from a list with one array for each leaf."""
         return [arrays[i] for i in self.indices]
 
     def put_back(self, totals: list[Array], joined: list[Array]) -> list[Array]:
-        """Splits its joined totals, and puts them back among all totals."""
+        """Splits this part's joined totals, and puts them back among the totals of all leaves."""
         new = dict(zip(self.indices, self.totals.split(joined), strict=True))
         return [new.get(i, total) for i, total in enumerate(totals)]
 
 
 @dataclasses.dataclass(frozen=True)
-class Plan:
+class ExchangePlan:
     """The decisions of an exchange in which at least one route is in use."""
 
     parts: list[Part]
@@ -130,13 +150,13 @@ def plan_exchange(
     workers: Axis,
     has_wire_bits: bool,
     is_elementwise: bool,
-) -> Plan:
+) -> ExchangePlan:
     """Returns the plan of an exchange. It reads no values, and traces nothing.
 
     Args:
       leaves: the arrays that a worker sends.
       totals: the accumulator of each leaf.
-      round: one that is known to use at least one route.
+      round: a round that is known to use at least one route.
       workers: the worker axis.
       has_wire_bits: whether large leaves are coded.
       is_elementwise: whether received values are combined entry by entry, so that totals may be joined.
@@ -144,9 +164,10 @@ def plan_exchange(
     crosses_devices = workers.devices is not None
     uses_all_routes = min(round.num_routes) == round.graph.num_routes
     part_bytes = _buckets.part_bytes(leaves, _buckets.MAX_BYTES if uses_gloo() else 0)
-    indices = [list(range(len(leaves)))]
     if crosses_devices and (uses_all_routes or _keeps_conditionals_in_order()):
-        indices = _buckets.parts(leaves, part_bytes)
+        indices_by_part = _buckets.parts(leaves, part_bytes)
+    else:
+        indices_by_part = [list(range(len(leaves)))]
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     transfer_is_copy = axis.is_on_cpu() and not uses_gloo()
 
@@ -154,38 +175,48 @@ def plan_exchange(
         return has_wire_bits and _lattice.is_coded(leaf)
 
     def kind_of_message(leaf: Array) -> Hashable | None:
-        """Arrays of one kind are joined, and kind None stays alone."""
+        """Leaves of equal kind are joined into one message. A leaf of kind None travels alone."""
         if not (crosses_devices or is_coded(leaf)):  # a look-up needs no copy
             return None
         largest = _buckets.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
         kind = _buckets.kind_of(leaf, largest)
-        return kind and (kind, is_coded(leaf))
+        return None if kind is None else (kind, is_coded(leaf))
 
     def kind_of_total(leaf: Array, total: Array) -> Hashable | None:
-        """Joined totals need less code, but no longer change in place, or fuse with the optimizer."""
+        """Totals of equal kind are combined as one array. A total of kind None stays alone.
+
+        Joined totals need less code, but they no longer change in place or fuse with the optimizer.
+        """
         if not is_elementwise or total.shape != leaf.shape:
             return None
         if is_coded(leaf):
             return _buckets.kind_of(total) if transfer_is_copy else None
         return None if uses_all_routes else _buckets.kind_of(total, _buckets.MIN_BYTES)
 
-    def part(indices: list[int]) -> Part:
+    def plan_part(indices: list[int]) -> Part:
         sent = [leaves[i] for i in indices]
         lengths = [_lattice.padded_size(leaf) if is_coded(leaf) else leaf.size for leaf in sent]
-        messages = Groups.vectors(sent, list(map(kind_of_message, sent)), lengths)
-        joined = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
-        coded = [i for i, group in enumerate(messages.indices) if is_coded(sent[group[0]])]
-        return Part(indices, messages, joined, coded)
+        messages = Groups.vectors(sent, [kind_of_message(leaf) for leaf in sent], lengths)
+        joined_totals = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
+        coded = [i for i, bucket in enumerate(messages.indices) if is_coded(sent[bucket[0]])]
+        return Part(indices, messages, joined_totals, coded)
 
-    if uses_all_routes:
-        loop = "unrolled" if crosses_devices or max(round.num_routes) <= MAX_UNROLLED_ROUTES else "all"
+    max_routes = max(round.num_routes)
+    route_loop: RouteLoop
+    if uses_all_routes and (crosses_devices or max_routes <= MAX_UNROLLED_ROUTES):
+        route_loop = "unrolled"
+    elif uses_all_routes:
+        route_loop = "all"
+    elif max_routes == 1 and crosses_devices:
+        route_loop = "single"
     else:  # a look-up within a device stays in a loop: fused with the update, it would copy parameters
-        loop = "single" if max(round.num_routes) == 1 and crosses_devices else "in_use"
-    has_idle_devices = not (round.graph.receives.all() or workers.replicas)
-    return Plan(
-        parts=list(map(part, indices)),
-        route_loop=loop,
-        loops_once=len(indices) > 1 and not uses_all_routes,  # on a GPU, each loop waits for the host
+        route_loop = "in_use"
+    has_idle_devices = not round.graph.receives.all() and not workers.replicas
+    return ExchangePlan(
+        parts=[plan_part(indices) for indices in indices_by_part],
+        route_loop=route_loop,
+        # On a GPU, each loop waits for the host.
+        loops_once=len(indices_by_part) > 1 and not uses_all_routes,
         checks_vma=bool(axis.varying_over(leaves)),
         # Under FSDP the skipped work has collectives, and on a GPU a conditional waits for the host.
         skips_idle=has_idle_devices and not inner_axes() and axis.is_on_cpu(),
@@ -205,41 +236,48 @@ def _keeps_conditionals_in_order() -> bool:
 class _Exchange:
     """A plan with the values that it applies to. `totals` are the accumulators of all leaves."""
 
-    plan: Plan
+    plan: ExchangePlan
     round: Round
     leaves: list[Array]
     transport: Transport
     coder: _lattice.Coder | None
     combine: Callable[..., Array]
     weight_on: Callable[[ArrayLike], Array] | None
-    runs: tuple[str, ...]  # the mesh axes along which other runs may have other rounds
+    run_axes: tuple[str, ...]  # the mesh axes along which other runs may have other rounds
 
     def run(self, totals: list[Array]) -> list[Array]:
+        """Sends every part along every route in use, and returns the new totals."""
         if self.plan.loops_once:
             return self._for_routes(self._all_parts_on_route, totals)
         for part in self.plan.parts:
-            swap = self._prepare(part, part.of(self.leaves))
-            joined = part.totals.join(part.of(totals))
+            swap = self._prepare(part, part.select(self.leaves))
+            joined = part.totals.join(part.select(totals))
             joined = self._for_routes(functools.partial(self._fold, part, swap), joined)
             totals = part.put_back(totals, joined)
         return totals
 
     def _all_parts_on_route(self, totals: list[Array], route: ArrayLike) -> list[Array]:
+        """Sends the parts along one route, one after the other, to bound the temporary memory.
+
+        A transfer depends on the route, so passing the route through a barrier delays the transfer.
+        """
         has_barriers = not self.plan.checks_vma
-        before = []
+        previous_indices = []
         for part in self.plan.parts:
-            if has_barriers and before:  # each part is combined before the next is sent
-                waiting = {i: totals[i] for i in before + part.indices}
+            if has_barriers and previous_indices:  # each part is combined before the next is sent
+                waiting = {i: totals[i] for i in previous_indices + part.indices}
                 ready, route = lax.optimization_barrier((waiting, route))
                 totals = [ready.get(i, total) for i, total in enumerate(totals)]
-            sent = part.of(self.leaves)
-            due = route
-            makes_copies = part.coded or len(part.messages.indices) < len(part.indices)
-            if has_barriers and makes_copies:  # no copies before the part is due
-                sent, due = lax.optimization_barrier((sent, route))
-            joined = self._fold(part, self._prepare(part, sent), part.totals.join(part.of(totals)), due)
+            sent = part.select(self.leaves)
+            part_route = route
+            makes_copies = bool(part.coded) or len(part.messages.indices) < len(part.indices)
+            if has_barriers and makes_copies:  # the copies must not be made before the part is due
+                sent, part_route = lax.optimization_barrier((sent, route))
+            swap = self._prepare(part, sent)
+            joined = part.totals.join(part.select(totals))
+            joined = self._fold(part, swap, joined, part_route)
             totals = part.put_back(totals, joined)
-            before = part.indices
+            previous_indices = part.indices
         return totals
 
     def _prepare(self, part: Part, sent: list[Array]) -> Swap:
@@ -255,34 +293,52 @@ class _Exchange:
         weight_or_route = route if self.weight_on is None else self.weight_on(route)
 
         def combined(joined: list[Array]) -> list[Array]:
-            mine, theirs = (part.messages.regroup(arrays, part.totals) for arrays in read())
-            triples = zip(joined, mine, theirs, strict=True)
-            return [self.combine(*triple, weight_or_route) for triple in triples]
+            sent, received = read()
+            mine = part.messages.regroup(sent, part.totals)
+            theirs = part.messages.regroup(received, part.totals)
+            return [
+                self.combine(total, my_values, their_values, weight_or_route)
+                for total, my_values, their_values in zip(joined, mine, theirs, strict=True)
+            ]
 
-        if part.coded and self.plan.skips_idle and self.weight_on:  # decode only what counts
+        if part.coded and self.plan.skips_idle and self.weight_on:  # a weight of 0 skips the decoding
             return cond(jnp.not_equal(weight_or_route, 0), combined, joined)
         return combined(joined)
 
     def _for_routes(self, fold: _Fold, totals: list[Array]) -> list[Array]:
         """Applies `totals = fold(totals, route)` for the routes in use."""
-        loop = self.plan.route_loop
-        most = max(self.round.num_routes)
-        if loop == "unrolled":
-            return functools.reduce(fold, range(most), totals)
-        if loop == "all":
-            return lax.fori_loop(0, most, lambda route, totals: fold(totals, route), totals)
+        route_loop = self.plan.route_loop
+        max_routes = max(self.round.num_routes)
+        if route_loop == "unrolled":
+            for route in range(max_routes):
+                totals = fold(totals, route)
+            return totals
+        if route_loop == "all":
+            return lax.fori_loop(0, max_routes, lambda route, totals: fold(totals, route), totals)
         in_use = routes_in_use(self.round)
-        if self.runs:  # all devices of a mesh enter a `ppermute` together, so all run the same routes
-            needed = lax.psum(in_use, self.runs) > 0
-
-            def if_in_use(totals: list[Array], route: Array) -> list[Array]:
-                return list(
-                    map(functools.partial(jnp.where, in_use[route]), fold(totals, route), totals)
-                )
-
-            typed = [jnp.where(in_use[0], total, total) for total in totals]
-            return for_first(needed.sum(), jnp.argsort(~needed, stable=True), if_in_use, typed)
-        if loop == "single":
+        if self.run_axes:
+            return self._for_routes_of_any_run(fold, totals, in_use)
+        if route_loop == "single":
             return fold(totals, in_use.argmax())
-        routes = in_use.argmax()[None] if most == 1 else jnp.argsort(~in_use, stable=True)[:most]
+        if max_routes == 1:
+            routes = in_use.argmax()[None]
+        else:  # those in use come first, in the graph's order
+            routes = jnp.argsort(~in_use, stable=True)[:max_routes]
         return for_first(in_use.sum(), routes, fold, totals)
+
+    def _for_routes_of_any_run(self, fold: _Fold, totals: list[Array], in_use: Array) -> list[Array]:
+        """Like `_for_routes`, if other runs on the same mesh may use other routes.
+
+        All devices of a mesh enter a `ppermute` together. So each run visits the routes that any run
+        uses, and discards the results of those that it does not use itself.
+        """
+        is_needed = lax.psum(in_use, self.run_axes) > 0
+
+        def fold_if_in_use(totals: list[Array], route: Array) -> list[Array]:
+            is_in_use = in_use[route]
+            folded = fold(totals, route)
+            return [jnp.where(is_in_use, new, old) for new, old in zip(folded, totals, strict=True)]
+
+        # This changes no value, but types the loop's carry as varying between the runs.
+        totals = [jnp.where(in_use[0], total, total) for total in totals]
+        return for_first(is_needed.sum(), jnp.argsort(~is_needed, stable=True), fold_if_in_use, totals)

@@ -6,8 +6,8 @@ known in advance: after a random rotation the difference is about normal, so a f
 size. Both sides run these pure functions on each leaf, with the same `Noise`:
 
     blocks = rotate(leaf, noise)
-    own = probe(blocks, noise)                              # first message
-    step = step_size(own, their_probes, bits)
+    probes = probe(blocks, noise)                           # first message
+    step = step_size(probes, their_probes, bits)
     codes = encode(blocks, step, noise, bits)               # second message
     difference = unrotate(decode(codes, their_codes, step, bits), noise, leaf.shape)
 
@@ -18,7 +18,7 @@ The two sides' estimates are exact negatives. Blocks are independent, so they ca
 import dataclasses
 import functools
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -29,14 +29,15 @@ from jaxtyping import Float32, Int32, Key, UInt8
 
 from gossip_jax._base import _buckets, _finite, keys
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
+from gossip_jax._base._typing import PyTree
 from gossip_jax.exchange._transport import Read, Swap, Transport
 
 _SIDE = 64
 BLOCK = _SIDE**2
-"""The entries that are rotated together and share a step size."""
+"""The number of entries that are rotated together and share a step size."""
 PROBES = 32
-"""The rotated entries of a block that are sent in float32."""
-_RESOLUTION = 2.0**-22  # of a rotation in float32, relative to the largest probe
+"""The number of rotated entries of a block that are sent in float32."""
+_RESOLUTION = 2.0**-22  # the rounding error of a rotation in float32, relative to the largest probe
 
 Blocks = Float32[Array, "B BLOCK"]
 Probes = Float32[Array, "B PROBES"]
@@ -62,23 +63,26 @@ def draw_noise(key: Key[Array, ""]) -> Noise:
 
 
 def is_coded(leaf: Array | jax.ShapeDtypeStruct) -> bool:
-    """Whether a leaf fills a block. Others are sent as they are: they may differ in scale."""
+    """Whether a leaf is floating point and fills a block.
+
+    Smaller leaves are sent as they are. They cannot share a block, since they may differ in scale.
+    """
     return leaf.size >= BLOCK and jnp.issubdtype(leaf.dtype, jnp.floating)
 
 
 def padded_size(leaf: Array | jax.ShapeDtypeStruct) -> int:
-    """The entries of a leaf's blocks. Leaves that are padded to this size can be coded as one."""
+    """Returns a leaf's size, rounded up to whole blocks. Leaves padded to it can be coded as one."""
     return leaf.size + -leaf.size % BLOCK
 
 
 def messages(leaf: Array | jax.ShapeDtypeStruct, bits: int) -> list[jax.ShapeDtypeStruct]:
-    """The shapes of all that one side sends for a leaf."""
+    """Returns the shapes of all messages that one side sends for a leaf."""
     if not is_coded(leaf):
         return [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)]
-    count = padded_size(leaf) // BLOCK
+    num_blocks = padded_size(leaf) // BLOCK
     return [
-        jax.ShapeDtypeStruct((count, PROBES), jnp.float32),
-        jax.ShapeDtypeStruct((count, BLOCK * bits // 8), jnp.uint8),
+        jax.ShapeDtypeStruct((num_blocks, PROBES), jnp.float32),
+        jax.ShapeDtypeStruct((num_blocks, BLOCK * bits // 8), jnp.uint8),
     ]
 
 
@@ -94,39 +98,41 @@ def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Ar
 
 
 def probe(blocks: Blocks, noise: Noise) -> Probes:
-    """The first message."""
+    """Returns the first message: a few entries of each rotated block."""
     return blocks[:, noise.probes]
 
 
-def step_size(own: Probes, theirs: Probes, bits: int) -> Float32[Array, "B 1"]:
-    """The quantisation step of each block, equal on both sides.
+def step_size(mine: Probes, theirs: Probes, bits: int) -> Float32[Array, "B 1"]:
+    """Returns the quantisation step of each block, which is equal on both sides.
 
     It is 0 if the blocks differ only by rounding, and NaN if one holds a NaN.
     """
-    size = jnp.maximum(jnp.abs(own), jnp.abs(theirs)).max(axis=1, keepdims=True)
-    size = jnp.maximum(size, 2.0**-90)  # so that the step is a normal number
-    deviation = jnp.sqrt(jnp.square((theirs - own) / size).mean(axis=1, keepdims=True))
+    magnitude = jnp.maximum(jnp.abs(mine), jnp.abs(theirs)).max(axis=1, keepdims=True)
+    magnitude = jnp.maximum(magnitude, 2.0**-90)  # so that the step is a normal number
+    deviation = jnp.sqrt(jnp.square((theirs - mine) / magnitude).mean(axis=1, keepdims=True))
     # The codes span this many estimated deviations. A wider range wraps around less often, but has
     # coarser steps.
     span = 2.8 + 1.4 * bits
-    step = size * jnp.maximum(deviation * (span / 2**bits), _RESOLUTION)
+    step = magnitude * jnp.maximum(deviation * (span / 2**bits), _RESOLUTION)
     return jnp.where(deviation <= _RESOLUTION, 0, step)
 
 
 def encode(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise, bits: int) -> Codes:
-    """The second message: the low bits of the quantised entries."""
+    """Returns the second message: the low bits of the quantised entries."""
     levels = jnp.floor(blocks * jnp.where(step > 0, 1 / step, 0) + noise.dither).astype(jnp.int32)
     parts = []
     for shift, width in _fields(bits):
         field = ((levels >> shift) & (2**width - 1)).astype(jnp.uint8)
         pieces = jnp.split(field, 8 // width, axis=1)
-        parts.append(functools.reduce(jnp.add, [one << (width * i) for i, one in enumerate(pieces)]))
+        shifted = [piece << (width * i) for i, piece in enumerate(pieces)]  # to its place in a byte
+        parts.append(functools.reduce(jnp.add, shifted))
     return jnp.concatenate(parts, axis=1)
 
 
-def decode(own: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -> Blocks:
-    """Estimates their blocks minus this side's own."""
-    levels = wrapped(_unpack(theirs, bits) - _unpack(own, bits), bits)
+def decode(mine: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -> Blocks:
+    """Estimates the other side's blocks minus this side's, from the codes of both."""
+    levels = wrapped(_unpack(theirs, bits) - _unpack(mine, bits), bits)
+    # Half the range has the same low bits as its negative. Both sides take 0, so they stay opposite.
     has_no_sign = levels == -(2 ** (bits - 1))
     return jnp.where(has_no_sign, 0, levels).astype(jnp.float32) * step
 
@@ -138,6 +144,7 @@ def wrapped(levels: Array, bits: int) -> Array:
 
 
 def _unpack(codes: Codes, bits: int) -> Int32[Array, "B BLOCK"]:
+    """Inverts the packing in `encode`, and returns the low bits of each entry."""
     fields = []
     for shift, width in _fields(bits):
         part = codes[:, None, shift * BLOCK // 8 : (shift + width) * BLOCK // 8].astype(jnp.int32)
@@ -154,7 +161,7 @@ def _fields(bits: int) -> list[tuple[int, int]]:
 def _hadamard(blocks: Blocks) -> Blocks:
     """The orthonormal Walsh-Hadamard transform of each row, which is its own inverse."""
     pair = np.array([[1, 1], [1, -1]], np.float32)
-    matrix = functools.reduce(np.kron, [pair] * 6) / 8
+    matrix = functools.reduce(np.kron, [pair] * 6) / 8  # 64 by 64, applied to both axes of a block
     # Accelerators multiply with less precision by default, which would drown the difference.
     tiles = jnp.matmul(blocks.reshape(-1, _SIDE), matrix, precision="highest").reshape(-1, _SIDE, _SIDE)
     tiles = tiles.swapaxes(1, 2).reshape(-1, _SIDE)
@@ -163,7 +170,10 @@ def _hadamard(blocks: Blocks) -> Blocks:
 
 @dataclasses.dataclass(frozen=True)
 class Coder:
-    """A swap in which each coded array is read as 0 and an estimate of `theirs - mine`."""
+    """Swaps arrays between peers in `bits` bits an entry.
+
+    For a coded array, the swap returns zero as `mine`, and an estimate of the difference as `theirs`.
+    """
 
     transport: Transport
     bits: int
@@ -182,30 +192,32 @@ class Coder:
             arrays: list[Array], noise: Noise, route: ArrayLike
         ) -> tuple[list[Array], list[Array]]:
             coder = dataclasses.replace(self, noise=noise)
-            return coder._swap(arrays, coded, coder._rotate(arrays, coded), route)()
+            read = coder._swap(arrays, coded, coder._rotate(arrays, coded), route)
+            return read()
 
-        both = with_auto_axes(swap, (arrays, self.noise, route), like=(arrays, arrays))
-        return lambda: both
+        mine_and_theirs = with_auto_axes(swap, (arrays, self.noise, route), like=(arrays, arrays))
+        return lambda: mine_and_theirs
 
     def _rotate(self, arrays: list[Array], coded: list[int]) -> list[Array]:
-        return [_by_rows(rotate(_no_derivative(arrays[i]), self.noise)) for i in coded]
+        return [_shard_rows(rotate(_no_derivative(arrays[i]), self.noise)) for i in coded]
 
     def _swap(
         self, arrays: list[Array], coded: list[int], blocks: list[Array], route: ArrayLike
     ) -> Read:
+        """Sends the probes and then the codes. `blocks` holds the rotation of each coded array."""
         messages = list(arrays)
-        for i, own in zip(coded, blocks, strict=True):
-            messages[i] = _by_rows(probe(own, self.noise))
+        for i, rotated in zip(coded, blocks, strict=True):
+            messages[i] = _shard_rows(probe(rotated, self.noise))
         theirs = self._receive_joined(messages, route)  # the other arrays travel with the probes
-        steps = [step_size(messages[i], _by_rows(theirs[i]), self.bits) for i in coded]
+        steps = [step_size(messages[i], _shard_rows(theirs[i]), self.bits) for i in coded]
         codes = self._encode(blocks, steps, route)
         received = self._receive_joined(codes, route)
 
         def read() -> tuple[list[Array], list[Array]]:
             mine = list(arrays)
             estimates = list(theirs)
-            for i, own, other, step in zip(coded, codes, received, steps, strict=True):
-                rotated = _by_rows(decode(own, _by_rows(other), step, self.bits))
+            for i, my_codes, their_codes, step in zip(coded, codes, received, steps, strict=True):
+                rotated = _shard_rows(decode(my_codes, _shard_rows(their_codes), step, self.bits))
                 estimates[i] = unrotate(rotated, self.noise, arrays[i].shape)
                 mine[i] = jnp.zeros_like(estimates[i])
             return mine, estimates
@@ -216,29 +228,37 @@ class Coder:
         """Returns the codes, or zeros on a device that skips them."""
 
         def codes() -> list[Array]:
-            pairs = zip(blocks, steps, strict=True)
-            return [_by_rows(encode(*pair, self.noise, self.bits)) for pair in pairs]
+            return [
+                _shard_rows(encode(rotated, step, self.noise, self.bits))
+                for rotated, step in zip(blocks, steps, strict=True)
+            ]
 
         if not self.skips_idle:
             return codes()
         is_paired = jnp.asarray(self.transport.graph.receives)[route, self.transport.workers.worker()]
         traced_once = jax.jit(codes)
-        return lax.cond(is_paired, traced_once, lambda: [jnp.zeros_like(one) for one in traced_once()])
+
+        def zeros() -> list[Array]:  # only the types of the codes are used, so XLA drops their work
+            return [jnp.zeros_like(code) for code in traced_once()]
+
+        return lax.cond(is_paired, traced_once, zeros)
 
     def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Like `Transport.receive`, for small messages: those of one dtype travel together."""
-        kinds = [_buckets.kind_of(one) if self.transport.crosses_devices else None for one in messages]
-        groups = _buckets.Groups.vectors(messages, kinds)
-        return groups.split(self.transport.receive(groups.join(messages), route))
+        crosses_devices = self.transport.crosses_devices
+        kinds = [_buckets.kind_of(message) if crosses_devices else None for message in messages]
+        buckets = _buckets.Groups.vectors(messages, kinds)
+        received = self.transport.receive(buckets.join(messages), route)
+        return buckets.split(received)
 
 
 def shared_noise(round_step: Array) -> Noise:
     """The noise of a round's coded exchanges."""
-    # Otherwise XLA compiles the generator into each kernel that needs the noise.
+    # Without the barrier, XLA compiles the generator into each kernel that needs the noise.
     return lax.optimization_barrier(draw_noise(keys.for_compression(round_step)))
 
 
-def _by_rows(array: Array) -> Array:
+def _shard_rows(array: Array) -> Array:
     """Under FSDP, gives each device of a worker its share of the blocks to code and to send."""
     axes = inner_axes()
     return lax.with_sharding_constraint(array, jax.P(axes)) if axes else array
@@ -250,5 +270,5 @@ def _no_derivative(leaf: Array) -> Array:
 
 
 @_no_derivative.defjvp
-def _(primals: Any, tangents: Any) -> Any:
+def _refuse_derivative(primals: PyTree, tangents: PyTree) -> PyTree:
     raise ValueError("an exchange with wire_bits has no derivative; use wire_dtype, which has one")

@@ -17,13 +17,16 @@ from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._lattice import BLOCK, PROBES
 
 _BITS = 8  # the narrowest type that an all-reduce can add
-_MARGIN = 1.5  # on the range of an exchange: here a single entry that wraps around spoils the result
+# The range is this much wider than in an exchange: a single entry that wraps around spoils the mean.
+_MARGIN = 1.5
 _LARGEST_ERROR = 0.02  # relative to the norm of each array's mean
 
 
 def num_bytes(leaf: Array | jax.ShapeDtypeStruct) -> int:
     """Returns the bytes that are reduced over the workers for a leaf: probes, step sizes and codes."""
-    return _lattice.padded_size(leaf) // BLOCK * (4 * PROBES + 4 + BLOCK * _BITS // 8)
+    num_blocks = _lattice.padded_size(leaf) // BLOCK
+    bytes_per_block = 4 * PROBES + 4 + BLOCK * _BITS // 8
+    return num_blocks * bytes_per_block
 
 
 def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> list[Array]:
@@ -34,35 +37,46 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
 
     Args:
       leaves: this worker's floating-point arrays.
-      weight: what this worker counts. The weights' mean must be 1.
+      weight: this worker's weight in the mean. The mean of all workers' weights must be 1.
       axis_name: the worker axis.
     """
     workers = axis.bound(axis_name)
-    count = workers.size
+    num_workers = workers.size
     noise = _lattice.shared_noise(jnp.int32(0))
 
-    def total(array: Array) -> Array:
-        return lax.psum(axis.stack_replicas(array, workers).sum(0, array.dtype), workers.devices or ())
+    def sum_over_workers(array: Array) -> Array:
+        device_sum = axis.stack_replicas(array, workers).sum(0, array.dtype)
+        return lax.psum(device_sum, workers.devices or ())
 
     padded = [jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)) for leaf in leaves]
-    own = jnp.concatenate(padded).reshape(-1, BLOCK)
-    blocks = _lattice.rotate(own, noise)
+    values = jnp.concatenate(padded).reshape(-1, BLOCK)
+    blocks = _lattice.rotate(values, noise)
+
+    # All workers use the step of the one that is farthest from the mean.
     probes = _lattice.probe(blocks, noise)
-    step = _lattice.step_size(probes, total(weight * probes) / count, _BITS) * (_MARGIN * count)
+    mean_probes = sum_over_workers(weight * probes) / num_workers
+    step = _lattice.step_size(probes, mean_probes, _BITS) * (_MARGIN * num_workers)
     step = lax.pmax(axis.stack_replicas(step, workers).max(0), workers.devices or ())
 
     # Evenly spaced offsets make the workers' rounding errors cancel, also if their values are close.
-    offset = (workers.worker().astype(jnp.float32) + 0.5) / count
-    low_bits = total(_lattice.encode(weight * blocks, step, noise._replace(dither=offset), _BITS))
-    expected = jnp.round(blocks * jnp.where(step > 0, count / step, 0)).astype(jnp.int32)
+    offset = (workers.worker().astype(jnp.float32) + 0.5) / num_workers
+    codes = _lattice.encode(weight * blocks, step, noise._replace(dither=offset), _BITS)
+    low_bits = sum_over_workers(codes)
+    # The sum would be `expected` if all replicas were this one. Take the nearest with those low bits.
+    expected = jnp.round(blocks * jnp.where(step > 0, num_workers / step, 0)).astype(jnp.int32)
     levels = expected + _lattice.wrapped(low_bits.astype(jnp.int32) - expected, _BITS)
 
-    mean = _lattice.unrotate(levels.astype(jnp.float32) * (step / count), noise, own.shape)
-    mean = jnp.where(step == 0, _finite.without_masks(own), mean)
-    excess = jnp.square(step[:, 0]) / (12 * count) - _LARGEST_ERROR**2 * jnp.square(mean).mean(axis=1)
+    mean = _lattice.unrotate(levels.astype(jnp.float32) * (step / num_workers), noise, values.shape)
+    mean = jnp.where(step == 0, _finite.without_masks(values), mean)
+
+    # The estimate is accurate if each leaf's squared error, summed over its blocks, is within bounds.
+    squared_error = jnp.square(step[:, 0]) / (12 * num_workers)
+    excess = squared_error - _LARGEST_ERROR**2 * jnp.square(mean).mean(axis=1)
     leaf_of_block = np.repeat(range(len(leaves)), [part.size // BLOCK for part in padded])
     is_accurate = (jax.ops.segment_sum(excess, leaf_of_block, len(leaves)) <= 0).all()
-    mean = jnp.where(is_accurate, jnp.where(own == _finite.without_masks(own), mean, own), jnp.nan)
+    is_unmasked = values == _finite.without_masks(values)
+    mean = jnp.where(is_unmasked, mean, values)
+    mean = jnp.where(is_accurate, mean, jnp.nan)
     parts = jnp.split(mean.ravel(), np.cumsum([part.size for part in padded])[:-1])
     return [
         part[: leaf.size].reshape(leaf.shape).astype(leaf.dtype)

@@ -22,8 +22,8 @@ from gossip_jax.schedules.contacts import degrees
 
 _CPU_CHUNK_BYTES = 2**16  # larger rows are fastest one at a time
 _CHUNKS = 8  # a chunk holds at most an eighth of the replicas, which bounds temporary memory
-_FUSED_RANKS = 2
-_MIN_HUB_DEGREE = 8
+_FUSED_RANKS = 2  # on accelerators, this many contacts of each receiver are added without a loop
+_MIN_HUB_DEGREE = 8  # a receiver with no more contacts than this is never a hub
 _LAST = np.iinfo(np.int32).max  # a key that sorts an edge after all contacts
 
 Receivers = Literal["in_order", "distinct", "equal"]
@@ -72,54 +72,61 @@ def add_terms(
 def _add_in_order(
     totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term
 ) -> list[Array]:
-    """For CPUs, where a scatter adds its rows one after the other."""
+    """Implements `add_terms` for CPUs, where a scatter adds its rows one after the other."""
     num_rows = len(stacks[0])
     row_bytes = sum(stack.size * stack.dtype.itemsize for stack in stacks) // num_rows
-    size = max(1, min(_CPU_CHUNK_BYTES // max(row_bytes, 1), num_rows))
+    rows_that_fit = _CPU_CHUNK_BYTES // max(row_bytes, 1)
+    chunk_size = max(1, min(rows_that_fit, num_rows))
     contacts = _by_receiver(contacts)
-    count = (contacts.weight != 0).sum()
+    num_contacts = (contacts.weight != 0).sum()
     add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="in_order")
-    return _for_chunks(add, totals, contacts, jnp.zeros_like(contacts.route), 0, count, size)
+    segment = jnp.zeros_like(contacts.route)  # any contacts may share a chunk
+    return _for_chunks(add, totals, contacts, segment, 0, num_contacts, chunk_size)
 
 
 def _add_without_collisions(
     totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term, max_degree: int
 ) -> list[Array]:
-    """For accelerators, where a scatter adds to one row in any order, so its sum is not repeatable.
+    """Implements `add_terms` for accelerators, where a scatter adds to one row in any order.
 
-    No chunk scatters twice to a row: it holds contacts of one *rank*, such as the third contacts of
-    their receivers. That would take a chunk for each contact of a *hub*, a receiver with many. So each
-    hub gets chunks of its own, whose terms are summed by a reduction. On a GPU each iteration of a loop
-    waits for the host, so the lowest ranks are added without one, in a single pass over all rows.
+    For the sums to be repeatable, no chunk scatters twice to a row: it holds contacts of one *rank*,
+    such as the third contacts of their receivers. That would take a chunk for each contact of a *hub*,
+    a receiver with many contacts. So each hub gets separate chunks, whose terms are summed by a
+    reduction. On a GPU each iteration of a loop waits for the host, so the lowest ranks are added
+    without a loop, in a single pass over all rows.
     """
     num_rows = len(stacks[0])
     contacts = _by_receiver(contacts)
     degree = degrees(contacts.receiver, contacts.weight != 0, num_rows)
     first_of_receiver = jnp.cumsum(degree, dtype=jnp.int32) - degree
     for rank in range(min(max_degree, _FUSED_RANKS)):
-        places = first_of_receiver + rank
+        positions = first_of_receiver + rank
+        # A receiver without a contact of this rank reads its own row, with weight 0.
         source = jnp.where(
-            rank < degree, contacts.source[places], jnp.arange(num_rows, dtype=jnp.int32)
+            rank < degree, contacts.source[positions], jnp.arange(num_rows, dtype=jnp.int32)
         )
-        weight = jnp.where(rank < degree, contacts.weight[places], 0)
+        weight = jnp.where(rank < degree, contacts.weight[positions], 0)
         totals = _add_to_every_row(totals, stacks, source, weight, term)
     if max_degree <= _FUSED_RANKS:
         return totals
 
-    size = max(2, math.ceil(num_rows / _CHUNKS))
-    hub_degree = max(_MIN_HUB_DEGREE, size // 2)
-    rank = jnp.arange(len(contacts.route), dtype=jnp.int32) - first_of_receiver[contacts.receiver]
-    is_left = (contacts.weight != 0) & (rank >= _FUSED_RANKS)
-    group = jnp.where(degree[contacts.receiver] > hub_degree, hub_degree + contacts.receiver, rank)
-    group, *fields = lax.sort((jnp.where(is_left, group, _LAST), *contacts), num_keys=1)
+    chunk_size = max(2, math.ceil(num_rows / _CHUNKS))
+    hub_degree = max(_MIN_HUB_DEGREE, chunk_size // 2)
+    ranks = jnp.arange(len(contacts.route), dtype=jnp.int32) - first_of_receiver[contacts.receiver]
+    is_pending = (contacts.weight != 0) & (ranks >= _FUSED_RANKS)
+    # Sort the pending contacts into segments: first one for each rank, and then one for each hub.
+    is_to_hub = degree[contacts.receiver] > hub_degree
+    segment = jnp.where(is_to_hub, hub_degree + contacts.receiver, ranks)
+    segment = jnp.where(is_pending, segment, _LAST)
+    segment, *fields = lax.sort((segment, *contacts), num_keys=1)
     contacts = Contacts(*fields)
-    first_of_hubs = (group < hub_degree).sum()
+    first_of_hubs = (segment < hub_degree).sum()
     add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="distinct")
-    totals = _for_chunks(add, totals, contacts, group, 0, first_of_hubs, size)
+    totals = _for_chunks(add, totals, contacts, segment, 0, first_of_hubs, chunk_size)
     if max_degree <= hub_degree:
         return totals
     add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="equal")
-    return _for_chunks(add, totals, contacts, group, first_of_hubs, is_left.sum(), size)
+    return _for_chunks(add, totals, contacts, segment, first_of_hubs, is_pending.sum(), chunk_size)
 
 
 def _by_receiver(contacts: Contacts) -> Contacts:
@@ -145,31 +152,37 @@ def _for_chunks(
     add: Callable[..., list[Array]],
     totals: list[Array],
     contacts: Contacts,
-    group: Int32[Array, " N"],
+    segment: Int32[Array, " N"],
     start: Array | int,
     stop: Array,
-    size: int,
+    chunk_size: int,
 ) -> list[Array]:
-    """Calls `add` for the edges from `start` to before `stop`, in chunks within one sorted group."""
+    """Calls `add` for the edges from `start` to before `stop`, in chunks of `chunk_size` edges.
+
+    `segment` labels the edges, in ascending order. A chunk holds the edges of only one segment, and is
+    filled up with edges of weight 0.
+    """
     stop = stop.astype(jnp.int32)
 
     def add_next(carry: tuple[Array, list[Array]]) -> tuple[Array, list[Array]]:
         first, totals = carry
-        places = first + jnp.arange(size, dtype=jnp.int32)
-        is_taken = (places < stop) & (group[places] == group[first])
-        chunk = Contacts(*(field[places] for field in contacts))
+        positions = first + jnp.arange(chunk_size, dtype=jnp.int32)
+        is_taken = (positions < stop) & (segment[positions] == segment[first])
+        chunk = Contacts(*(field[positions] for field in contacts))
         chunk = chunk._replace(weight=jnp.where(is_taken, chunk.weight, 0))
         return first + is_taken.sum(dtype=jnp.int32), add(totals, contacts=chunk)
 
     carry = jnp.asarray(start, jnp.int32), totals
-    return lax.while_loop(lambda carry: in_any_run(carry[0] < stop), add_next, carry)[1]
+    _, totals = lax.while_loop(lambda carry: in_any_run(carry[0] < stop), add_next, carry)
+    return totals
 
 
 def _add_chunk(
     totals: list[Array], stacks: list[Array], contacts: Contacts, term: Term, receivers: Receivers
 ) -> list[Array]:
     """Adds the terms of some edges, given what is known about the receivers of their contacts."""
-    # Rows past the end are skipped. Each has its own number, in case the receivers must be distinct.
+    # An edge of weight 0 scatters to a row past the end, which is dropped. These rows all differ, in
+    # case the scatter is told that its rows are unique.
     skipped = len(stacks[0]) + jnp.arange(len(contacts.receiver), dtype=jnp.int32)
     rows = jnp.where(contacts.weight != 0, contacts.receiver, skipped)
 

@@ -25,12 +25,14 @@ def is_dense(round: Round) -> bool:
     several components, each of which may agree on its own value.
     """
     graph = round.graph
-    if round.peer is not None or set(round.num_routes) - {0} != {graph.num_routes}:
+    if round.peer is not None:
+        return False
+    if set(round.num_routes) - {0} != {graph.num_routes}:  # it may use only some of the routes
         return False
     if graph.num_routes <= MAX_UNROLLED_ROUTES:  # XLA fuses so few into one pass
         return False
-    degree = graph.receives.sum() / graph.num_workers
-    return bool(degree > max(2, graph.num_workers / _PRODUCT_SPEEDUP)) and graph.is_connected
+    mean_degree = graph.receives.sum() / graph.num_workers
+    return bool(mean_degree > max(2, graph.num_workers / _PRODUCT_SPEEDUP)) and graph.is_connected
 
 
 def weighted_sums(
@@ -50,7 +52,8 @@ def weighted_sums(
       of_differences: whether a term is `weight * (theirs - mine)`, or else `weight * theirs`.
     """
     num_rows = len(stacks[0])
-    weight = jnp.where(contacts.weight != 0, contacts.weight, 0)  # no derivative, as in `term`
+    # This changes no value, but gives a weight of 0 no derivative, as in `term`.
+    weight = jnp.where(contacts.weight != 0, contacts.weight, 0)
     matrix = jnp.zeros((num_rows, num_rows), weight.dtype)
     matrix = matrix.at[contacts.receiver, contacts.source].add(weight)
 
@@ -64,7 +67,7 @@ def weighted_sums(
 
     @jax.custom_jvp
     def repaired(stacks: list[Array], matrix: Array) -> list[Array]:
-        return _without_leaks(products(stacks, matrix), stacks, matrix, term)
+        return _recompute_if_nonfinite(products(stacks, matrix), stacks, matrix, term)
 
     repaired.defjvp(functools.partial(jax.jvp, products))
     return [scaled / _SCALE for scaled in repaired(stacks, matrix)]
@@ -77,9 +80,9 @@ def _product(matrix: Float[Array, "R R"], stack: Array) -> Array:
 def _sample_rows(matrix: Float[Array, "R R"]) -> Array:
     """Returns the first, the middle and the last of the workers that receive anything."""
     receivers_so_far = jnp.cumsum((matrix != 0).any(axis=1))
-    count = receivers_so_far[-1]
-    wanted = jnp.stack([jnp.ones_like(count), (count + 1) // 2, count])
-    return jax.vmap(lambda number: jnp.argmax(receivers_so_far >= number))(wanted)
+    num_receivers = receivers_so_far[-1]
+    ordinals = jnp.stack([jnp.ones_like(num_receivers), (num_receivers + 1) // 2, num_receivers])
+    return jax.vmap(lambda ordinal: jnp.argmax(receivers_so_far >= ordinal))(ordinals)
 
 
 @axis.per_leaf
@@ -98,7 +101,7 @@ def _centred(stack: Array, samples: Array) -> Array:
     return lax.select(is_mask, jnp.zeros_like(stack), _SCALE * stack - _SCALE * centre)
 
 
-def _without_leaks(
+def _recompute_if_nonfinite(
     sums: list[Array], stacks: list[Array], matrix: Float[Array, "R R"], term: Term
 ) -> list[Array]:
     """Computes the sums again, term by term, if a non-finite value has spread through a product.
@@ -111,12 +114,15 @@ def _without_leaks(
     def add(scaled: Array, stack: Array, source: Array, weights: Array, are_finite: Array) -> Array:
         terms = jax.vmap(term, (0, None, 0))(stack, stack[source], _SCALE * weights)
         repaired = jnp.where(source == 0, 0, scaled) + terms.astype(scaled.dtype)
-        return jnp.where(are_finite, scaled, repaired)  # a run beside this one may need the loop
+        return jnp.where(are_finite, scaled, repaired)  # the loop may be running for another run
 
     def add_source(source: Array, sums: list[Array]) -> list[Array]:
-        # Otherwise XLA hoists work on the stacks out of the loop, where every step would pay for it.
-        own, source = lax.optimization_barrier((stacks, source))
-        pairs = zip(sums, own, strict=True)
-        return [add(scaled, stack, source, matrix[:, source], are_finite) for scaled, stack in pairs]
+        # Without the barrier, XLA hoists work out of the loop, where every step would pay for it.
+        held_stacks, source = lax.optimization_barrier((stacks, source))
+        return [
+            add(scaled, stack, source, matrix[:, source], are_finite)
+            for scaled, stack in zip(sums, held_stacks, strict=True)
+        ]
 
-    return lax.fori_loop(0, jnp.where(in_any_run(~are_finite), len(matrix), 0), add_source, sums)
+    num_sources = jnp.where(in_any_run(~are_finite), len(matrix), 0)
+    return lax.fori_loop(0, num_sources, add_source, sums)

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +11,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 
 from gossip_jax._base import axis, wire
+from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, replica_rows
 from gossip_jax.exchange._conditional import switch
 from gossip_jax.graphs._graph import Graph
@@ -44,47 +45,76 @@ def plan_hops(graph: Graph, num_devices: int) -> HopPlan:
     device, replica = np.divmod(np.arange(graph.num_workers, dtype=np.int32), num_replicas)
     is_local = device[graph.sources] == device
     hop_of = np.full(graph.sources.shape, -1, np.int32)
-    for hops, sources, remote in zip(hop_of, graph.sources, ~is_local, strict=True):
-        hops[remote] = _colours(device[sources[remote]], device[remote], num_devices)
+    for hops, sources, is_remote in zip(hop_of, graph.sources, ~is_local, strict=True):
+        hops[is_remote] = _colours(device[sources[is_remote]], device[is_remote], num_devices)
     num_hops = int(hop_of.max(initial=0)) + 1
     sent = np.zeros((graph.num_routes, num_hops, num_devices), np.int32)
-    known: dict[Permutation, int] = {}
-    which = np.zeros(sent.shape[:2], np.int32)
-    for route, hop in np.ndindex(which.shape):
+    permutation_ids: dict[Permutation, int] = {}
+    permutation_of_hop = np.zeros((graph.num_routes, num_hops), np.int32)
+    for route, hop in np.ndindex(permutation_of_hop.shape):
         receivers = np.flatnonzero(hop_of[route] == hop)
         sources = graph.sources[route, receivers]
         sent[route, hop, device[sources]] = replica[sources]
-        ends = zip(device[sources].tolist(), device[receivers].tolist(), strict=True)
-        which[route, hop] = known.setdefault(tuple(sorted(ends)), len(known))
+        device_pairs = zip(device[sources].tolist(), device[receivers].tolist(), strict=True)
+        permutation = tuple(sorted(device_pairs))
+        if permutation not in permutation_ids:
+            permutation_ids[permutation] = len(permutation_ids)
+        permutation_of_hop[route, hop] = permutation_ids[permutation]
     return HopPlan(
-        np.where(is_local, replica[graph.sources], replica), hop_of, sent, which, list(known)
+        local=np.where(is_local, replica[graph.sources], replica),
+        hop_of=hop_of,
+        sent=sent,
+        hops=permutation_of_hop,
+        permutations=list(permutation_ids),
     )
 
 
 def _colours(sources: np.ndarray, receivers: np.ndarray, num_devices: int) -> list[int]:
     """Colours the messages so that those with the same sender, or the same receiver, differ.
 
-    By König's theorem, this needs only as many colours as the busiest device has messages.
+    The messages are the edges of a bipartite graph of senders and receivers. By König's theorem, its
+    edges need only as many colours as the busiest device has messages. This is the theorem's proof: a
+    message takes a colour that is free at its sender, and an alternating path frees it at the receiver.
     """
+    # The nodes 0 to D - 1 are the devices as senders, and D to 2 D - 1 the devices as receivers.
+    edges = list(zip(sources.tolist(), (num_devices + receivers).tolist(), strict=True))
+    messages_at: list[dict[int, int]] = [{} for _ in range(2 * num_devices)]  # [node][colour]
     colours: list[int] = []
-    ends = list(zip(sources.tolist(), (num_devices + receivers).tolist(), strict=True))
-    at: list[dict[int, int]] = [{} for _ in range(2 * num_devices)]  # by endpoint: colour -> message
-    for message, (one, other) in enumerate(ends):
-        mine, theirs = (next(c for c in range(len(ends)) if c not in at[end]) for end in (one, other))
-        end, colour, path = other, mine, []  # the alternating path from the receiver
-        while colour in at[end]:
-            path.append(at[end][colour])
-            end = sum(ends[path[-1]]) - end
-            colour = mine + theirs - colour
+
+    def first_free_colour(node: int) -> int:
+        colour = 0
+        while colour in messages_at[node]:
+            colour += 1
+        return colour
+
+    for message, (sender, receiver) in enumerate(edges):
+        free_at_sender = first_free_colour(sender)
+        free_at_receiver = first_free_colour(receiver)
+        swapped = {free_at_sender: free_at_receiver, free_at_receiver: free_at_sender}
+
+        # Follow the path from the receiver whose messages alternate between those two colours.
+        path = []
+        node = receiver
+        colour = free_at_sender
+        while colour in messages_at[node]:
+            crossed = messages_at[node][colour]
+            path.append(crossed)
+            start, end = edges[crossed]
+            node = start if node == end else end
+            colour = swapped[colour]
+
+        # Swapping the two colours along the path frees the sender's colour at the receiver too.
         for crossed in path:
-            for end in ends[crossed]:
-                at[end].pop(colours[crossed])
+            for node in edges[crossed]:
+                del messages_at[node][colours[crossed]]
         for crossed in path:
-            colours[crossed] = mine + theirs - colours[crossed]
-            for end in ends[crossed]:
-                at[end][colours[crossed]] = crossed
-        colours.append(mine)
-        at[one][mine] = at[other][mine] = message
+            colours[crossed] = swapped[colours[crossed]]
+            for node in edges[crossed]:
+                messages_at[node][colours[crossed]] = crossed
+
+        colours.append(free_at_sender)
+        messages_at[sender][free_at_sender] = message
+        messages_at[receiver][free_at_sender] = message
     return colours
 
 
@@ -117,8 +147,8 @@ class Transport:
         dtype = self.wire_dtype
         theirs = self.receive([wire.round_to(message, dtype) for message in messages], route)
         # Round again in the pass that combines: keeping the sent copy would take more memory.
-        own = messages if dtype is None else lax.optimization_barrier(messages)
-        return lambda: ([wire.round_to(message, dtype) for message in own], theirs)
+        mine = messages if dtype is None else lax.optimization_barrier(messages)
+        return lambda: ([wire.round_to(message, dtype) for message in mine], theirs)
 
     def receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Sends `messages` along a route, and returns those of this worker's source."""
@@ -129,46 +159,66 @@ class Transport:
             source = jnp.asarray(self.graph.sources)[route, worker]
             return [_row(stack, source) for stack in stacks]
         plan = plan_hops(self.graph, self.workers.num_devices)
-        hop, row = (jnp.asarray(table)[route, worker] for table in (plan.hop_of, plan.local))
-        possible_hops = plan.hop_of[route if isinstance(route, int) else slice(None)]
+        hop = jnp.asarray(plan.hop_of)[route, worker]
+        local_row = jnp.asarray(plan.local)[route, worker]
+        # A traced route may be any route. A hop of -1 stands for a source on the same device.
+        possible_hops = plan.hop_of[route] if isinstance(route, int) else plan.hop_of
         if (possible_hops < 0).all():
-            return [_row(stack, row) for stack in stacks]
+            return [_row(stack, local_row) for stack in stacks]
+
+        # For each message, `received` stacks what the hops bring to this device: [H, ...].
         send = functools.partial(self._send, stacks, route)
         num_hops = int(possible_hops.max()) + 1
         if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
-            received = [jnp.stack(hops) for hops in zip(*map(send, range(num_hops)), strict=True)]
+            by_hop = [send(index) for index in range(num_hops)]
+            received = [jnp.stack(arrivals) for arrivals in zip(*by_hop, strict=True)]
         else:
             received = lax.map(send, jnp.arange(num_hops))
         if (possible_hops >= 0).all():
             return [_row(stack, hop) for stack in received]
-        pairs = zip(stacks, received, strict=True)
         is_local = hop < 0
-        return [lax.select(is_local, _row(local, row), _row(remote, hop)) for local, remote in pairs]
+        return [
+            lax.select(is_local, _row(local, local_row), _row(remote, hop))
+            for local, remote in zip(stacks, received, strict=True)
+        ]
 
     def _send(self, stacks: list[Array], route: ArrayLike, hop: ArrayLike) -> list[Array]:
         """Runs one hop of a route, in the wire dtype. Each permutation of devices is compiled once."""
         plan = plan_hops(self.graph, self.workers.num_devices)
         row = jnp.asarray(plan.sent)[route, hop, lax.axis_index(self.workers.devices)]
-        permutes = [functools.partial(self._permute, permutation=one) for one in plan.permutations]
+        permutes = [
+            functools.partial(self._permute, permutation=permutation)
+            for permutation in plan.permutations
+        ]
 
         def send(
-            messages: list[Array], index: Array, switch: Callable[..., list[Array]]
+            messages: list[Array], index: Array, choose: Callable[..., list[Array]]
         ) -> list[Array]:
+            """Applies permutation number `index`. If that is traced, the switch `choose` selects it."""
             if isinstance(route, int) and isinstance(hop, int):
                 return permutes[plan.hops[route, hop]](messages)
-            return switch(index, permutes, messages)
+            return choose(index, permutes, messages)
 
         @jax.custom_jvp
         def send_encoded(messages: list[Array], index: Array) -> list[Array]:
-            bits = [wire.encode(one, self.wire_dtype, self._swaps_by_sum) for one in messages]
-            pairs = zip(send(bits, index, switch), messages, strict=True)
-            return [wire.decode(received, self.wire_dtype, own.dtype) for received, own in pairs]
+            encoded = [
+                wire.encode(message, self.wire_dtype, self._swaps_by_sum) for message in messages
+            ]
+            received = send(encoded, index, switch)
+            return [
+                wire.decode(bits, self.wire_dtype, message.dtype)
+                for bits, message in zip(received, messages, strict=True)
+            ]
 
         @send_encoded.defjvp
-        def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative, so send the tangents
-            return send_encoded(*primals), send(tangents[0], primals[1], lax.switch)
+        def send_encoded_jvp(primals: PyTree, tangents: PyTree) -> tuple[list[Array], list[Array]]:
+            # Bits have no derivative, so the tangents are sent as they are.
+            messages, index = primals
+            message_tangents, _ = tangents
+            return send_encoded(messages, index), send(message_tangents, index, lax.switch)
 
-        return send_encoded([_row(stack, row) for stack in stacks], jnp.asarray(plan.hops)[route, hop])
+        messages = [_row(stack, row) for stack in stacks]
+        return send_encoded(messages, jnp.asarray(plan.hops)[route, hop])
 
     def _permute(self, messages: list[Array], permutation: Permutation) -> list[Array]:
         """Sends messages between devices: the only point-to-point collective of the protocols."""
@@ -176,7 +226,7 @@ class Transport:
             return [jnp.zeros_like(message) for message in messages]
         devices = self.workers.devices
         partner = dict(permutation)
-        is_swap = all(partner.get(partner[one]) == one for one in partner)
+        is_swap = all(partner.get(receiver) == sender for sender, receiver in partner.items())
         are_bits = all(jnp.issubdtype(message.dtype, jnp.integer) for message in messages)
         with jax.named_scope(_scope_name(permutation)):
             if not (self._swaps_by_sum and is_swap and are_bits):
@@ -184,8 +234,12 @@ class Transport:
             # Over gloo, XLA sends a swap's two directions one after the other. A sum over each pair
             # sends the same bytes in both directions at once; integers wrap, so subtracting is exact.
             unpaired = set(range(self.workers.num_devices)) - partner.keys()
-            groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
-            return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
+            pairs = [[sender, receiver] for sender, receiver in permutation if sender < receiver]
+            index_groups = sorted(pairs + [[device] for device in unpaired])
+            return [
+                lax.psum(message, devices, axis_index_groups=index_groups) - message
+                for message in messages
+            ]
 
 
 @axis.per_leaf
@@ -205,6 +259,6 @@ def _has_several_processes() -> bool:
 
 def _scope_name(permutation: Permutation) -> str:
     """Returns the name of a hop's operations in a profile."""
-    swaps = [f"{one}-{other}" for one, other in permutation if one < other]
+    swaps = [f"{sender}-{receiver}" for sender, receiver in permutation if sender < receiver]
     is_short = len(swaps) <= 4 and len(permutation) == 2 * len(swaps)
     return "_".join(["exchange", *swaps]) if is_short else "exchange"

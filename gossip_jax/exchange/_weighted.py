@@ -2,7 +2,7 @@
 
 | edges | computed by |
 | --- | --- |
-| between devices, or on routes that most workers use | `_fold`: a pass over the replicas a route |
+| between devices, or on routes that most workers use | `_fold`: one pass over the replicas per route |
 | within the only device, on a dense graph | `_product`: one matrix product |
 | all others within a device | `_local`: a loop over the contacts |
 """
@@ -51,7 +51,7 @@ class WeightedSum:
     wire_bits: int | None = None
 
     def add_to(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
-        """Sends `tree` to this worker's contacts, and returns `totals` plus the terms of theirs."""
+        """Sends `tree` to this worker's contacts, and returns `totals` plus each contact's term."""
         workers = axis.bound(self.axis_name)
         within_device = self._method_within_device(tree, totals, round, workers)
         if within_device is None:
@@ -78,7 +78,7 @@ class WeightedSum:
         leaves = jax.tree.leaves((tree, totals))
         if workers.num_replicas == 1 or not leaves or self.wire_bits is not None:
             return None
-        is_sharded = inner_axes() or any(any(spec_of(leaf)) for leaf in leaves)
+        is_sharded = bool(inner_axes()) or any(any(spec_of(leaf)) for leaf in leaves)
         if is_sharded or axes_of_runs(round, self.axis_name):
             return None
         if workers.num_devices == 1 and _product.is_dense(round):
@@ -90,6 +90,8 @@ class WeightedSum:
     def _by_routes(
         self, totals: PyTree, tree: PyTree, round: Round, is_counted: Callable[[Edges], Array]
     ) -> PyTree:
+        """Adds the terms of the edges that `is_counted` selects, one route at a time."""
+
         def weight_on(route: ArrayLike) -> Array:
             worker = axis.worker_index(self.axis_name)
             source = contacts.look_up(round.graph.sources, route)[worker]
@@ -101,24 +103,26 @@ class WeightedSum:
         )
 
     def _by_contacts(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
+        """Adds the terms of the edges within this device, in a loop over the contacts."""
         workers = axis.bound(self.axis_name)
         stacks = self._stacked(tree)
         stacked_totals = self._stacked(totals)
         widened = [wire.at_least_float32(total) for total in stacked_totals]
         max_degree = max(round.num_routes)  # a worker has one source on a route
         sums = _local.add_terms(widened, stacks, self._contacts(round), self._term, max_degree)
-        return _like(totals, [axis.own_row(stack, workers) for stack in sums])
+        return _cast_like(totals, [axis.own_row(stack, workers) for stack in sums])
 
     def _by_product(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
+        """Adds the terms of the edges within the only device, as one matrix product."""
         workers = axis.bound(self.axis_name)
         edges = self._contacts(round)
         sums = _product.weighted_sums(
             self._stacked(tree), edges, self._term, self.wire_dtype, self.of_differences
         )
         widened = [wire.at_least_float32(total) for total in jax.tree.leaves(totals)]
-        own = [axis.own_row(stack, workers) for stack in sums]
-        pairs = zip(widened, own, strict=True)
-        return _like(totals, [total + row.astype(total.dtype) for total, row in pairs])
+        rows = [axis.own_row(stack, workers) for stack in sums]
+        pairs = zip(widened, rows, strict=True)
+        return _cast_like(totals, [total + row.astype(total.dtype) for total, row in pairs])
 
     def _stacked(self, tree: PyTree) -> list[Array]:
         workers = axis.bound(self.axis_name)
@@ -140,13 +144,14 @@ class WeightedSum:
         )
 
     def _term(self, mine: Array, theirs: Array, weight: Array) -> Array:
+        """Returns what one edge adds to a leaf of its receiver."""
         zeros = jnp.zeros_like(wire.at_least_float32(mine))
         mine = wire.round_to(mine, self.wire_dtype)
         theirs = wire.round_to(theirs, self.wire_dtype)
         return self.add(zeros, mine, theirs, weight)
 
 
-def _like(totals: PyTree, sums: list[Array]) -> PyTree:
+def _cast_like(totals: PyTree, sums: list[Array]) -> PyTree:
     """Gives widened sums the structure and the dtypes of the totals."""
     leaves, structure = jax.tree.flatten(totals)
     pairs = zip(sums, leaves, strict=True)
@@ -158,21 +163,21 @@ def _crosses_devices(edges: Edges, workers: Axis) -> Array:
 
 
 def _between_devices(round: Round, workers: Axis) -> Round:
-    """Returns the route round of the routes that a round needs between devices.
+    """Returns a round of only those routes that have to carry a message between devices.
 
-    In a route round, a route runs even if its workers are inactive, as `traffic` counts it.
+    If `round` is given by routes, not by peers, a route runs even if its workers are inactive. That is
+    how `traffic` counts it.
     """
     graph = round.graph
     if round.peer is None:
         device = np.arange(graph.num_workers) // workers.num_replicas
-        crosses = (device[graph.sources] != device).any(axis=1)
-        routes = round.routes & crosses
-        most = min(max(round.num_routes), int(crosses.sum()))
+        crosses_devices = (device[graph.sources] != device).any(axis=1)
+        routes = round.routes & crosses_devices
+        max_routes = min(max(round.num_routes), int(crosses_devices.sum()))
     else:
         edges = contacts.candidates(round)
         is_remote = contacts.is_contact(round, edges) & _crosses_devices(edges, workers)
         routes = contacts.degrees(edges.route, is_remote, graph.num_routes) > 0
-        most = max(round.num_routes)
-    return Round.of_routes(graph, routes, round.step, range(most + 1)).replace(
-        is_common=round.is_common
-    )
+        max_routes = max(round.num_routes)
+    remote_round = Round.of_routes(graph, routes, round.step, range(max_routes + 1))
+    return remote_round.replace(is_common=round.is_common)
