@@ -14,6 +14,7 @@ from gossip_jax._base import axis
 from gossip_jax._base._buckets import for_each_row
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import AxisName
 from gossip_jax.compression import Compressor, _TopK
 from gossip_jax.compression._bitpack import refusing_derivative
 from gossip_jax.compression._bucketed import grouped
@@ -45,16 +46,18 @@ def check_compressor(owner: str, compressor: Any) -> None:
 
 def compression_options(options: dict[str, Any]) -> dict[str, Any]:
     """Selects the options of compressors from all options of a protocol."""
-    return {one.name: options[one.name] for one in COMPRESSION if one.name in options}
+    return {option.name: options[option.name] for option in COMPRESSION if option.name in options}
 
 
 def make_compressor(compressor: str | Compressor, **options: Any) -> Compressor:
     """Creates a compressor from the `COMPRESSION` options. A `Compressor` is returned unchanged."""
-    return compressor if isinstance(compressor, Compressor) else _by_name(compressor, **options)
+    return (
+        compressor if isinstance(compressor, Compressor) else _compressor_by_name(compressor, **options)
+    )
 
 
 @functools.lru_cache(typed=True)  # each count of the traffic would trace a new compressor again
-def _by_name(
+def _compressor_by_name(
     compressor: str,
     fraction: float,
     bits: int,
@@ -68,7 +71,7 @@ def _by_name(
             if value_bits is not None and value_bits not in range(1, 9):
                 raise ValueError(f"top_k: value_bits must be from 1 to 8; got {value_bits!r}")
             values = None if value_bits is None else compression.quantise_std(value_bits)
-            packs = pack_indices or None
+            packs = True if pack_indices else None  # None leaves the choice to `top_k`
             return compression.top_k(fraction, chunk, tile=tile, values=values, pack_indices=packs)
         case "random_k":
             return compression.random_k(fraction)
@@ -86,11 +89,11 @@ def _by_name(
 
 
 def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
-    """The message for an array. Under FSDP it is sharded, so that each device sends only its part."""
+    """Returns an array's message. Under FSDP it is sharded, so that each device sends only its part."""
     message = compressor.encode(refusing_derivative(array), key)
     mesh = jax.sharding.get_abstract_mesh()
-    shards = math.prod(mesh.shape[name] for name in inner_axes())
-    return _sharded(jnp.pad(message, (0, -message.size % shards)))
+    num_shards = math.prod(mesh.shape[name] for name in inner_axes())
+    return _sharded(jnp.pad(message, (0, -message.size % num_shards)))
 
 
 def assembled(compressor: Compressor, messages: Array, like: Array) -> Array:
@@ -102,14 +105,16 @@ def assembled(compressor: Compressor, messages: Array, like: Array) -> Array:
 
 
 def _sharded(messages: Array) -> Array:
+    """Under FSDP, shards the last axis of the messages over the devices of a worker."""
     axes = inner_axes()
     if not axes:
         return messages
-    return lax.with_sharding_constraint(messages, jax.P(*[None] * (messages.ndim - 1), axes))
+    leading_axes = [None] * (messages.ndim - 1)
+    return lax.with_sharding_constraint(messages, jax.P(*leading_axes, axes))
 
 
-def _all_gather(messages: Any, axis_name: Any) -> Any:
-    """All workers' messages, [W, n]. Under FSDP each device gathers only its own part of them."""
+def _all_gather(messages: Any, axis_name: AxisName) -> Any:
+    """Returns all workers' messages, [W, n]. Under FSDP each device gathers only its part of them."""
     gather = functools.partial(exchange.all_gather, axis_name=axis_name)
     axes = inner_axes()
     if not axes or axis.varying_over(messages):
@@ -123,13 +128,13 @@ def _all_gather(messages: Any, axis_name: Any) -> Any:
 
 def compressed_mean(
     compressor: Compressor,
-    tree: Any,
+    tree: PyTree,
     key: Array,
-    axis_name: Any,
+    axis_name: AxisName,
     *,
     over_senders: bool = False,
     scale: Any = 1.0,
-) -> tuple[Any, Any]:
+) -> tuple[PyTree, PyTree]:
     """Averages a pytree over all workers by an all-gather of compressed messages.
 
     Args:
@@ -146,23 +151,25 @@ def compressed_mean(
     """
 
     def average(tree: PyTree, key: Array, scale: Array | float) -> tuple[PyTree, PyTree]:
-        def reduced(compressor: Compressor, messages: Array, leaf: Array) -> tuple[Array, Array]:
-            messages = assembled(compressor, messages, leaf)
-            worker = axis.worker_index(axis_name)
-            total, senders, residual = _sum_decoded(
-                compressor, messages, worker, leaf, key, over_senders
-            )
-            count = len(messages) if senders is None else jnp.maximum(senders, 1)
-            return (scale / count) * total, residual
-
         leaves, structure = jax.tree.flatten(tree)
-        groups, compressors = grouped(compressor, leaves)
+        buckets, compressors = grouped(compressor, leaves)
         # Without a barrier, a GPU would compute and join the leaves in each kernel that reads them.
-        arrays = list(map(lax.optimization_barrier, groups.join(leaves)))
-        sent = [encoded(*pair, key) for pair in zip(compressors, arrays, strict=True)]
-        results = list(map(reduced, compressors, _all_gather(sent, axis_name), arrays))
-        means, residuals = (groups.split([pair[i] for pair in results]) for i in range(2))
-        return structure.unflatten(means), structure.unflatten(residuals)
+        arrays = [lax.optimization_barrier(array) for array in buckets.join(leaves)]
+        sent = [encoded(codec, array, key) for codec, array in zip(compressors, arrays, strict=True)]
+        gathered = _all_gather(sent, axis_name)
+
+        means = []
+        residuals = []
+        for codec, received, array in zip(compressors, gathered, arrays, strict=True):
+            messages = assembled(codec, received, array)
+            worker = axis.worker_index(axis_name)
+            total, num_senders, residual = _sum_decoded(
+                codec, messages, worker, array, key, over_senders
+            )
+            divisor = len(messages) if num_senders is None else jnp.maximum(num_senders, 1)
+            means.append((scale / divisor) * total)
+            residuals.append(residual)
+        return structure.unflatten(buckets.split(means)), structure.unflatten(buckets.split(residuals))
 
     key = axis.of_first_replica(key, axis.bound(axis_name))
     return with_auto_axes(average, (tree, key, scale), like=(tree, tree))
@@ -176,51 +183,61 @@ def _sum_decoded(
     key: Array,
     counts_senders: bool,
 ) -> tuple[Array, Array | None, Array]:
-    """Decodes all workers' messages, of which that of `worker` encodes `array`.
+    """Decodes and adds all workers' messages. Message number `worker` is the one that encodes `array`.
 
-    They are added in the workers' order, so that the sum is bit-exact on all of them.
+    The messages are added in the workers' order, so that the sum is bit-exact on all workers.
 
     Returns:
       Their sum; the number of senders of each entry, if asked for and if the compressor has a mask; and
       what the worker's own message leaves out of `array`.
     """
     mask = compressor.mask if counts_senders else None
-    layout = (array.shape, array.dtype, key)
-    sparse = _TopK.of(compressor)
+    decode_args = (array.shape, array.dtype, key)
+    sparsifier = _TopK.of(compressor)
     if (
-        sparse
+        sparsifier
         and 0 < array.size < 2**31
-        and sparse.fraction * len(messages) <= 1  # all entries are held at once
+        and sparsifier.fraction * len(messages) <= 1  # all entries are held at once
         and not inner_axes()  # scattering into a flattened array would gather its shards
     ):
-        entries = for_each_row(lambda message: sparse.entries(message, *layout), messages)
+        entries = for_each_row(lambda message: sparsifier.entries(message, *decode_args), messages)
         return _sum_sparse(entries, worker, array, mask is not None)
 
-    def add(sums: list[Array], message: Array) -> tuple[list[Array], None]:
-        terms = [read(message, *layout).astype(array.dtype) for read in readers]
-        return list(map(jnp.add, sums, terms)), None
-
+    # A mask is 1 where a message has an entry, so the sum of the masks counts the senders.
     readers = [compressor.decode] if mask is None else [compressor.decode, mask]
+
+    def add(sums: list[Array], message: Array) -> tuple[list[Array], None]:
+        terms = [read(message, *decode_args).astype(array.dtype) for read in readers]
+        return [jnp.add(total, term) for total, term in zip(sums, terms, strict=True)], None
+
     sums, _ = lax.scan(add, [jnp.zeros_like(array) for _ in readers], messages)
-    residual = array - compressor.decode(messages[worker], *layout)
-    return sums[0], None if mask is None else sums[1], residual
+    residual = array - compressor.decode(messages[worker], *decode_args)
+    num_senders = None if mask is None else sums[1]
+    return sums[0], num_senders, residual
 
 
 def _sum_sparse(
     entries: tuple[Array, Array], worker: Array, array: Array, counts_senders: bool
 ) -> tuple[Array, Array | None, Array]:
-    """`_sum_decoded` without a dense copy of each message. Each is decoded once, even our own."""
+    """Implements `_sum_decoded` for top-k, without a dense copy of each message.
 
-    def added(values: Array, positions: Array) -> Array:
+    `entries` holds the values of all messages and their positions, [W, n] each. The residual reads them
+    too, so that this worker's message is decoded only once.
+    """
+
+    def scatter_sum(values: Array, positions: Array) -> Array:
         def add(total: Array, message: tuple[Array, Array]) -> tuple[Array, None]:
-            return total.at[message[1]].add(message[0], mode="drop"), None
+            message_values, message_positions = message
+            return total.at[message_positions].add(message_values, mode="drop"), None
 
         # One message at a time, since an accelerator scatters in any order.
         total, _ = lax.scan(add, jnp.zeros_like(array).ravel(), (values, positions))
         return total.reshape(array.shape)
 
     # The barriers keep a GPU from decoding again in each scatter.
-    values, positions = map(lax.optimization_barrier, entries)
+    values, positions = entries
+    values = lax.optimization_barrier(values)
+    positions = lax.optimization_barrier(positions)
     residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")
-    senders = added(jnp.ones_like(values), positions) if counts_senders else None
-    return added(values, positions), senders, residual.reshape(array.shape)
+    num_senders = scatter_sum(jnp.ones_like(values), positions) if counts_senders else None
+    return scatter_sum(values, positions), num_senders, residual.reshape(array.shape)

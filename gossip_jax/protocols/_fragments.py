@@ -7,7 +7,12 @@ from typing import Any, Literal, NamedTuple, get_args
 import jax
 import numpy as np
 
+from gossip_jax._base._typing import PyTree
+
 Pattern = Literal["auto", "contiguous", "strided", "sliced"]
+
+_Label = int | np.ndarray
+"""The fragment of a whole leaf, or the fragment of each of its rows."""
 
 
 class Piece(NamedTuple):
@@ -25,13 +30,13 @@ class Piece(NamedTuple):
         return values if self.rows is None else array.at[self.rows].set(values)
 
 
-def read_pieces(pieces: Sequence[Piece], tree: Any) -> list[Any]:
+def read_pieces(pieces: Sequence[Piece], tree: PyTree) -> list[Any]:
     """Returns some pieces of a tree with the parameters' structure."""
     leaves = jax.tree.leaves(tree)
     return [piece.select(leaves[piece.leaf]) for piece in pieces]
 
 
-def write_pieces(pieces: Sequence[Piece], tree: Any, values: Sequence[Any]) -> Any:
+def write_pieces(pieces: Sequence[Piece], tree: PyTree, values: Sequence[Any]) -> PyTree:
     """Returns the tree with some pieces set to `values`."""
     leaves, structure = jax.tree.flatten(tree)
     for piece, value in zip(pieces, values, strict=True):
@@ -48,24 +53,29 @@ def check_pattern(owner: str, pattern: Any) -> None:
         )
 
 
-def partition(owner: str, params: Any, count: int, pattern: Any) -> list[list[Piece]]:
+def partition(owner: str, params: PyTree, count: int, pattern: Any) -> list[list[Piece]]:
     """Returns the pieces in each of `count` fragments.
 
     Raises:
       ValueError: the labels in `pattern` do not fit the parameters or the number of fragments.
     """
     leaves = jax.tree.leaves(params)
-    pattern = "auto" if pattern is None else pattern
+    if pattern is None:
+        pattern = "auto"
     if not isinstance(pattern, str):
-        labels = _given_labels(owner, params, count, pattern)
+        labels = _user_labels(owner, params, count, pattern)
+    elif pattern == "strided" and _is_scanned(leaves, count):
+        labels = _labels_by_rows(leaves, count, strided=True)
     elif pattern == "strided":
-        is_scanned = _is_scanned(leaves, count)
-        labels = _by_rows(leaves, count, strided=True) if is_scanned else _strided(params, count)
+        labels = _labels_by_layer(params, count)
+    elif pattern == "sliced":
+        labels = _labels_by_rows(leaves, count, strided=False)
     else:
-        labels = _contiguous(leaves, count)
-        has_empty = len(set(labels)) < count
-        if pattern == "sliced" or (pattern == "auto" and has_empty and _is_scanned(leaves, count)):
-            labels = _by_rows(leaves, count, strided=False)
+        labels = _contiguous_labels(leaves, count)
+        has_empty_fragment = len(set(labels)) < count
+        if pattern == "auto" and has_empty_fragment and _is_scanned(leaves, count):
+            labels = _labels_by_rows(leaves, count, strided=False)
+
     fragments: list[list[Piece]] = [[] for _ in range(count)]
     for index, label in enumerate(labels):
         numbers = np.unique(label)
@@ -75,15 +85,19 @@ def partition(owner: str, params: Any, count: int, pattern: Any) -> list[list[Pi
     return fragments
 
 
-def differs_from_contiguous(params: Any, count: int, pattern: Any) -> bool:
+def differs_from_contiguous(params: PyTree, count: int, pattern: Any) -> bool:
     """Whether a named or default pattern gives other fragments than "contiguous" does."""
     if not isinstance(pattern, str | None):
         return False
-    own, contiguous = (
-        [[(piece.leaf, piece.rows is None) for piece in pieces] for pieces in fragments]
-        for fragments in (partition("", params, count, one) for one in (pattern, "contiguous"))
-    )
-    return own != contiguous
+
+    def outline(pattern: str | None) -> list[list[tuple[int, bool]]]:
+        """Lists each fragment's leaves, and whether it holds the whole of each."""
+        fragments = []
+        for pieces in partition("", params, count, pattern):
+            fragments.append([(piece.leaf, piece.rows is None) for piece in pieces])
+        return fragments
+
+    return outline(pattern) != outline("contiguous")
 
 
 def _is_scanned(leaves: Sequence[Any], count: int) -> bool:
@@ -92,37 +106,38 @@ def _is_scanned(leaves: Sequence[Any], count: int) -> bool:
     return 2 * stacked > sum(leaf.size for leaf in leaves)
 
 
-def _contiguous(leaves: Sequence[Any], count: int) -> list[Any]:
+def _contiguous_labels(leaves: Sequence[Any], count: int) -> list[int]:
     """Labels runs of consecutive leaves of about equal total size."""
     sizes = np.array([leaf.size for leaf in leaves], float)
-    middle = np.cumsum(sizes) - sizes / 2
-    return np.minimum((middle * count // max(sizes.sum(), 1)).astype(int), count - 1).tolist()
+    middles = np.cumsum(sizes) - sizes / 2  # a leaf goes to the fragment that holds its middle
+    labels = (middles * count // max(sizes.sum(), 1)).astype(int)
+    return np.minimum(labels, count - 1).tolist()
 
 
-def _by_rows(leaves: Sequence[Any], count: int, strided: bool) -> list[Any]:
+def _labels_by_rows(leaves: Sequence[Any], count: int, strided: bool) -> list[_Label]:
     """Splits every leaf that has enough rows among all fragments."""
 
-    def label(leaf: Any) -> Any:
+    def label(leaf: Any) -> np.ndarray | None:
         if not leaf.ndim or leaf.shape[0] < count:
             return None
         rows = np.arange(leaf.shape[0])
         return rows % count if strided else rows * count // len(rows)
 
-    return _balanced([label(leaf) for leaf in leaves], leaves, count)
+    return _label_remaining([label(leaf) for leaf in leaves], leaves, count)
 
 
-def _strided(params: Any, count: int) -> list[Any]:
+def _labels_by_layer(params: PyTree, count: int) -> list[_Label]:
     """Puts layer n into fragment n mod `count`; n is the first number in a leaf's path."""
 
-    def label(path: Any) -> int | None:
+    def label(path: jax.tree_util.KeyPath) -> int | None:
         number = re.search(r"\d+", jax.tree_util.keystr(path))
         return None if number is None else int(number[0]) % count
 
     labels = [label(path) for path, _ in jax.tree.leaves_with_path(params)]
-    return _balanced(labels, jax.tree.leaves(params), count)
+    return _label_remaining(labels, jax.tree.leaves(params), count)
 
 
-def _balanced(labels: list[Any], leaves: Sequence[Any], count: int) -> list[Any]:
+def _label_remaining(labels: list[Any], leaves: Sequence[Any], count: int) -> list[_Label]:
     """Assigns the unlabelled leaves, largest first, each to the smallest fragment so far."""
     loads = np.zeros(count)
     for label, leaf in zip(labels, leaves, strict=True):
@@ -135,12 +150,17 @@ def _balanced(labels: list[Any], leaves: Sequence[Any], count: int) -> list[Any]
     return labels
 
 
-def _given_labels(owner: str, params: Any, count: int, pattern: Any) -> list[Any]:
+def _user_labels(owner: str, params: PyTree, count: int, pattern: Any) -> list[np.ndarray]:
+    """Returns the checked label of each leaf, from a user's pytree of labels or function."""
+
+    def for_all_leaves(label: Any, subtree: PyTree) -> PyTree:
+        return jax.tree.map(lambda _: label, subtree)
+
     # Labels with the structure of a callable model, as in Equinox, are callable too.
     is_function = callable(pattern) and type(pattern) is not type(params)
     labels = pattern(params) if is_function else pattern
     try:
-        expanded = jax.tree.map(lambda one, part: jax.tree.map(lambda _: one, part), labels, params)
+        expanded = jax.tree.map(for_all_leaves, labels, params)
         flat = [np.asarray(label) for label in jax.tree.structure(params).flatten_up_to(expanded)]
     except (ValueError, TypeError) as error:
         raise ValueError(
@@ -160,5 +180,8 @@ def _given_labels(owner: str, params: Any, count: int, pattern: Any) -> list[Any
 
 def _as_slice(rows: np.ndarray) -> slice | np.ndarray:
     """Returns evenly spaced rows as a slice, which XLA handles faster than a gather."""
-    strides = set(np.diff(rows).tolist()) or {1}
-    return slice(int(rows[0]), int(rows[-1]) + 1, strides.pop()) if len(strides) == 1 else rows
+    strides = set(np.diff(rows).tolist())
+    if len(strides) > 1:
+        return rows
+    stride = strides.pop() if strides else 1
+    return slice(int(rows[0]), int(rows[-1]) + 1, stride)

@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import dataclasses
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -26,10 +27,12 @@ OuterStep = Callable[..., tuple[Any, Any]]
 """(values, state, round) -> (new values, new state), with values in float32 or wider."""
 
 SGD_DEFAULTS = {"momentum": 0.9, "learning_rate": 0.01}
-"""For `Spec.defaults`. On top of the thesis's local momentum of 0.99, an outer one overshoots."""
+"""Defaults for `Spec.defaults`. With the thesis's local momentum of 0.99, an outer one overshoots."""
 
 _MIN_PART_BYTES = 2**21  # a smaller part saves too little memory to pay for its own collective
-_NO_WEIGHT = 1e-20  # rounds to 0 in a mean, but a device with only inactive workers can divide by it
+# The weight of an inactive worker. It rounds to 0 in a mean, but a device that holds only inactive
+# workers can still divide by it.
+_NO_WEIGHT = 1e-20
 _are_equal = contextvars.ContextVar("are_equal", default=False)
 
 
@@ -69,92 +72,57 @@ def periodic(
     period = checks.period(owner, period)
 
     def is_due(round: Round) -> Array:
-        is_multiple = round.step % period == 0
+        due = round.step % period == 0
         if is_collective and round.inactive is not None:
-            is_multiple &= ~round.inactive.all(axis=-1)
-        return is_multiple if start is None else is_multiple & (round.step > start)
+            due &= ~round.inactive.all(axis=-1)
+        if start is not None:
+            due &= round.step > start
+        return due
 
-    def advance(tree: Any, base: Any, state: Any, round: Any, extra_args: Any) -> tuple[Any, Any]:
+    def advance(
+        tree: PyTree, base: PyTree | None, state: PyTree, round: Round, extra_args: dict[str, Any]
+    ) -> tuple[PyTree, PyTree]:
         """Synchronises if due. The parameters are `base + tree`, or `tree` if `base` is None."""
         leaves, structure = jax.tree.flatten(tree)
-        base = None if base is None else jax.tree.leaves(base)
         inactive = round.inactive if is_collective else None
         weights = extra_args.get("worker_weights")
         if inactive is not None:
-            weights = jnp.where(inactive, _NO_WEIGHT, jnp.float32(1) if weights is None else weights)
+            active_weights = jnp.float32(1) if weights is None else weights
+            weights = jnp.where(inactive, _NO_WEIGHT, active_weights)
             weights = weights / weights.mean()
-
-        def exchanged(part: list[int], replica: Replica, state: Any) -> tuple[list[Array], Any]:
-            own = _select(state, part)
-            values = [replica.read(Piece(i)) for i in part]
-            if has_outer:
-                values = displacement(own.params, values, [replica.like(i) for i in part])
-            withheld = []
-            if inactive is not None:
-                is_out = inactive[axis.worker_index(axis_name)]
-                values = [jnp.where(is_out & ~jnp.isfinite(one), 0, one) for one in values]
-                if hasattr(own, "error"):  # error feedback waits until the worker is active again
-                    withheld = [jnp.where(is_out, one, 0) for one in own.error]
-                    own = own._replace(error=[jnp.where(is_out, 0, one) for one in own.error])
-            if has_outer and weights is not None:
-                weight = weights[axis.worker_index(axis_name)]
-                values = [_finite.weighted(one, weight) for one in values]
-            values, own = communicate(values, own, round, *[weights] * (not has_outer))
-            if withheld:
-                own = own._replace(error=optax.tree.add(own.error, withheld))
-            return values, _merge(state, part, own)
-
-        def finished(values: list[Array], state: Any) -> tuple[list[Array], Any]:
-            assert finish is not None
-            new, state = finish(structure.unflatten(values), state, round, **extra_args)
-            return jax.tree.leaves(new), state
-
-        def written(part: list[int], new: list[Array], leaves: list[Array]) -> list[Array]:
-            replica = Replica(leaves, base)
-            for i, leaf in zip(part, new, strict=True):
-                replica = replica.write(Piece(i), leaf)
-            return replica.values
-
-        def whole_step(part: list[int], carry: Any) -> Any:
-            new, state = exchanged(part, Replica(carry[0], base), carry[1])
-            if finish is not None:
-                new, state = finished(new, state)
-            return written(part, new, carry[0]), state
-
-        def first_half(part: list[int], carry: Any) -> Any:
-            """Parks the results in the carry, whose old values are not needed any more."""
-            values, state = exchanged(part, Replica(carry[0], base), carry[1])
-            parked = dict(zip(part, values, strict=True))
-            return [parked.get(i, leaf) for i, leaf in enumerate(carry[0])], state
-
-        def second_half(carry: Any) -> Any:
-            new, state = finished(*carry)
-            return written(everything, new, carry[0]), state
-
-        min_bytes = _buckets.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
-        everything = list(range(len(leaves)))
-        parts = _buckets.parts(leaves, _buckets.part_bytes(leaves, min_bytes))
-        if len(parts) > 1 and finish is None:
-            stages = [functools.partial(whole_step, part) for part in parts]
-        elif len(parts) > 1 and _can_park(leaves, base):
-            stages = [*(functools.partial(first_half, part) for part in parts), second_half]
-        else:
-            stages = [functools.partial(whole_step, everything)]
+        synchronisation = _Synchronisation(
+            communicate=communicate,
+            finish=finish,
+            has_outer=has_outer,
+            axis_name=axis_name,
+            structure=structure,
+            base=None if base is None else jax.tree.leaves(base),
+            round=round,
+            inactive=inactive,
+            weights=weights,
+            extra_args=extra_args,
+        )
+        stages = synchronisation.stages(leaves)
         leaves, state = when_in_stages(is_due(round), stages, (leaves, state), axis_name)
         return structure.unflatten(leaves), state
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
+    def update(
+        updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **extra_args: Any
+    ):
         round = _arguments.checked_round(owner, params, round, axis_name)
         return advance(updates, params, state, round, extra_args)
 
     def synchronise(
-        params: Any, state: Any, *, round: Any = None, **extra_args: Any
-    ) -> tuple[Any, Any]:
+        params: PyTree, state: PyTree, *, round: Any = None, **extra_args: Any
+    ) -> tuple[PyTree, PyTree]:
         round = _arguments.checked_round(owner, params, round, axis_name)
         return advance(params, None, state, round, extra_args)
 
+    def init_from_common_start(params: PyTree) -> PyTree:
+        return init(common_start(params, axis_name))
+
     return Protocol(
-        (lambda params: init(common_start(params, axis_name))) if has_outer and is_collective else init,
+        init_from_common_start if has_outer and is_collective else init,
         update,
         "after",
         axis_name,
@@ -162,6 +130,106 @@ def periodic(
         make_apply=lambda local: _optimizer.then(local, synchronise),
         turns=Turns(is_due, period=period),
     )
+
+
+_Carry = tuple[list[Array], PyTree]
+"""The `values` of a `Replica`, and the protocol's state."""
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Synchronisation:
+    """One synchronisation of a `periodic` protocol. The first four fields are as in `periodic`.
+
+    A *part* is a list of indices of leaves that are exchanged together.
+    """
+
+    communicate: OuterStep
+    finish: OuterStep | None
+    has_outer: bool
+    axis_name: str
+    structure: Any  # the tree structure of the parameters
+    base: list[Array] | None  # as in `Replica`
+    round: Round
+    inactive: Array | None  # bool [W]: the workers that add nothing to the result
+    weights: Array | None  # float [W]: each worker's weight in the result
+    extra_args: dict[str, Any]  # the extra arguments of `update`
+
+    def stages(self, leaves: list[Array]) -> list[Callable[[_Carry], _Carry]]:
+        """Divides the work into stages, each of which frees its temporary memory before the next."""
+        min_bytes = _buckets.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
+        parts = _buckets.parts(leaves, _buckets.part_bytes(leaves, min_bytes))
+        whole = list(range(len(leaves)))
+        if len(parts) > 1 and self.finish is None:
+            return [functools.partial(self._exchange_and_write, part) for part in parts]
+        if len(parts) > 1 and _can_hold_outer_gradients(leaves, self.base):
+            exchanges = [functools.partial(self._exchange_and_hold, part) for part in parts]
+            return [*exchanges, functools.partial(self._finish_and_write, whole)]
+        return [functools.partial(self._exchange_and_write, whole)]
+
+    def _exchange_and_write(self, part: list[int], carry: _Carry) -> _Carry:
+        """Synchronises a part. If there is a `finish`, the part must hold all leaves."""
+        leaves, state = carry
+        results, state = self._exchange(part, leaves, state)
+        new_params, state = self._finish(results, state)
+        return self._write(part, new_params, leaves), state
+
+    def _exchange_and_hold(self, part: list[int], carry: _Carry) -> _Carry:
+        """Exchanges a part, and stores the results in place of its leaves, which are not read again."""
+        leaves, state = carry
+        results, state = self._exchange(part, leaves, state)
+        result_of_leaf = dict(zip(part, results, strict=True))
+        return [result_of_leaf.get(i, leaf) for i, leaf in enumerate(leaves)], state
+
+    def _finish_and_write(self, whole: list[int], carry: _Carry) -> _Carry:
+        """Completes the synchronisation, after `_exchange_and_hold` has run for every part."""
+        results, state = carry
+        new_params, state = self._finish(results, state)
+        return self._write(whole, new_params, results), state
+
+    def _exchange(self, part: list[int], leaves: list[Array], state: PyTree) -> _Carry:
+        """Calls `communicate` for a part. Returns its results for that part, and the whole state."""
+        replica = Replica(leaves, self.base)
+        part_state = _select_leaves(state, part)
+        values = [replica.read(Piece(i)) for i in part]
+        if self.has_outer:
+            values = displacement(part_state.params, values, [replica.like(i) for i in part])
+
+        withheld_error = []
+        if self.inactive is not None:
+            is_inactive = self.inactive[axis.worker_index(self.axis_name)]
+            # A negligible weight would not keep a diverged worker's NaN out of the mean.
+            values = [jnp.where(is_inactive & ~jnp.isfinite(leaf), 0, leaf) for leaf in values]
+            if hasattr(part_state, "error"):  # error feedback waits until the worker is active again
+                withheld_error = [jnp.where(is_inactive, leaf, 0) for leaf in part_state.error]
+                sent_error = [jnp.where(is_inactive, 0, leaf) for leaf in part_state.error]
+                part_state = part_state._replace(error=sent_error)
+
+        if self.has_outer:
+            if self.weights is not None:
+                weight = self.weights[axis.worker_index(self.axis_name)]
+                values = [_finite.weighted(leaf, weight) for leaf in values]
+            results, part_state = self.communicate(values, part_state, self.round)
+        else:
+            results, part_state = self.communicate(values, part_state, self.round, self.weights)
+
+        if withheld_error:
+            part_state = part_state._replace(error=optax.tree.add(part_state.error, withheld_error))
+        return results, _merge_leaves(state, part, part_state)
+
+    def _finish(self, results: list[Array], state: PyTree) -> _Carry:
+        """Returns the new parameters and the state, given the results of `communicate`."""
+        if self.finish is None:
+            return results, state
+        tree = self.structure.unflatten(results)
+        new_params, state = self.finish(tree, state, self.round, **self.extra_args)
+        return jax.tree.leaves(new_params), state
+
+    def _write(self, part: list[int], new_params: list[Array], leaves: list[Array]) -> list[Array]:
+        """Returns the replica's values, with the parameters of a part set to `new_params`."""
+        replica = Replica(leaves, self.base)
+        for i, leaf in zip(part, new_params, strict=True):
+            replica = replica.write(Piece(i), leaf)
+        return replica.values
 
 
 class Replica(NamedTuple):
@@ -176,7 +244,7 @@ class Replica(NamedTuple):
 
     def like(self, leaf: int) -> Array:
         """Returns an array with the dtype of a parameter."""
-        return (self.base or self.values)[leaf]
+        return self.values[leaf] if self.base is None else self.base[leaf]
 
     def read(self, piece: Piece) -> Array:
         """Returns a piece of the parameters, in float32 or wider."""
@@ -197,56 +265,59 @@ class Replica(NamedTuple):
         return Replica(values, self.base)
 
 
-def _can_park(leaves: list[Array], base: list[Array] | None) -> bool:
+def _can_hold_outer_gradients(leaves: list[Array], base: list[Array] | None) -> bool:
     """Whether the leaves have the dtypes of outer gradients, and so can hold them."""
-    pairs = zip(leaves, base or leaves, strict=True)
+    params = leaves if base is None else base
+    pairs = zip(leaves, params, strict=True)
     return all(leaf.dtype == param.dtype and leaf.dtype.itemsize >= 4 for leaf, param in pairs)
 
 
-def _leafwise_fields(state: Any) -> dict[str, Any]:
+def _leafwise_fields(state: PyTree) -> dict[str, Any]:
+    """Returns the fields of a state that have the parameters' structure, by name."""
     fields = getattr(state, "_fields", ())  # an empty state may be restored as None
     return {name: getattr(state, name) for name in fields if name != "optimizer"}
 
 
-def _select(state: Any, part: list[int]) -> Any:
+def _select_leaves(state: PyTree, part: list[int]) -> PyTree:
     """Returns the state with lists of some leaves in place of its trees."""
-    fields = {name: jax.tree.leaves(tree) for name, tree in _leafwise_fields(state).items()}
-    selected = {name: [leaves[i] for i in part] for name, leaves in fields.items()}
-    return state._replace(**selected) if fields else state
+    selected = {}
+    for name, tree in _leafwise_fields(state).items():
+        leaves = jax.tree.leaves(tree)
+        selected[name] = [leaves[i] for i in part]
+    return state._replace(**selected) if selected else state
 
 
-def _merge(state: Any, part: list[int], selected: Any) -> Any:
-    """Writes the leaves that `_select` took back into the state."""
+def _merge_leaves(state: PyTree, part: list[int], selected: PyTree) -> PyTree:
+    """Writes the leaves that `_select_leaves` took back into the state."""
     pieces = [Piece(i) for i in part]
-    fields = _leafwise_fields(state)
-    merged = {
-        name: write_pieces(pieces, tree, getattr(selected, name)) for name, tree in fields.items()
-    }
-    return state._replace(**merged) if fields else state
+    merged = {}
+    for name, tree in _leafwise_fields(state).items():
+        merged[name] = write_pieces(pieces, tree, getattr(selected, name))
+    return state._replace(**merged) if merged else state
 
 
-def at_least_float32(tree: Any) -> Any:
+def at_least_float32(tree: PyTree) -> PyTree:
     """Converts narrow leaves to float32."""
     return jax.tree.map(wire.at_least_float32, tree)
 
 
-def cast_like(tree: Any, like: Any) -> Any:
+def cast_like(tree: PyTree, like: PyTree) -> PyTree:
     """Converts leaves to the dtypes of another tree, saturating instead of overflowing."""
     return jax.tree.map(lambda leaf, other: _finite.cast(leaf, other.dtype), tree, like)
 
 
-def float32_shapes(params: Any) -> Any:
+def float32_shapes(params: PyTree) -> PyTree:
     """Returns the shapes of the parameters, with dtypes of float32 or wider."""
     return jax.eval_shape(at_least_float32, traffic.as_sent(params))
 
 
-def float32_copy(params: Any) -> Any:
+def float32_copy(params: PyTree) -> PyTree:
     """Copies the parameters for a state, in float32 or wider. The originals may be donated."""
     return jax.tree.map(lambda leaf: jnp.array(leaf, copy=True), at_least_float32(params))
 
 
 def common_start(params: PyTree, axis_name: str) -> PyTree:
-    """Returns worker 0's parameters if the worker axis is bound, and else these.
+    """Returns worker 0's parameters if the worker axis is bound, and otherwise `params`.
 
     Outer parameters move by the same amount on all workers, so a difference would stay for good.
     """
@@ -256,21 +327,23 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
         return params
 
     device = workers.device()
-    axes = axis.varying_over(workers.worker())
+    worker_axes = axis.varying_over(workers.worker())
 
-    def of_first(leaf: Array) -> Array:
-        if axes - axis.varying_over(leaf):  # known to be equal
+    def of_first_worker(leaf: Array) -> Array:
+        if worker_axes - axis.varying_over(leaf):  # the leaf is known to be equal on all workers
             return leaf
         if workers.replicas is not None:  # a sum, since an Explicit axis cannot be indexed
-            is_first = (np.arange(workers.num_replicas) == 0).reshape(-1, *[1] * leaf.ndim)
+            is_first = np.arange(workers.num_replicas) == 0
+            is_first = is_first.reshape((-1,) + (1,) * leaf.ndim)
             leaf = jnp.where(is_first, axis.stack_replicas(leaf, workers), 0).sum(axis=0)
         if workers.num_devices > 1:
-            leaf = jax.lax.psum(
-                jax.lax.select(device == 0, leaf, jnp.zeros_like(leaf)), workers.devices
-            )
-        return varying(leaf, axis_name) if axes else leaf
+            summand = jax.lax.select(device == 0, leaf, jnp.zeros_like(leaf))
+            leaf = jax.lax.psum(summand, workers.devices)
+        return varying(leaf, axis_name) if worker_axes else leaf
 
-    return params if _are_equal.get() else jax.tree.map(of_first, float32_copy(params))
+    if _are_equal.get():
+        return params
+    return jax.tree.map(of_first_worker, float32_copy(params))
 
 
 @contextlib.contextmanager
@@ -280,13 +353,13 @@ def equal_starts() -> Iterator[None]:
         yield
 
 
-def updated_params(params: Any, updates: Any) -> Any:
+def updated_params(params: PyTree, updates: PyTree) -> PyTree:
     """Returns `params + updates`, in float32 or wider."""
     params = at_least_float32(params)
     return jax.tree.map(jnp.add, params, optax.tree.cast_like(updates, params))
 
 
-def displacement(outer: Any, point: Any, params: Any) -> Any:
+def displacement(outer: Any, point: PyTree, params: PyTree) -> PyTree:
     """Returns `point - φ`, with the outer parameters φ first rounded to the dtypes of `params`.
 
     Otherwise the rounding error would count as local progress, and cancel small outer steps.
@@ -298,7 +371,7 @@ def displacement(outer: Any, point: Any, params: Any) -> Any:
     return jax.tree.map(of_leaf, outer, point, params)
 
 
-def updates_towards(point: Any, params: Any, updates: Any) -> Any:
+def updates_towards(point: PyTree, params: PyTree, updates: PyTree) -> PyTree:
     """Returns the updates that take `params` to `point`, in the dtypes of `updates`."""
 
     def of_leaf(new: Array, param: Array, update: Array) -> Array:
@@ -310,11 +383,14 @@ def updates_towards(point: Any, params: Any, updates: Any) -> Any:
 
 
 def outer_update(
-    outer: optax.GradientTransformation, gradient: Any, state: Any, params: Any, **extra_args: Any
-) -> tuple[Any, Any]:
+    outer: optax.GradientTransformation,
+    gradient: PyTree,
+    state: PyTree,
+    params: PyTree,
+    **extra_args: Any,
+) -> tuple[PyTree, PyTree]:
     """Steps an outer optimizer. Returns the new parameters and state, in their old dtypes."""
-    updates, new_state = optax.with_extra_args_support(outer).update(
-        gradient, state, params, **extra_args
-    )
+    optimizer = optax.with_extra_args_support(outer)
+    updates, new_state = optimizer.update(gradient, state, params, **extra_args)
     new_params = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
     return new_params, optax.tree.cast_like(new_state, state)

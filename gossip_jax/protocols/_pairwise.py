@@ -11,6 +11,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import _finite, checks, wire
+from gossip_jax._base._typing import PyTree
 from gossip_jax.schedules import contacts
 from gossip_jax.schedules.contacts import EdgeWeights
 from gossip_jax.schedules.rounds import Round
@@ -45,57 +46,62 @@ def mixing(
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
     wire_bits = checks.wire_bits(owner, wire_bits, wire_dtype)
 
-    def send(params: Any, state: Any, round: Round) -> tuple[Any, Array]:
-        needed, by_edge = weights(round)
-        total = exchange.weighted_neighbour_sum(params, needed, by_edge, axis_name, wire_dtype)
-        return total, exchange.total_weight(needed, by_edge, axis_name)
+    def send(params: PyTree, state: PyTree, round: Round) -> tuple[PyTree, Array]:
+        round, contact_weights = weights(round)
+        total = exchange.weighted_neighbour_sum(params, round, contact_weights, axis_name, wire_dtype)
+        return total, exchange.total_weight(round, contact_weights, axis_name)
 
-    def take(updates: Any, state: Any, params: Any, round: Round, total: Any, weight: Array):
-        def move(u: Array, p: Array, arrived: Array) -> Array:
-            pull = wire.subtract_self(arrived, weight, p, wire_dtype)
-            return _finite.cast(u.astype(pull.dtype) + pull, u.dtype)
+    def take(updates: PyTree, state: PyTree, params: PyTree, round: Round, total: Any, weight: Array):
+        def move(update: Array, param: Array, arrived: Array) -> Array:
+            pull = wire.subtract_self(arrived, weight, param, wire_dtype)  # Σ_k w_ik (θ'_k - θ_i)
+            return _finite.cast(update.astype(pull.dtype) + pull, update.dtype)
 
         return jax.tree.map(move, updates, params, total), state
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
+    def update(
+        updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **extra_args: Any
+    ):
         round = _arguments.checked_round(owner, params, round, axis_name)
         if round.is_silent:
             return updates, state
-        needed, all_weights = weights(round)
+        round, contact_weights = weights(round)
         masses = extra_args.get("worker_weights")
         if masses is not None:
-            all_weights = _table(all_weights, needed)
-            all_weights *= _by_mass(all_weights, masses, needed.graph.sources).astype(all_weights.dtype)
+            table = _weight_table(contact_weights, round)
+            factors = _mass_factors(table, masses, round.graph.sources)
+            contact_weights = table * factors.astype(table.dtype)
+        sent = params
         if order == "atc":
-            params = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
-        updates = exchange.mix(updates, params, needed, all_weights, axis_name, wire_dtype, wire_bits)
+            sent = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
+        updates = exchange.mix(updates, sent, round, contact_weights, axis_name, wire_dtype, wire_bits)
         return updates, state
 
     halves = SendReceive(send, take) if order == "awc" and wire_bits is None else None
     return Protocol(optax.init_empty_state, update, "after", axis_name, halves)
 
 
-def _table(weights: EdgeWeights, round: Round) -> Array:
+def _weight_table(weights: EdgeWeights, round: Round) -> Array:
     """Returns the weights of all workers on all routes, [E, W]."""
     edges = contacts.on_route(round.graph)
     return jnp.where(contacts.is_contact(round, edges), weights.at(edges), 0)
 
 
-def _by_mass(weights: Array, masses: Array, sources: np.ndarray) -> Array:
+def _mass_factors(weights: Array, masses: Array, sources: np.ndarray) -> Array:
     """Returns factors of the weights [E, W] by which the heavier of two workers moves less.
 
     The mean weighted by the masses m is preserved. With `2 m_k / (m_i + m_k)`, a pair closes its gap as
     fast as equal workers do, but a light worker with several peers can overshoot. A round in which that
     would amplify the disagreement takes `min(1, m_k / m_i)`, which is as stable as equal masses.
     """
-    own = masses[None]
+    mine = masses[None]
     theirs = masses[sources]
-    factors = 2 * theirs / (own + theirs)
+    factors = 2 * theirs / (mine + theirs)
     if len(masses) <= 2:
         return factors
-    # The round maps θ to θ - M⁻¹Lθ, which is stable if 2M - L is positive semidefinite.
-    edges = own * factors * weights.astype(factors.dtype)
-    diagonal = 2.001 * masses - edges.sum(axis=0)  # a pair with α = 1 is on the border
-    margin = jnp.diag(diagonal).at[np.arange(len(masses))[None], sources].add(edges)
+    # With the diagonal matrix M of the masses and the Laplacian L of the couplings, the round maps θ to
+    # θ - M⁻¹Lθ. That is stable if 2M - L is positive semidefinite, which a Cholesky factor shows.
+    couplings = mine * factors * weights.astype(factors.dtype)
+    diagonal = 2.001 * masses - couplings.sum(axis=0)  # a pair with α = 1 is on the border
+    margin = jnp.diag(diagonal).at[np.arange(len(masses))[None], sources].add(couplings)
     is_stable = jnp.isfinite(jnp.linalg.cholesky(margin)).all()
-    return jnp.where(is_stable, factors, jnp.minimum(1, theirs / own))
+    return jnp.where(is_stable, factors, jnp.minimum(1, theirs / mine))

@@ -44,43 +44,50 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
     """
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
 
-    def init(params: Any) -> PushState:
+    def init(params: PyTree) -> PushState:
         return PushState(jnp.ones((), float))
 
-    def update(updates: Any, state: PushState, params: Any = None, *, round: Any = None, **_: Any):
+    def update(
+        updates: PyTree, state: PushState, params: PyTree = None, *, round: Any = None, **_: Any
+    ):
         round = _arguments.checked_round(owner, params, round, axis_name)
         updates = scale(updates, state.weight)
         if round.num_workers == 1 or round.is_silent:
             return updates, state
-        masses = _masses(state, round, axis_name)
-        weight = _kept_share(round, axis_name) * state.weight
-        weight += exchange.total_weight(round, masses, axis_name)
+        arriving = _arriving_weights(state, round, axis_name)
+        new_weight = _kept_share(round, axis_name) * state.weight
+        new_weight += exchange.total_weight(round, arriving, axis_name)
         point = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
 
         def shares(edges: Edges) -> Array:
-            return masses.at(edges) / axis.of_workers(_nonzero(weight), edges.receiver, axis_name)
+            return arriving.at(edges) / axis.of_workers(_nonzero(new_weight), edges.receiver, axis_name)
 
         # Written as moves towards the senders, so that equal replicas stay bit-identical.
         updates = exchange.mix(updates, point, round, EdgeWeights(shares), axis_name, wire_dtype)
-        return with_remainder(updates, point, state.weight, weight), PushState(weight)
+        return with_remainder(updates, point, state.weight, new_weight), PushState(new_weight)
 
-    def send(params: Any, state: PushState, round: Round) -> tuple[Any, Array]:
-        masses = _masses(state, round, axis_name)
-        total = exchange.weighted_neighbour_sum(params, round, masses, axis_name, wire_dtype)
-        return total, exchange.total_weight(round, masses, axis_name)
+    def send(params: PyTree, state: PushState, round: Round) -> tuple[PyTree, Array]:
+        arriving = _arriving_weights(state, round, axis_name)
+        total = exchange.weighted_neighbour_sum(params, round, arriving, axis_name, wire_dtype)
+        return total, exchange.total_weight(round, arriving, axis_name)
 
     def take(
-        updates: Any, state: PushState, params: Any, round: Round, mass: Any, weight: Array
-    ) -> tuple[Any, PushState]:
-        total = _kept_share(round, axis_name) * state.weight + weight
+        updates: PyTree,
+        state: PushState,
+        params: PyTree,
+        round: Round,
+        arrived_mass: Any,
+        arrived_weight: Array,
+    ) -> tuple[PyTree, PushState]:
+        new_weight = _kept_share(round, axis_name) * state.weight + arrived_weight
 
-        def move(u: Array, p: Array, arrived: Array) -> Array:
-            pull = wire.subtract_self(arrived, weight, p, wire_dtype)
-            pull = pull / _nonzero(total).astype(pull.dtype)
-            return _finite.cast(u.astype(pull.dtype) + pull, u.dtype)
+        def move(update: Array, param: Array, arrived: Array) -> Array:
+            pull = wire.subtract_self(arrived, arrived_weight, param, wire_dtype)
+            pull = pull / _nonzero(new_weight).astype(pull.dtype)
+            return _finite.cast(update.astype(pull.dtype) + pull, update.dtype)
 
-        updates = jax.tree.map(move, scale(updates, total), params, mass)
-        return with_remainder(updates, params, state.weight, total), PushState(total)
+        updates = jax.tree.map(move, scale(updates, new_weight), params, arrived_mass)
+        return with_remainder(updates, params, state.weight, new_weight), PushState(new_weight)
 
     def with_remainder(updates: PyTree, sent: PyTree, before: Array, after: Array) -> PyTree:
         """Lets a worker keep all the mass that the wire rounds away, so that none is lost.
@@ -92,10 +99,10 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
             return updates
         growth = jnp.where(after > 0, (before - after) / _nonzero(after), 0)
 
-        def add(u: Array, z: Array) -> Array:
-            remainder = wire.rounding_error(z, wire_dtype)
+        def add(update: Array, sent_leaf: Array) -> Array:
+            remainder = wire.rounding_error(sent_leaf, wire_dtype)
             move = growth.astype(remainder.dtype) * remainder
-            return _finite.cast(u.astype(move.dtype) + move, u.dtype)
+            return _finite.cast(update.astype(move.dtype) + move, update.dtype)
 
         return jax.tree.map(add, updates, sent)
 
@@ -103,16 +110,15 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
 
 
 def _nonzero(weight: Array) -> Array:
-    """Returns a safe divisor. A weight that was halved too often underflows to 0, as do its masses."""
+    """Returns a safe divisor. A weight that was halved too often underflows to 0, as does its mass."""
     return jnp.where(weight > 0, weight, 1)
 
 
 def _num_receivers(round: Round) -> Float[Array, " W"]:
     """Returns the number d of workers that each one pushes to. Each gets the share 1 / (1 + d)."""
     edges = contacts.candidates(round)
-    return contacts.degrees(edges.source, contacts.is_pushed(round, edges), round.num_workers).astype(
-        float
-    )
+    is_pushed = contacts.is_pushed(round, edges)
+    return contacts.degrees(edges.source, is_pushed, round.num_workers).astype(float)
 
 
 def _kept_share(round: Round, axis_name: str) -> Array:
@@ -121,20 +127,19 @@ def _kept_share(round: Round, axis_name: str) -> Array:
     return 1 - num_receivers * (1 / (1 + num_receivers))  # so that rounding neither adds nor loses mass
 
 
-def _masses(state: PushState, round: Round, axis_name: str) -> EdgeWeights:
+def _arriving_weights(state: PushState, round: Round, axis_name: str) -> EdgeWeights:
     """Sends this worker's weight, and returns the weight that arrives on each edge."""
     weight_of_source = exchange.of_sources(state.weight, round, axis_name)
     share = 1 / (1 + _num_receivers(round))
 
-    def at(edges: Edges) -> Array:
-        return jnp.where(contacts.is_pushed(round, edges), share[edges.source], 0) * weight_of_source(
-            edges
-        )
+    def weight_of_edges(edges: Edges) -> Array:
+        pushed_share = jnp.where(contacts.is_pushed(round, edges), share[edges.source], 0)
+        return pushed_share * weight_of_source(edges)
 
-    return EdgeWeights(at)
+    return EdgeWeights(weight_of_edges)
 
 
-def count_traffic(rounds: Round, params: Any, wire_dtype: Any) -> Traffic:
+def count_traffic(rounds: Round, params: PyTree, wire_dtype: Any) -> Traffic:
     """Counts a replica and its weight on every route in use."""
     message = traffic.as_sent(params, wire_dtype), jnp.zeros((), float)
     return traffic.point_to_point(rounds, message, direction="push")

@@ -14,6 +14,8 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import axis, checks
+from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import AxisName
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Spec, _accumulation, _arguments, _order
@@ -62,7 +64,7 @@ def all_reduce(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """
     wire_dtype = checks.wire_dtype("all_reduce", wire_dtype)
 
-    def update(updates: Any, state: Any, params: Any = None, **extra_args: Any):
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any):
         del params
         axis.bound(axis_name)
         _arguments.check_floating("all_reduce", updates)
@@ -76,6 +78,8 @@ def all_reduce(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
 
 
 class _AllReduce(Protocol):
+    """All-reduce, whose `join` also averages the optimizer's other inputs."""
+
     wire_dtype: np.dtype | None = None
 
     def join(self, local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
@@ -85,7 +89,7 @@ class _AllReduce(Protocol):
 def behind_all_reduce(
     owner: str,
     local: optax.GradientTransformation,
-    axis_name: Any,
+    axis_name: AxisName,
     is_active: Callable[[Any, dict[str, Any]], Array] | None = None,
     wire_dtype: np.dtype | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -100,49 +104,57 @@ def behind_all_reduce(
       local: the local optimizer.
       axis_name: the worker axis.
       is_active: maps `(params, extra_args)` to whether this step is averaged. Default: all are.
-      wire_dtype: that in which the gradients are sent.
+      wire_dtype: the dtype in which the gradients are sent.
     """
-    steps = _accumulation.as_multi_steps(local)
+    multi_steps = _accumulation.as_multi_steps(local)
     local = optax.with_extra_args_support(local)
 
-    def init(params: Any) -> Any:
+    def init(params: PyTree) -> PyTree:
         return optax.EmptyState(), local.init(params)
 
-    def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> tuple[Any, Any]:
-        empty, local_state = state
+    def update(
+        updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any
+    ) -> tuple[PyTree, PyTree]:
+        empty_state, local_state = state
         _arguments.check_floating(owner, updates)
         _arguments.refuse_masked(owner, extra_args.get("round"))
+        # Whether this step averages; None if every step does.
         is_due = None if is_active is None else is_active(params, extra_args)
-        if steps is not None:
-            is_last = _accumulation.is_last_micro_step(steps, local_state)
+        if multi_steps is not None:
+            is_last = _accumulation.is_last_micro_step(multi_steps, local_state)
             is_last = axis.shared(is_last.astype(jnp.int32), axis_name) > 0
             is_due = is_last if is_due is None else is_due & is_last
 
-        def average(carry: Any) -> Any:
-            return exchange.mean(carry[0], axis_name, wire_dtype), _mean(carry[1], axis_name)
+        def average(carry: PyTree) -> PyTree:
+            grads, values = carry
+            return exchange.mean(grads, axis_name, wire_dtype), _mean_of_floats(values, axis_name)
 
-        def averaged_update(grads: Any, state: Any, params: Any = None, **_: Any) -> Any:
+        def averaged_update(grads: PyTree, state: PyTree, params: PyTree = None, **_: Any) -> PyTree:
             values = {name: extra_args[name] for name in _LOCAL_VALUES if name in extra_args}
-            grads, values = _if(is_due, average, (grads, values), axis_name)
+            grads, values = _when_due(is_due, average, (grads, values), axis_name)
             if callable(extra_args.get("obj_fn")):
                 values["obj_fn"] = _averaged_objective(extra_args["obj_fn"], is_due, axis_name)
-            inner = local if steps is None else steps.inner_opt
-            return inner.update(grads, state, params, **extra_args | values)
+            inner = local if multi_steps is None else multi_steps.inner_opt
+            return inner.update(grads, state, params, **(extra_args | values))
 
-        step = averaged_update
-        if steps is not None:
-            step = _accumulation.with_inner_update(steps, averaged_update).update
+        if multi_steps is None:
+            step = averaged_update
+        else:
+            step = _accumulation.with_inner_update(multi_steps, averaged_update).update
         updates, local_state = step(updates, local_state, params)
-        return updates, (empty, local_state)
+        return updates, (empty_state, local_state)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _if(is_due: Array | None, change: Callable[[Any], Any], tree: Any, axis_name: Any) -> Any:
+def _when_due(
+    is_due: Array | None, change: Callable[[Any], Any], tree: PyTree, axis_name: AxisName
+) -> PyTree:
+    """Like `exchange.when`, but if `is_due` is None, it applies the change without a conditional."""
     return change(tree) if is_due is None else exchange.when(is_due, change, tree, axis_name)
 
 
-def _mean(tree: Any, axis_name: Any) -> Any:
+def _mean_of_floats(tree: PyTree, axis_name: AxisName) -> PyTree:
     """Averages the floating-point leaves, which the caller may have averaged already."""
     leaves, structure = jax.tree.flatten(tree)
     floats = [leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.floating) else None for leaf in leaves]
@@ -152,22 +164,22 @@ def _mean(tree: Any, axis_name: Any) -> Any:
 
 
 def _averaged_objective(
-    objective: Callable[[Any], Array], is_due: Array | None, axis_name: Any
+    objective: Callable[[Any], Array], is_due: Array | None, axis_name: AxisName
 ) -> Callable[[Any], Array]:
     """Returns an objective whose derivatives are averaged. Sophia estimates its Hessian from them."""
 
     @jax.custom_vjp
-    def identity(params: Any) -> Any:
+    def identity(params: PyTree) -> PyTree:
         return params
 
-    def backward(_: None, grads: Any) -> tuple[Any]:
-        return (_if(is_due, lambda grads: _mean(grads, axis_name), grads, axis_name),)
+    def backward(_: None, grads: PyTree) -> tuple[Any]:
+        return (_when_due(is_due, lambda grads: _mean_of_floats(grads, axis_name), grads, axis_name),)
 
     identity.defvjp(lambda params: (params, None), backward)
     return lambda params: objective(identity(params))
 
 
-def _traffic(rounds: Round, params: Any, wire_dtype: Any = None) -> traffic.Traffic:
+def _traffic(rounds: Round, params: PyTree, wire_dtype: Any = None) -> traffic.Traffic:
     return traffic.all_reduce(rounds, traffic.as_sent(params, wire_dtype))
 
 

@@ -39,8 +39,8 @@ from gossip_jax.spec._protocol import Protocol, built_in
 class ChocoState(NamedTuple):
     """State of `choco`. Both fields have the parameters' structure, in float32 or wider."""
 
-    public: Any  # x_i: the copy of this worker's parameters that its neighbours can reconstruct
-    pull: Any  # Σ_k w_ik (x_k - x_i): the weighted difference to the neighbours' public copies
+    public: PyTree  # x_i: the copy of this worker's parameters that its neighbours can reconstruct
+    pull: PyTree  # Σ_k w_ik (x_k - x_i): the weighted difference to the neighbours' public copies
 
 
 @built_in
@@ -96,19 +96,19 @@ def choco(
     check_compressor("choco", compressor)
     gamma = checks.in_range("choco", "gamma", gamma, "(0, 1]")
 
-    def init(params: Any) -> ChocoState:
+    def init(params: PyTree) -> ChocoState:
         zeros = jax.tree.map(jnp.zeros_like, float32_copy(params))
         return ChocoState(zeros, jax.tree.map(jnp.zeros_like, zeros))
 
-    def advance(point: Any, state: ChocoState, round: Round, step_key: Array) -> ChocoState:
+    def advance(point: PyTree, state: ChocoState, round: Round, step_key: Array) -> ChocoState:
         """Exchanges the compressed differences, and updates the public copies with them."""
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
         public, structure = jax.tree.flatten(state.public)
-        groups, compressors = grouped(compressor, public, _buckets.part_bytes(public))
+        buckets, compressors = grouped(compressor, public, _buckets.part_bytes(public))
         changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
-        def coder(compressor: Compressor) -> Callable[[Array], PyTree]:
+        def make_encoder(compressor: Compressor) -> Callable[[Array], PyTree]:
             @axis.per_leaf
             def decode(message: Array, like: Array) -> Array:
                 whole = assembled(compressor, message, like)
@@ -116,28 +116,48 @@ def choco(
 
             @axis.per_leaf
             def encode(change: Array) -> tuple[Array, Array, Partial]:
-                """The message, what it decodes to, and the decoder as a pytree without leaves."""
+                """Returns the message, what it decodes to, and the decoder as a leafless pytree."""
                 message = encoded(compressor, change, step_key)
                 return message, decode(message, change), Partial(decode)
 
             return encode
 
-        def add(total: PyTree, mine: Array, theirs: Array, route: ArrayLike) -> PyTree:
-            pull, own, decode = total
-            return pull + weights[route].astype(pull.dtype) * (decode(theirs, pull) - own), own, decode
+        encode_single_leaf = make_encoder(
+            compressor
+        )  # shared, so that it is traced once for each shape
+        messages = []
+        decoded_changes = []  # q_i
+        decoders = []
+        for bucket_compressor, change in zip(compressors, buckets.join(changes), strict=True):
+            encode = (
+                encode_single_leaf
+                if bucket_compressor is compressor
+                else make_encoder(bucket_compressor)
+            )
+            message, decoded, decoder = encode(change)
+            messages.append(message)
+            decoded_changes.append(decoded)
+            decoders.append(decoder)
 
-        alone = coder(compressor)
-        pairs = zip(compressors, groups.join(changes), strict=True)
-        sent = [(alone if one is compressor else coder(one))(change) for one, change in pairs]
-        messages, own, decoders = ([one[i] for one in sent] for i in range(3))
+        # `exchange.receive` passes `add` only one message and its accumulator. So beside a bucket's
+        # pull, the accumulator holds this worker's q_i and the bucket's decoder.
+        def add(accumulator: PyTree, mine: Array, theirs: Array, route: ArrayLike) -> PyTree:
+            pull, my_change, decode = accumulator
+            weight = weights[route].astype(pull.dtype)
+            return pull + weight * (decode(theirs, pull) - my_change), my_change, decode
+
         num_routes = round.graph.num_routes
         all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
-        totals = list(zip(groups.join(jax.tree.leaves(state.pull)), own, decoders, strict=True))
-        pulls = [pull for pull, *_ in exchange.receive(messages, all_in_use, axis_name, add, totals)]
-        public = map(jnp.add, public, groups.split(own))
-        return ChocoState(structure.unflatten(public), structure.unflatten(groups.split(pulls)))
+        old_pulls = buckets.join(jax.tree.leaves(state.pull))
+        accumulators = list(zip(old_pulls, decoded_changes, decoders, strict=True))
+        accumulators = exchange.receive(messages, all_in_use, axis_name, add, accumulators)
+        pulls = [pull for pull, _, _ in accumulators]
+        new_public = [
+            jnp.add(x, q) for x, q in zip(public, buckets.split(decoded_changes), strict=True)
+        ]
+        return ChocoState(structure.unflatten(new_public), structure.unflatten(buckets.split(pulls)))
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round("choco", params, round, axis_name)
         if round.num_workers == 1 or round.is_silent:
             return updates, state
@@ -147,12 +167,13 @@ def choco(
         def gossip(carry: tuple[Any, ChocoState]) -> tuple[Any, ChocoState]:
             updates, state = carry
             point = updated_params(params, updates)
-            step_key = axis.of_first_replica(
-                keys.for_compression(round.step, key), axis.bound(axis_name)
-            )
+            step_key = keys.for_compression(round.step, key)
+            step_key = axis.of_first_replica(step_key, axis.bound(axis_name))
             state = with_auto_axes(advance, (point, state, round, step_key), like=state)
-            new = jax.tree.map(lambda y, pull: y + rate.astype(y.dtype) * pull, point, state.pull)
-            return updates_towards(new, params, updates), state
+            new_params = jax.tree.map(
+                lambda y, pull: y + rate.astype(y.dtype) * pull, point, state.pull
+            )
+            return updates_towards(new_params, params, updates), state
 
         if 0 not in round.num_routes:
             return gossip((updates, state))
@@ -165,9 +186,9 @@ def _make(gamma: float, key: Array | None = None, **compression: Any) -> Protoco
     return choco(make_compressor(**compression), gamma, key=key)
 
 
-def _traffic(rounds: Round, params: Any, compressor: Any, **options: Any) -> traffic.Traffic:
-    made = make_compressor(compressor, **compression_options(options))
-    return traffic.point_to_point(rounds, made.message(float32_shapes(params)))
+def _traffic(rounds: Round, params: PyTree, compressor: Any, **options: Any) -> traffic.Traffic:
+    codec = make_compressor(compressor, **compression_options(options))
+    return traffic.point_to_point(rounds, codec.message(float32_shapes(params)))
 
 
 def _check(round: Round, compressor: str, fraction: float, gamma: float, **_: Any) -> None:

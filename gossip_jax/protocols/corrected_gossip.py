@@ -33,8 +33,8 @@ class CorrectionState(NamedTuple):
     # c, divided by the learning rate if that is a schedule. It has the parameters' structure, in
     # float32 or wider, because rounding errors would accumulate.
     correction: PyTree
-    weight: Array  # float32: what this worker counted in the last exchange; 1 if all count equally
-    gain: ArrayLike = 0.0  # float32, equal on all workers: that to which c belongs; 0 at first
+    weight: Array  # float32: this worker's weight in the last exchange; 1 if all count equally
+    gain: ArrayLike = 0.0  # float32, equal on all workers: the gain for which c is scaled; 0 at first
 
 
 @built_in
@@ -54,7 +54,7 @@ def corrected_gossip(
     ProxSkip, with gossip in place of its global mean. With SGD, all workers reach the optimum at a
     constant step size. It sends the same as `elastic_gossip`, and equals it for a gain of 0.
 
-    If the gain falls, c shrinks by the same factor, because rarer pulls would be slow to mend it.
+    If the gain falls, c shrinks by the same factor, because rarer pulls would be slow to correct it.
     The corrections sum to zero, so they do not move the mean replica. A worker that leaves for good
     takes its part of that sum along: the others must then call `centre`, or they stay biased.
 
@@ -105,22 +105,24 @@ def corrected_gossip(
         return CorrectionState(zeros, jnp.float32(1), jnp.float32(0))
 
     def learn(state: CorrectionState, pull: PyTree, step: Array, weight: Array) -> CorrectionState:
-        now = jnp.asarray(checks.at_step(gain, step), float)
-        state = faded(state, now)
+        """Adds a pull to the correction: `c ← c + gain · d`, with d divided by the learning rate."""
+        current_gain = jnp.asarray(checks.at_step(gain, step), float)
+        state = faded(state, current_gain)
         # A pull stays in the correction for about 1 / gain steps. If the rate rises meanwhile, as in a
         # warm-up or a warm restart, dividing by the present rate would magnify the pull without bound.
-        ahead = (1 / jnp.maximum(now, _LEAST_GAIN)).astype(step.dtype)
-        rate = jnp.fmax(rate_at(step), rate_at(step + ahead))
-        factor = now / jnp.where(rate > 0, rate, jnp.inf)
-        kept = state.weight / weight  # so that the weighted sum stays zero if the weights change
+        steps_ahead = (1 / jnp.maximum(current_gain, _LEAST_GAIN)).astype(step.dtype)
+        rate = jnp.fmax(rate_at(step), rate_at(step + steps_ahead))
+        factor = current_gain / jnp.where(rate > 0, rate, jnp.inf)
+        rescaling = state.weight / weight  # so that the weighted sum stays zero if the weights change
 
         def of_leaf(correction: Array, pull: Array) -> Array:
             dtype = correction.dtype
-            return kept.astype(dtype) * correction + factor.astype(dtype) * pull.astype(dtype)
+            return rescaling.astype(dtype) * correction + factor.astype(dtype) * pull.astype(dtype)
 
         return CorrectionState(jax.tree.map(of_leaf, state.correction, pull), weight, state.gain)
 
     def correct(updates: PyTree, state: CorrectionState, step: Array) -> PyTree:
+        """Adds the correction to the updates."""
         rate = rate_at(step)
         state = faded(state, checks.at_step(gain, step))
 
@@ -141,9 +143,10 @@ def corrected_gossip(
         round = _arguments.checked_round(_NAME, params, round, axis_name)
         if round.is_silent:
             return correct(updates, state, round.step), faded(state, checks.at_step(gain, round.step))
-        local = at_least_float32(updates)
-        moves, _state = gossip.update(local, optax.EmptyState(), params, round=round)
-        state = learn(state, jax.tree.map(_finite.difference, moves, local), round.step, state.weight)
+        local_updates = at_least_float32(updates)  # u
+        moves, _state = gossip.update(local_updates, optax.EmptyState(), params, round=round)  # u + d
+        pull = jax.tree.map(_finite.difference, moves, local_updates)
+        state = learn(state, pull, round.step, state.weight)
         return cast_like(correct(moves, state, round.step), updates), state
 
     protocol = Protocol(init, update, "after", axis_name)
@@ -158,13 +161,13 @@ def faded(state: PyTree, gain: ArrayLike) -> PyTree:
     All workers must do so at the same steps, also if they skip one, or the corrections' sum changes.
     """
 
-    def of(own: CorrectionState) -> CorrectionState:
-        now = jnp.full_like(own.weight, gain)
-        has_fallen = now < own.gain
-        factor = jnp.where(has_fallen, now / jnp.where(has_fallen, own.gain, 1), 1)
-        return CorrectionState(optax.tree.scale(factor, own.correction), own.weight, now)
+    def fade(node: CorrectionState) -> CorrectionState:
+        current_gain = jnp.full_like(node.weight, gain)
+        has_fallen = current_gain < node.gain
+        factor = jnp.where(has_fallen, current_gain / jnp.where(has_fallen, node.gain, 1), 1)
+        return CorrectionState(optax.tree.scale(factor, node.correction), node.weight, current_gain)
 
-    return _with_each(of, state)
+    return _map_corrections(fade, state)
 
 
 def centre(state: PyTree, is_active: ArrayLike = True, axis_name: str = "workers") -> PyTree:
@@ -179,19 +182,23 @@ def centre(state: PyTree, is_active: ArrayLike = True, axis_name: str = "workers
       axis_name: the worker axis.
     """
 
-    def centred(own: CorrectionState) -> CorrectionState:
-        counts = is_active & axis.on_all_shards(_finite.is_finite(own), axis_name)
-        zeros = optax.tree.zeros_like(own)
-        terms = optax.tree.scale(own.weight, own)._replace(weight=own.weight)
-        mean = exchange.mean(optax.tree.where(counts, terms, zeros), axis_name)
-        found = optax.tree.add_scale(own.correction, -1 / mean.weight, mean.correction)
-        gain = jnp.where(counts, mean.gain / mean.weight, 0)  # a worker that joins has another one
-        return CorrectionState(optax.tree.where(counts, found, zeros.correction), own.weight, gain)
+    def centred(node: CorrectionState) -> CorrectionState:
+        is_counted = is_active & axis.on_all_shards(_finite.is_finite(node), axis_name)
+        zeros = optax.tree.zeros_like(node)
+        # One all-reduce averages w c, w and w times the gain, whose ratios are the weighted means.
+        weighted = optax.tree.scale(node.weight, node)._replace(weight=node.weight)
+        mean = exchange.mean(optax.tree.where(is_counted, weighted, zeros), axis_name)
+        correction = optax.tree.add_scale(node.correction, -1 / mean.weight, mean.correction)
+        # The gain is averaged too, because a worker that joins has a different one.
+        gain = jnp.where(is_counted, mean.gain / mean.weight, 0)
+        return CorrectionState(
+            optax.tree.where(is_counted, correction, zeros.correction), node.weight, gain
+        )
 
-    return _with_each(centred, state)
+    return _map_corrections(centred, state)
 
 
-def _with_each(change: Callable[[CorrectionState], CorrectionState], state: PyTree) -> PyTree:
+def _map_corrections(change: Callable[[CorrectionState], CorrectionState], state: PyTree) -> PyTree:
     return jax.tree.map(
         lambda node: change(node) if is_correction(node) else node, state, is_leaf=is_correction
     )

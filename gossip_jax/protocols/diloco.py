@@ -15,6 +15,7 @@ from jaxtyping import Array, Key
 
 from gossip_jax import exchange
 from gossip_jax._base import checks, keys
+from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -40,21 +41,21 @@ from gossip_jax.spec._protocol import Protocol, built_in
 class OuterState(NamedTuple):
     """State of `diloco` and `slowmo`; equal on all workers."""
 
-    params: Any  # the outer parameters φ: the parameters' structure, in float32 or wider
-    optimizer: Any  # the outer optimizer's state
+    params: PyTree  # the outer parameters φ: the parameters' structure, in float32 or wider
+    optimizer: PyTree  # the outer optimizer's state
 
 
 class CompressedOuterState(NamedTuple):
     """State of `diloco` with a compressor."""
 
-    params: Any  # as in `OuterState`
-    optimizer: Any  # as in `OuterState`
-    error: Any  # this worker's error-feedback buffer, like `params`
+    params: PyTree  # as in `OuterState`
+    optimizer: PyTree  # as in `OuterState`
+    error: PyTree  # this worker's error-feedback buffer, like `params`
 
 
 def nesterov(learning_rate: float = 0.7, momentum: float = 0.9) -> optax.GradientTransformation:
     """Returns the outer optimizer of the DiLoCo paper: SGD with Nesterov momentum."""
-    has_momentum = checks.is_set(momentum)  # 0 would keep a buffer
+    has_momentum = checks.is_set(momentum)  # with a momentum of 0, optax would still keep a buffer
     return optax.sgd(learning_rate, momentum if has_momentum else None, nesterov=has_momentum)
 
 
@@ -117,7 +118,8 @@ def diloco(
     """
     mean = OuterMean("diloco", axis_name, wire_dtype, compressor, key)
     protocol = outer_mean("diloco", nesterov() if outer is None else outer, period, axis_name, mean)
-    protocol.allows_weights = protocol.allows_sampling = True
+    protocol.allows_weights = True
+    protocol.allows_sampling = True
     return protocol
 
 
@@ -142,20 +144,24 @@ def outer_mean(
     check_outer(owner, outer)
     average = OuterMean(owner, axis_name) if mean is None else mean
 
-    def init(params: Any) -> OuterState | CompressedOuterState:
+    def init(params: PyTree) -> OuterState | CompressedOuterState:
         start = float32_copy(params)
         state = OuterState(start, outer.init(start))
         error = average.init_error(start)
         return state if error is None else CompressedOuterState(*state, error)
 
-    def mean_gradient(change: Any, state: Any, round: Round) -> tuple[Any, Any]:
-        own = jax.tree.map(jnp.negative, change)
-        gradient, error = average(own, getattr(state, "error", None), round)
-        return gradient, state if error is None else state._replace(error=error)
+    def mean_gradient(change: PyTree, state: PyTree, round: Round) -> tuple[PyTree, PyTree]:
+        local_gradient = jax.tree.map(jnp.negative, change)
+        gradient, error = average(local_gradient, getattr(state, "error", None), round)
+        if error is not None:
+            state = state._replace(error=error)
+        return gradient, state
 
-    def outer_step(gradient: Any, state: Any, round: Round, **given: Any) -> tuple[Any, Any]:
-        passed = {name: given[name] for name in extra_args if name in given}
-        params, optimizer = outer_update(outer, gradient, state.optimizer, state.params, **passed)
+    def outer_step(
+        gradient: PyTree, state: PyTree, round: Round, **update_args: Any
+    ) -> tuple[PyTree, PyTree]:
+        outer_args = {name: update_args[name] for name in extra_args if name in update_args}
+        params, optimizer = outer_update(outer, gradient, state.optimizer, state.params, **outer_args)
         return params, state._replace(params=params, optimizer=optimizer)
 
     return periodic(owner, period, axis_name, init, mean_gradient, has_outer=True, finish=outer_step)
@@ -198,11 +204,11 @@ class OuterMean:
                     f"pass only one of them"
                 )
 
-    def init_error(self, params: Any) -> Any:
+    def init_error(self, params: PyTree) -> PyTree:
         """Returns the error-feedback buffer for float32 parameters, or None without a compressor."""
         return None if self._compressor is None else jax.tree.map(jnp.zeros_like, params)
 
-    def __call__(self, gradient: Any, error: Any, round: Round) -> tuple[Any, Any]:
+    def __call__(self, gradient: PyTree, error: Any, round: Round) -> tuple[PyTree, PyTree]:
         """Returns the mean outer gradient and the new error-feedback buffer."""
         if self._compressor is None:
             return exchange.mean(gradient, self._axis_name, self._wire_dtype), None
@@ -210,7 +216,7 @@ class OuterMean:
         key = keys.for_compression(round.step, self._key)
         return compressed_mean(self._compressor, corrected, key, self._axis_name)
 
-    def count_traffic(self, rounds: Round, gradient: Any, period: int = 1) -> Traffic:
+    def count_traffic(self, rounds: Round, gradient: PyTree, period: int = 1) -> Traffic:
         """Counts one mean of arrays with the shapes of `gradient` every `period` steps."""
         if self._compressor is None:
             return traffic.all_reduce(rounds, traffic.as_sent(gradient, self._wire_dtype), period)
@@ -226,28 +232,28 @@ def compressor_from_options(
       ValueError: an option of compressors is set without a compressor.
     """
     options = compression_options(options)
-    given = {name: value for name, value in options.items() if value is not None and value is not False}
+    set_options = {
+        name: value for name, value in options.items() if value is not None and value is not False
+    }
     if compressor is not None:
-        arguments: dict[str, Any] = _COMPRESSION_DEFAULTS | given | {"compressor": compressor}
+        arguments: dict[str, Any] = _COMPRESSION_DEFAULTS | set_options | {"compressor": compressor}
         return make_compressor(**arguments)
-    if given:
-        raise ValueError(f"{owner}: {', '.join(given)} has no effect without a compressor")
+    if set_options:
+        raise ValueError(f"{owner}: {', '.join(set_options)} has no effect without a compressor")
     return None
 
 
-MESSAGE_OPTIONS = (
-    WIRE_DTYPE,
-    *(
-        dataclasses.replace(
-            one, default=None, shown="none" if one.name == "compressor" else f"{one.default}"
-        )
-        if one.default
-        else one
-        for one in COMPRESSION
-    ),
-)
+def _unset_by_default(option: Option) -> Option:
+    """Returns an option of compressors whose default is only shown, and applies with a compressor."""
+    if not option.default:
+        return option
+    shown = "none" if option.name == "compressor" else f"{option.default}"
+    return dataclasses.replace(option, default=None, shown=shown)
+
+
+MESSAGE_OPTIONS = (WIRE_DTYPE, *(_unset_by_default(option) for option in COMPRESSION))
 """All are unset by default, so that the settings of uncompressed runs stay as they were stored."""
-_COMPRESSION_DEFAULTS = {one.name: one.default for one in COMPRESSION}
+_COMPRESSION_DEFAULTS = {option.name: option.default for option in COMPRESSION}
 OUTER = (
     Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7, is_traced=True),
     Option(
@@ -271,13 +277,14 @@ def from_options(
     key: Array | None = None,
     **options: Any,
 ) -> Protocol:
-    """Calls the factory of a DiLoCo with the `OUTER` options, the `MESSAGE_OPTIONS` and its own."""
+    """Calls a DiLoCo factory with the `OUTER` options, the `MESSAGE_OPTIONS` and any others."""
     owner = factory.__name__
     checks.in_range(owner, "outer_learning_rate", outer_learning_rate, "(0, inf)")
     checks.in_range(owner, "outer_momentum", outer_momentum, "[0, 1)")
-    made = compressor_from_options(owner, compressor, **options)
-    own = {name: value for name, value in options.items() if name not in _COMPRESSION_DEFAULTS}
-    return factory(nesterov(outer_learning_rate, outer_momentum), compressor=made, key=key, **own)
+    codec = compressor_from_options(owner, compressor, **options)
+    others = {name: value for name, value in options.items() if name not in _COMPRESSION_DEFAULTS}
+    outer = nesterov(outer_learning_rate, outer_momentum)
+    return factory(outer, compressor=codec, key=key, **others)
 
 
 def mean_from_options(owner: str, wire_dtype: Any = None, **options: Any) -> OuterMean:
@@ -285,7 +292,7 @@ def mean_from_options(owner: str, wire_dtype: Any = None, **options: Any) -> Out
     return OuterMean(owner, wire_dtype=wire_dtype, compressor=compressor_from_options(owner, **options))
 
 
-def _traffic(rounds: Round, params: Any, period: int, **options: Any) -> Traffic:
+def _traffic(rounds: Round, params: PyTree, period: int, **options: Any) -> Traffic:
     return mean_from_options("diloco", **options).count_traffic(rounds, float32_shapes(params), period)
 
 

@@ -5,7 +5,6 @@ if staggered, the sum is over the workers whose turn it is
 """
 
 import functools
-from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 
 import jax
@@ -16,6 +15,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import _finite, axis, checks, wire
+from gossip_jax._base._typing import PyTree
 from gossip_jax.protocols import _outer
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
@@ -30,7 +30,7 @@ Phase = Literal["together", "staggered"]
 class ElasticAveragingState(NamedTuple):
     """State of `elastic_averaging`; equal on all workers."""
 
-    center: Any  # the centre variable c: the parameters' structure, in float32 or wider
+    center: PyTree  # the centre variable c: the parameters' structure, in float32 or wider
 
 
 @built_in
@@ -91,13 +91,14 @@ def elastic_averaging(
     if phase not in get_args(Phase):
         raise ValueError(f"elastic_averaging: phase must be 'together' or 'staggered'; got {phase!r}")
 
-    def init(params: Any) -> ElasticAveragingState:
+    def init(params: PyTree) -> ElasticAveragingState:
         return ElasticAveragingState(_outer.float32_copy(_outer.common_start(params, axis_name)))
 
-    def whose_turn(round: Round) -> Array:
+    def workers_due(round: Round) -> Array:
+        """Returns bool [W]: whether each worker synchronises at this step."""
         return (round.step + _offsets(round.num_workers, period, phase)) % period == 0
 
-    def checked(params: Any, round: Any) -> Round:
+    def checked(params: PyTree, round: Any) -> Round:
         round = _arguments.checked_round("elastic_averaging", params, round, axis_name)
         _arguments.refuse_masked("elastic_averaging", round)
         if isinstance(alpha, int | float) and isinstance(period, int):
@@ -105,47 +106,60 @@ def elastic_averaging(
         return round
 
     def force(step: Array, theta: Array, center: Array) -> Array:
+        """Returns `α (θ - c)` for one leaf."""
         rate = jnp.asarray(checks.at_step(alpha, step), float)
         return _finite.scaled_difference(rate, wire.at_least_float32(theta), center)
 
-    def pull(params: Any, round: Round, carry: tuple[Any, Any]) -> tuple[Any, ElasticAveragingState]:
+    def pull(
+        params: PyTree, round: Round, carry: tuple[PyTree, ElasticAveragingState]
+    ) -> tuple[PyTree, ElasticAveragingState]:
+        """Subtracts this worker's force from its updates, and adds all forces to the centre."""
         updates, (center,) = carry
-        towards = functools.partial(force, round.step)
-        forces = jax.tree.map(towards, params, center)
+        force_at_step = functools.partial(force, round.step)
+        forces = jax.tree.map(force_at_step, params, center)
         if phase == "together":  # sending the parameters themselves lets the transfer start earlier
-            mean = jax.tree.map(towards, exchange.mean(params, axis_name), center)
+            mean_force = jax.tree.map(force_at_step, exchange.mean(params, axis_name), center)
         else:
-            is_mine = whose_turn(round)[axis.worker_index(axis_name)]
-            forces = _outer.cast_like(jax.tree.map(lambda f: jnp.where(is_mine, f, 0), forces), params)
-            mean = _outer.at_least_float32(exchange.mean(forces, axis_name))
-        pulled = _outer.updated_params(updates, jax.tree.map(jnp.negative, forces))
-        center = jax.tree.map(lambda c, f: c + round.num_workers * f, center, mean)
+            is_my_turn = workers_due(round)[axis.worker_index(axis_name)]
+            forces = jax.tree.map(lambda leaf: jnp.where(is_my_turn, leaf, 0), forces)
+            forces = _outer.cast_like(forces, params)
+            mean_force = _outer.at_least_float32(exchange.mean(forces, axis_name))
+        pulled = _outer.updated_params(updates, jax.tree.map(jnp.negative, forces))  # u - α (θ - c)
+        center = jax.tree.map(lambda c, f: c + round.num_workers * f, center, mean_force)
         return _outer.cast_like(pulled, updates), ElasticAveragingState(center)
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **_: Any):
         round = checked(params, round)
         if round.num_workers == 1:
             return updates, state
         change = functools.partial(pull, params, round)
-        return exchange.when(whose_turn(round).any(), change, (updates, state), axis_name)
+        return exchange.when(workers_due(round).any(), change, (updates, state), axis_name)
 
-    def apply(local: Any, grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+    def apply(
+        local: Any, grads: PyTree, state: PyTree, params: PyTree, **extra_args: Any
+    ) -> tuple[PyTree, PyTree]:
         _arguments.check_all_trained(grads, params)
         round = checked(params, extra_args.get("round"))
 
-        def both(change: Callable[..., Any], grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
-            updates, local_state = local.update(grads, state[0], params, **extra_args)
-            updates, own = change(updates, state[1], params)
-            return updates, (local_state, own)
+        def local_update(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
+            local_state, center_state = state
+            updates, local_state = local.update(grads, local_state, params, **extra_args)
+            return updates, (local_state, center_state)
+
+        def with_pull(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
+            updates, (local_state, center_state) = local_update(grads, state, params)
+            updates, center_state = pull(params, round, (updates, center_state))
+            return updates, (local_state, center_state)
+
+        def with_pull_if_due(grads: PyTree, state: PyTree, params: PyTree) -> tuple[PyTree, PyTree]:
+            updates, (local_state, center_state) = local_update(grads, state, params)
+            updates, center_state = update(updates, center_state, params, round=round)
+            return updates, (local_state, center_state)
 
         if round.num_workers == 1 or _optimizer.is_small(params):
-            whole = functools.partial(both, functools.partial(update, round=round))
-            return _optimizer.step(whole, grads, state, params)
-        active = functools.partial(both, lambda u, own, p: pull(p, round, (u, own)))
-        silent = functools.partial(both, lambda u, own, p: (u, own))
-        return _optimizer.either(whose_turn(round).any(), active, silent, axis_name)(
-            grads, state, params
-        )
+            return _optimizer.step(with_pull_if_due, grads, state, params)
+        step = _optimizer.either(workers_due(round).any(), with_pull, local_update, axis_name)
+        return step(grads, state, params)
 
     def make_apply(local: optax.GradientTransformation) -> Apply:
         return functools.partial(apply, local)
@@ -175,12 +189,16 @@ def check_rate(round: Round, alpha: float, period: int, phase: Phase) -> None:
 
 def _offsets(num_workers: int, period: int, phase: Phase) -> np.ndarray:
     """Returns by how many steps each worker's turn comes earlier: int32 [W]."""
-    workers = np.arange(num_workers, dtype=np.int32) * (phase == "staggered")
-    whole, rest = divmod(period, num_workers)  # a product with the period could overflow
-    return workers * whole + workers * rest // num_workers
+    if phase == "staggered":
+        ranks = np.arange(num_workers, dtype=np.int32)
+    else:
+        ranks = np.zeros(num_workers, np.int32)
+    # This is ⌊i τ / W⌋, in a form that avoids the product i τ, which could overflow.
+    quotient, remainder = divmod(period, num_workers)
+    return ranks * quotient + ranks * remainder // num_workers
 
 
-def _traffic(rounds: Round, params: Any, period: int, phase: Phase) -> Traffic:
+def _traffic(rounds: Round, params: PyTree, period: int, phase: Phase) -> Traffic:
     steps = np.asarray(rounds.step)[..., None] + _offsets(rounds.num_workers, period, phase)
     is_due = (steps % period == 0).any(axis=-1)
     return traffic.all_reduce(traffic.select_rounds(rounds, is_due), params)

@@ -13,6 +13,7 @@ import numpy as np
 import optax
 
 from gossip_jax._base import axis, checks
+from gossip_jax._base._typing import PyTree
 from gossip_jax.exchange import _lattice
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
@@ -96,17 +97,17 @@ def pulling(
     alpha = checks.number_or_schedule(owner, "alpha", alpha, "(0, 1]")
 
     def weights(round: Round) -> tuple[Round, EdgeWeights]:
-        drawn = round
-        round = symmetrise(owner, round)
-        graph = drawn.graph
+        symmetric_round = symmetrise(owner, round)  # both sides of a contact move
+        graph = round.graph
         _check_matchings(owner, graph, wire_bits)
         # If two matchings are drawn independently, the rounds with both are compiled separately, and
-        # look like those of a static schedule.
+        # look like those of a static schedule. So α cannot be checked on such a graph.
         is_ambiguous = graph.has_only_matchings and graph.num_routes == graph.num_turns == 2
         if isinstance(alpha, int | float) and not is_ambiguous:
-            check_rate(alpha, drawn, owner=owner)
+            check_rate(alpha, round, owner=owner)
         rate = jnp.asarray(checks.at_step(alpha, round.step), float)
-        return round, EdgeWeights(lambda edges: axis.of_workers(rate, edges.receiver, axis_name))
+        contact_weights = EdgeWeights(lambda edges: axis.of_workers(rate, edges.receiver, axis_name))
+        return symmetric_round, contact_weights
 
     # `mixing` sends the parameters, and adds `weight * (θ_k - θ_i)` for each contact to the update.
     # That arithmetic is `move` in `exchange.mix`; the weight α makes it Elastic Gossip.
@@ -134,7 +135,8 @@ def check_rate(
       is_late: whether the protocol is `delayed`.
       owner: the protocol's public name.
     """
-    if alpha >= (highest := highest_rate(round, is_late)):
+    highest = highest_rate(round, is_late)
+    if alpha >= highest:
         raise ValueError(
             f"{owner}: alpha must be less than {highest:.3g} on {round.graph.name}, where a "
             f"worker has several peers at once: otherwise replicas diverge; got {alpha}. dpsgd "
@@ -145,15 +147,15 @@ def check_rate(
 def highest_rate(round: Round, is_late: bool = False) -> float:
     """Returns the α from which replicas diverge, if all rounds are like this one; else infinity."""
     graph = round.graph
-    counts = set(round.num_routes) - {0}
+    counts = set(round.num_routes) - {0}  # how many routes a round uses, unless it is silent
     if round.peer is not None or not counts or graph.inverse is None:
         return math.inf
     turn_sizes = np.bincount(graph.turns)
     is_late = is_late and 0 not in round.num_routes
-    if counts == {graph.num_routes}:
+    if counts == {graph.num_routes}:  # every round uses the whole graph
         return _max_rate(graph, is_late=is_late)
-    if counts == set(range(turn_sizes.min(), turn_sizes.max() + 1)):
-        return min(_max_rate(graph, number, is_late) for number in range(graph.num_turns))
+    if counts == set(range(turn_sizes.min(), turn_sizes.max() + 1)):  # every round uses one turn
+        return min(_max_rate(graph, turn, is_late) for turn in range(graph.num_turns))
     return math.inf
 
 
@@ -168,15 +170,16 @@ def _max_rate(graph: Graph, turn: int | None = None, is_late: bool = False) -> f
     used = np.ones(graph.num_routes, bool) if turn is None else graph.turns == turn
     assert graph.inverse is not None
     adjacent = graph.receives & (used | used[graph.inverse])[:, None]
-    if adjacent.sum(axis=0).max() <= 1 and (turn is not None or not is_late):
-        return math.inf  # disjoint pairs: α = 1 merely swaps them
+    has_disjoint_pairs = adjacent.sum(axis=0).max() <= 1
+    if has_disjoint_pairs and (turn is not None or not is_late):
+        return math.inf  # even α = 1 merely swaps the replicas of a pair
     laplacian = np.eye(graph.num_workers) - mixing_matrix_of(graph, adjacent.astype(float))
     if is_late:
-        laplacian = np.abs(laplacian)
+        laplacian = np.abs(laplacian)  # D + A
     return 2 / float(np.linalg.eigvalsh(laplacian)[-1]) - 1e-9
 
 
-def _traffic(rounds: Round, params: Any, wire_dtype: Any, wire_bits: int | None = None) -> Traffic:
+def _traffic(rounds: Round, params: PyTree, wire_dtype: Any, wire_bits: int | None = None) -> Traffic:
     bits = checks.wire_bits("elastic_gossip", wire_bits, wire_dtype)
     if bits is not None:
         params = [_lattice.messages(leaf, bits) for leaf in jax.tree.leaves(traffic.as_sent(params))]

@@ -14,6 +14,7 @@ import numpy as np
 import optax
 
 from gossip_jax import exchange
+from gossip_jax._base._typing import PyTree
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import edge_weights
@@ -31,7 +32,7 @@ class DiffusionState(NamedTuple):
 
     # c: the last step minus the local update; it sums to zero over workers. It has the parameters'
     # structure, in float32 or wider, because rounding errors would accumulate.
-    correction: Any
+    correction: PyTree
 
 
 @built_in
@@ -85,28 +86,28 @@ def exact_diffusion(weights: Weights = "half", axis_name: str = "workers") -> Pr
     if weights not in get_args(Weights):
         raise ValueError(f"{name}: weights must be 'half' or 'whole'; got {weights!r}")
 
-    def init(params: Any) -> DiffusionState:
+    def init(params: PyTree) -> DiffusionState:
         return DiffusionState(jax.tree.map(jnp.zeros_like, at_least_float32(params)))
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round(name, params, round, axis_name)
         _arguments.require_fixed(name, round, may_be_silent=False)
-        _check(round.graph, weights)
+        _check_graph(round.graph, weights)
         divisor = 2 if weights == "half" else 1
         mixing_weights = EdgeWeights(lambda edges: edge_weights(round).at(edges) / divisor)
         params = at_least_float32(params)
-        local = optax.tree.cast_like(updates, params)
-        directions = jax.tree.map(jnp.add, local, state.correction)
+        local_updates = optax.tree.cast_like(updates, params)
+        directions = jax.tree.map(jnp.add, local_updates, state.correction)
         point = jax.tree.map(jnp.add, params, directions)
         moves = exchange.mix(directions, point, round, mixing_weights, axis_name)
-        correction = jax.tree.map(jnp.subtract, moves, local)
+        correction = jax.tree.map(jnp.subtract, moves, local_updates)
         return optax.tree.cast_like(moves, updates), DiffusionState(correction)
 
     return Protocol(init, update, "after", axis_name)
 
 
 @functools.cache
-def _check(graph: Graph, weights: str) -> None:
+def _check_graph(graph: Graph, weights: str) -> None:
     """Raises ValueError unless the method converges with the weights of this graph."""
     matrix = mixing_matrix_of(graph, graph.weights)
     if not np.allclose(matrix, matrix.T):

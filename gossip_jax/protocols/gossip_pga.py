@@ -6,7 +6,9 @@
 from typing import Any
 
 import optax
+from jax import Array
 
+from gossip_jax._base._typing import PyTree
 from gossip_jax.protocols.dpsgd import dpsgd
 from gossip_jax.protocols.local_sgd import averaging, count_traffic
 from gossip_jax.schedules import traffic
@@ -61,20 +63,28 @@ def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any =
         assert average.make_apply is not None
         gossip_then_average = average.make_apply(gossip.join(local))
 
-        def apply(grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
-            local_state, empty = state
-            nested = (local_state, empty[0]), empty[1]
+        def apply(
+            grads: PyTree, state: PyTree, params: PyTree, **extra_args: Any
+        ) -> tuple[PyTree, PyTree]:
+            # The state is `(local, (gossip, average))`, but the step nests it the other way.
+            local_state, protocol_state = state
+            gossip_state, average_state = protocol_state
+            nested = (local_state, gossip_state), average_state
             params, ((local_state, _), _) = gossip_then_average(grads, nested, params, **extra_args)
-            return params, (local_state, empty)
+            return params, (local_state, protocol_state)
 
         return apply
 
-    both = optax.chain(gossip, average)
-    turns = Turns(lambda rounds: routes_in_use(rounds).any(axis=1) | (rounds.step % global_period == 0))
-    return Protocol(both.init, both.update, "after", axis_name, make_apply=make_apply, turns=turns)
+    def is_due(rounds: Round) -> Array:
+        return routes_in_use(rounds).any(axis=1) | (rounds.step % global_period == 0)
+
+    chained = optax.chain(gossip, average)
+    return Protocol(
+        chained.init, chained.update, "after", axis_name, make_apply=make_apply, turns=Turns(is_due)
+    )
 
 
-def _traffic(rounds: Round, params: Any, global_period: int, wire_dtype: Any) -> Traffic:
+def _traffic(rounds: Round, params: PyTree, global_period: int, wire_dtype: Any) -> Traffic:
     gossip = traffic.point_to_point(rounds, params, wire_dtype)
     return gossip + count_traffic(rounds, params, global_period)
 

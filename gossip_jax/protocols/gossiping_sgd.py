@@ -68,7 +68,8 @@ def gossiping_sgd(
     return mixing("gossiping_sgd", _WEIGHTS[variant], axis_name, wire_dtype)
 
 
-def _pull(round: Round) -> tuple[Round, EdgeWeights]:
+def _pull_weights(round: Round) -> tuple[Round, EdgeWeights]:
+    """Gives the replica that a worker pulls the weight ½."""
     if round.peer is None and max(round.num_routes) > 1:
         raise ValueError(
             f"gossiping_sgd: with 'pull' a worker fetches from one peer in a round, and rounds of "
@@ -78,18 +79,20 @@ def _pull(round: Round) -> tuple[Round, EdgeWeights]:
     return round, EdgeWeights(lambda edges: contacts.is_pulled(round, edges).astype(float) / 2)
 
 
-def _push(round: Round) -> tuple[Round, EdgeWeights]:
-    def at(edges: Edges) -> Array:
-        every = contacts.candidates(round)
-        senders = contacts.degrees(every.receiver, contacts.is_pushed(round, every), round.num_workers)
-        return contacts.is_pushed(round, edges).astype(float) / (1 + senders[edges.receiver]).astype(
-            float
-        )
+def _push_weights(round: Round) -> tuple[Round, EdgeWeights]:
+    """Gives each pushed replica the weight 1 / (1 + n), where n workers push to its receiver."""
 
-    return round, EdgeWeights(at)
+    def weight_of_edges(edges: Edges) -> Array:
+        candidates = contacts.candidates(round)
+        is_sent = contacts.is_pushed(round, candidates)
+        num_senders = contacts.degrees(candidates.receiver, is_sent, round.num_workers)
+        is_pushed = contacts.is_pushed(round, edges).astype(float)
+        return is_pushed / (1 + num_senders[edges.receiver]).astype(float)
+
+    return round, EdgeWeights(weight_of_edges)
 
 
-_WEIGHTS = {"pull": _pull, "push": _push}
+_WEIGHTS = {"pull": _pull_weights, "push": _push_weights}
 
 
 def _traffic(rounds: Round, params: PyTree, wire_dtype: Any, variant: traffic.Direction) -> Traffic:

@@ -12,6 +12,7 @@ import optax
 from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax._base._finite import is_finite
+from gossip_jax._base._typing import PyTree
 from gossip_jax.mixing import edge_weights, preserves_sum
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes, updated_params
 from gossip_jax.schedules.rounds import Round
@@ -27,7 +28,7 @@ class TrackingState(NamedTuple):
 
     # c: this worker's estimate of the mean update minus its own; it sums to zero over workers. It
     # has the parameters' structure, in float32 or wider, because rounding errors would accumulate.
-    correction: Any
+    correction: PyTree
 
 
 @built_in
@@ -84,63 +85,71 @@ def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") ->
     if track not in get_args(Tracked):
         raise ValueError(f"{name}: track must be 'updates' or 'gradients'; got {track!r}")
 
-    def init(params: Any) -> TrackingState:
+    def init(params: PyTree) -> TrackingState:
         return TrackingState(jax.tree.map(jnp.zeros_like, at_least_float32(params)))
 
-    def checked(params: Any, round: Any) -> Round:
+    def checked(params: PyTree, round: Any) -> Round:
         round = _arguments.checked_round(name, params, round, axis_name)
         may_miss = round.inactive is not None
         if not preserves_sum(round, may_miss):
+            condition = " while a worker is missing" if may_miss else ""
             raise ValueError(
                 f"{name}: mixing must not change the sum of all workers' parameters, and on "
-                f"{round.graph.name} it does{' while a worker is missing' if may_miss else ''}; "
+                f"{round.graph.name} it does{condition}; "
                 f"use an undirected graph"
             )
         return round
 
-    def mixed(updates: Any, point: Any, directions: Any, round: Round) -> tuple[Any, Any]:
+    def mixed(
+        updates: PyTree, point: PyTree, directions: PyTree, round: Round
+    ) -> tuple[PyTree, PyTree]:
         """Returns the updates that also mix `point`, and the mixed directions."""
-        both = (updates, directions)
+        totals = (updates, directions)
         sent = (point, directions)
-        return exchange.mix(both, sent, round, edge_weights(round), axis_name)
+        return exchange.mix(totals, sent, round, edge_weights(round), axis_name)
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **_: Any):
         round = checked(params, round)
         params = at_least_float32(params)
-        own_updates = optax.tree.cast_like(updates, params)
-        directions = jax.tree.map(jnp.add, own_updates, state.correction)
+        local_updates = optax.tree.cast_like(updates, params)
+        directions = jax.tree.map(jnp.add, local_updates, state.correction)
         point = jax.tree.map(jnp.add, params, directions)
-        moves, mean = mixed(directions, point, directions, round)
-        correction = jax.tree.map(jnp.subtract, mean, own_updates)
+        moves, mixed_directions = mixed(directions, point, directions, round)
+        correction = jax.tree.map(jnp.subtract, mixed_directions, local_updates)
         return optax.tree.cast_like(moves, updates), TrackingState(correction)
 
-    def around(local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
+    def wrap_optimizer(local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
         local = optax.with_extra_args_support(local)
 
-        def init_both(params: Any) -> tuple[TrackingState, Any]:
+        def init_both(params: PyTree) -> tuple[TrackingState, Any]:
             return init(params), local.init(params)
 
         def update_both(
-            updates: Any, state: Any, params: Any = None, *, round: Any = None, **others: Any
+            updates: PyTree,
+            state: PyTree,
+            params: PyTree = None,
+            *,
+            round: Any = None,
+            **extra_args: Any,
         ):
             tracking, local_state = state
             round = checked(params, round)
             gradient = optax.tree.cast_like(updates, at_least_float32(params))
-            tracked = optax.tree.cast_like(
-                jax.tree.map(jnp.add, gradient, tracking.correction), updates
-            )
-            moves, local_state = local.update(tracked, local_state, params, round=round, **others)
+            tracked = jax.tree.map(jnp.add, gradient, tracking.correction)
+            tracked = optax.tree.cast_like(tracked, updates)
+            moves, local_state = local.update(tracked, local_state, params, round=round, **extra_args)
             # Only the local optimizer sees a non-finite gradient: a correction would never recover.
             is_usable = axis.on_all_shards(is_finite(gradient), axis_name)
             gradient = jax.tree.map(lambda leaf: jnp.where(is_usable, leaf, 0), gradient)
             directions = jax.tree.map(jnp.add, gradient, tracking.correction)
-            moves, mean = mixed(moves, updated_params(params, moves), directions, round)
-            return moves, (TrackingState(jax.tree.map(jnp.subtract, mean, gradient)), local_state)
+            moves, mixed_directions = mixed(moves, updated_params(params, moves), directions, round)
+            correction = jax.tree.map(jnp.subtract, mixed_directions, gradient)
+            return moves, (TrackingState(correction), local_state)
 
         return optax.GradientTransformationExtraArgs(init_both, update_both)
 
     if track == "gradients":
-        return Protocol(init, _arguments.refuse_chaining(name), around, axis_name)
+        return Protocol(init, _arguments.refuse_chaining(name), wrap_optimizer, axis_name)
     return Protocol(init, update, "after", axis_name)
 
 

@@ -10,6 +10,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import checks
+from gossip_jax._base._typing import PyTree
 from gossip_jax.protocols._outer import float32_shapes, periodic
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
@@ -61,7 +62,8 @@ def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -
       (https://arxiv.org/abs/1805.09767)
     """
     protocol = averaging("local_sgd", period, axis_name, wire_dtype)
-    protocol.allows_weights = protocol.allows_sampling = True
+    protocol.allows_weights = True
+    protocol.allows_sampling = True
     return protocol
 
 
@@ -71,7 +73,9 @@ def averaging(
     """Creates a protocol that averages the parameters every τ steps; only after `start`, if given."""
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
 
-    def average(point: Any, state: Any, round: Round, weights: Array | None) -> tuple[Any, Any]:
+    def average(
+        point: PyTree, state: PyTree, round: Round, weights: Array | None
+    ) -> tuple[PyTree, PyTree]:
         if wire_dtype is None:
             return exchange.mean(point, axis_name, weights=weights), state
         return exchange.towards_mean(point, axis_name, wire_dtype, weights), state
@@ -79,7 +83,7 @@ def averaging(
     return periodic(owner, period, axis_name, optax.init_empty_state, average, start=start)
 
 
-def count_traffic(rounds: Round, params: Any, period: int, wire_dtype: Any = None) -> Traffic:
+def count_traffic(rounds: Round, params: PyTree, period: int, wire_dtype: Any = None) -> Traffic:
     """Counts one all-reduce of the parameters every τ steps."""
     return traffic.all_reduce(rounds, traffic.as_sent(float32_shapes(params), wire_dtype), period)
 

@@ -4,7 +4,7 @@ every τ steps, with g the pair:
 δ_i ← a δ_i + b mean_g(θ + u - φ) + c (mean_g(φ) - φ_i),    φ_i ← φ_i + δ_i,    θ_i ← φ_i
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +12,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import checks
+from gossip_jax._base._typing import PyTree
 from gossip_jax.mixing import edge_weights
 from gossip_jax.protocols._outer import SGD_DEFAULTS, float32_copy, float32_shapes, periodic
 from gossip_jax.schedules import traffic
@@ -24,8 +25,8 @@ from gossip_jax.spec._protocol import Protocol, built_in
 class NolocoState(NamedTuple):
     """State of `noloco`. Both fields have the parameters' structure, in float32 or wider."""
 
-    params: Any  # φ_i: this worker's outer parameters
-    move: Any  # δ_i: their last step
+    params: PyTree  # φ_i: this worker's outer parameters
+    move: PyTree  # δ_i: their last step
 
 
 @built_in
@@ -86,16 +87,15 @@ def noloco(
     """
     a = checks.in_range("noloco", "momentum", momentum, "[0, 1)")
     b = checks.in_range("noloco", "learning_rate", learning_rate, "(0, inf)")
-    c = b
-    if pull is not None:
-        c = checks.in_range("noloco", "pull", pull, "[0, inf)")
+    c = b if pull is None else checks.in_range("noloco", "pull", pull, "[0, inf)")
 
-    def init(params: Any) -> NolocoState:
+    def init(params: PyTree) -> NolocoState:
         start = float32_copy(params)
         return NolocoState(start, jax.tree.map(jnp.zeros_like, start))
 
-    def outer_step(delta: Any, state: NolocoState, round: Round) -> tuple[Any, NolocoState]:
+    def outer_step(delta: PyTree, state: NolocoState, round: Round) -> tuple[PyTree, NolocoState]:
         zeros = jax.tree.map(jnp.zeros_like, state.params)
+        # Mixing adds each value's distance to the pair's mean: this gives mean(Δ) and mean(φ) - φ_i.
         mean_delta, to_mean = exchange.mix(
             (delta, zeros), (delta, state.params), round, edge_weights(round), axis_name
         )
@@ -104,17 +104,16 @@ def noloco(
             return a * move + b * mean + c * pull
 
         move = jax.tree.map(accelerate, state.move, mean_delta, to_mean)
-        new = NolocoState(jax.tree.map(jnp.add, state.params, move), move)
-        return new.params, new
+        new_state = NolocoState(jax.tree.map(jnp.add, state.params, move), move)
+        return new_state.params, new_state
 
     return periodic("noloco", period, axis_name, init, outer_step, has_outer=True, is_collective=False)
 
 
-def _traffic(rounds: Round, params: Any, period: int) -> Traffic:
+def _traffic(rounds: Round, params: PyTree, period: int) -> Traffic:
     shapes = float32_shapes(params)
-    return traffic.point_to_point(
-        traffic.select_rounds(rounds, traffic.is_sync_step(rounds, period)), (shapes, shapes)
-    )
+    sync_rounds = traffic.select_rounds(rounds, traffic.is_sync_step(rounds, period))
+    return traffic.point_to_point(sync_rounds, (shapes, shapes))
 
 
 SPEC = Spec(

@@ -12,6 +12,7 @@ import optax
 from jax import Array
 
 from gossip_jax._base import checks
+from gossip_jax._base._typing import PyTree
 from gossip_jax.protocols._outer import float32_shapes
 from gossip_jax.protocols.all_reduce import behind_all_reduce
 from gossip_jax.protocols.local_sgd import averaging
@@ -66,33 +67,34 @@ def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Proto
     start = checks.at_least_one(name, "start", start)
     average = averaging(name, period, axis_name, start=start)
 
-    def is_warm_up(params: Any, extra_args: dict[str, Any]) -> Array:
-        return _arguments.checked_round(name, params, extra_args.get("round"), axis_name).step <= start
+    def is_warm_up(params: PyTree, extra_args: dict[str, Any]) -> Array:
+        round = _arguments.checked_round(name, params, extra_args.get("round"), axis_name)
+        return round.step <= start
 
-    def around(local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
+    def wrap_optimizer(local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
         chained = optax.chain(behind_all_reduce(name, local, axis_name, is_warm_up), average)
 
-        def init(params: Any) -> Any:
+        def init(params: PyTree) -> PyTree:
             state: Any = chained.init(params)
-            return *state[0], state[1]
+            (all_reduce_state, local_state), average_state = state
+            return all_reduce_state, local_state, average_state
 
         return optax.GradientTransformationExtraArgs(init, _with_flat_state(chained.update))
 
     def make_apply(local: optax.GradientTransformation) -> Apply:
         assert average.make_apply is not None
-        return _with_flat_state(
-            average.make_apply(behind_all_reduce(name, local, axis_name, is_warm_up))
-        )
+        warm_up_optimizer = behind_all_reduce(name, local, axis_name, is_warm_up)
+        return _with_flat_state(average.make_apply(warm_up_optimizer))
 
     update = _arguments.refuse_chaining(name)
     turns = Turns(
-        lambda rounds: (rounds.step <= start) | (rounds.step % period == 0),
-        lambda local: optax.chain(optax.identity(), local, optax.identity()),
+        is_due=lambda rounds: (rounds.step <= start) | (rounds.step % period == 0),
+        idle=lambda local: optax.chain(optax.identity(), local, optax.identity()),
     )
     return Protocol(
         optax.init_empty_state,
         update,
-        around,
+        wrap_optimizer,
         axis_name,
         goes_by_step=True,
         make_apply=make_apply,
@@ -103,18 +105,21 @@ def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Proto
 def _with_flat_state(step: Callable[..., Any]) -> Callable[..., Any]:
     """Adapts a step on the state `((a, b), c)` to `(a, b, c)`, the layout in checkpoints."""
 
-    def flat(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
-        result, (first, last) = step(updates, (tuple(state[:2]), state[2]), params, **extra_args)
-        return result, (*first, last)
+    def flat(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any) -> PyTree:
+        all_reduce_state, local_state, average_state = state
+        nested = (all_reduce_state, local_state), average_state
+        result, nested = step(updates, nested, params, **extra_args)
+        (all_reduce_state, local_state), average_state = nested
+        return result, (all_reduce_state, local_state, average_state)
 
     return flat
 
 
-def _traffic(rounds: Round, params: Any, start: int, period: int) -> Traffic:
+def _traffic(rounds: Round, params: PyTree, start: int, period: int) -> Traffic:
     is_warm_up = np.asarray(rounds.step) <= start
-    later = traffic.select_rounds(rounds, ~is_warm_up)
+    later_rounds = traffic.select_rounds(rounds, ~is_warm_up)
     gradients = traffic.all_reduce(traffic.select_rounds(rounds, is_warm_up), params)
-    return gradients + traffic.all_reduce(later, float32_shapes(params), period)
+    return gradients + traffic.all_reduce(later_rounds, float32_shapes(params), period)
 
 
 SPEC = Spec(

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 from jax import Array
 
+from gossip_jax._base._typing import PyTree
 from gossip_jax.protocols import _pushing
 from gossip_jax.spec import WIRE_DTYPE, Spec
 from gossip_jax.spec._protocol import Protocol, built_in
@@ -65,7 +66,7 @@ def push_sum(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
       (https://arxiv.org/abs/1811.10792)
     """
 
-    def scale(updates: Any, weight: Array) -> Any:
+    def scale(updates: PyTree, weight: Array) -> PyTree:
         return jax.tree.map(lambda u: u / weight.astype(u.dtype), updates)
 
     return _pushing.pushing("push_sum", scale, axis_name, wire_dtype)

@@ -12,6 +12,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import checks
+from gossip_jax._base._typing import PyTree
 from gossip_jax.mixing import edge_weights
 from gossip_jax.protocols import _outer
 from gossip_jax.schedules.traffic import point_to_point
@@ -22,7 +23,7 @@ from gossip_jax.spec._protocol import Protocol, built_in
 class QuasiGlobalState(NamedTuple):
     """State of `quasi_global_momentum`."""
 
-    momentum: Any  # m, in units of updates: the parameters' structure, in float32 or wider
+    momentum: PyTree  # m, in units of updates: the parameters' structure, in float32 or wider
 
 
 @built_in
@@ -92,11 +93,11 @@ def quasi_global_momentum(
     mu = checks.in_range(name, "mu", mu, "[0, 1)")
     wire_dtype = checks.wire_dtype(name, wire_dtype)
 
-    def init(params: Any) -> QuasiGlobalState:
+    def init(params: PyTree) -> QuasiGlobalState:
         _arguments.check_rate_is_known(name, learning_rate)
         return QuasiGlobalState(jax.tree.map(jnp.zeros_like, _outer.at_least_float32(params)))
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round(name, params, round, axis_name)
 
         def accelerate(m: Array, u: Array) -> Array:
@@ -118,8 +119,10 @@ def quasi_global_momentum(
 
 def _rate_ratio(schedule: optax.Schedule, step: Array) -> Array:
     """Returns this step's learning rate divided by the previous step's, or 0 if that was 0."""
-    now, before = (jnp.asarray(schedule(jnp.maximum(step - back, 0)), float) for back in (1, 2))
-    return jnp.where(before == 0, 0, now / jnp.where(before == 0, 1, before))
+    # Schedules count steps from 0, and rounds from 1.
+    current = jnp.asarray(schedule(jnp.maximum(step - 1, 0)), float)
+    previous = jnp.asarray(schedule(jnp.maximum(step - 2, 0)), float)
+    return jnp.where(previous == 0, 0, current / jnp.where(previous == 0, 1, previous))
 
 
 SPEC = Spec(

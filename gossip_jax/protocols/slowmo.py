@@ -12,6 +12,7 @@ from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import checks
+from gossip_jax._base._typing import PyTree
 from gossip_jax.protocols import local_sgd
 from gossip_jax.protocols._outer import SGD_DEFAULTS
 from gossip_jax.protocols.diloco import outer_mean
@@ -86,7 +87,7 @@ def slowmo(
 
 
 class _SlowState(NamedTuple):
-    momentum: Any  # v
+    momentum: PyTree  # v
     # int32 scalar: the number of completed periods. With a schedule and gradient accumulation, the
     # number of optimizer steps in them, which need not be the same in each.
     periods: Any
@@ -95,14 +96,19 @@ class _SlowState(NamedTuple):
 def _slow_momentum(
     beta: float, alpha: float, rate: optax.ScalarOrSchedule | None, period: int, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
-    def init(params: Any) -> _SlowState:
+    """Returns SlowMo's outer optimizer, whose momentum is scaled by the local learning rate `rate`."""
+
+    def init(params: PyTree) -> _SlowState:
         _arguments.check_rate_is_known("slowmo", rate)
         if not callable(rate):
             checks.in_range("slowmo", "learning_rate", rate, "(0, inf)")
         return _SlowState(jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
     def mean_rate(periods: Array, optimizer_step: Array | None) -> tuple[Array, Array]:
-        """Returns γ and the new `periods`. The last rate of a period would not do: it may be near 0."""
+        """Returns γ, the mean rate of this period, and the state's new `periods`.
+
+        The last rate of a period would not do, since it may be near 0.
+        """
         if not callable(rate):
             return jnp.asarray(rate, float), optax.safe_increment(periods)
         if optimizer_step is None:
@@ -114,8 +120,8 @@ def _slow_momentum(
         return _mean_over(rate, first, last, period), last + 1
 
     def update(
-        updates: Any, state: Any, params: Any = None, *, optimizer_step: Any = None, **_: Any
-    ) -> tuple[Any, _SlowState]:
+        updates: PyTree, state: PyTree, params: PyTree = None, *, optimizer_step: Any = None, **_: Any
+    ) -> tuple[PyTree, _SlowState]:
         gamma, periods = mean_rate(state.periods, optimizer_step)
         inverse = jnp.where(gamma == 0, 0, 1 / jnp.where(gamma == 0, 1, gamma))
 
@@ -123,7 +129,7 @@ def _slow_momentum(
             return beta * v + inverse.astype(change.dtype) * change
 
         def step(v: Array, change: Array) -> Array:
-            """-α γ times the new v, in a form that keeps the change if γ is 0."""
+            """Returns -α γ times the new v, in a form that keeps the change if γ is 0."""
             return -alpha * (beta * gamma.astype(v.dtype) * v + change)
 
         momentum = jax.tree.map(new_momentum, state.momentum, updates)
@@ -132,15 +138,16 @@ def _slow_momentum(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _mean_over(rate: optax.Schedule, first: Array, last: Array, most: int) -> Array:
-    """Returns a schedule's mean from step `first` to `last`. These are at `most` so many."""
+def _mean_over(rate: optax.Schedule, first: Array, last: Array, max_steps: int) -> Array:
+    """Returns a schedule's mean over the steps from `first` to `last`: at most `max_steps` steps."""
 
     def add(chunk: Array, total: Array) -> Array:
         steps = first + chunk * _CHUNK + jnp.arange(_CHUNK, dtype=first.dtype)
         rates = jax.vmap(rate)(jnp.minimum(steps, last))
         return total + jnp.sum(rates, dtype=float, where=steps <= last)
 
-    total = jax.lax.fori_loop(0, -(-most // _CHUNK), add, jnp.zeros_like(first, float))
+    num_chunks = -(-max_steps // _CHUNK)
+    total = jax.lax.fori_loop(0, num_chunks, add, jnp.zeros_like(first, float))
     return total / (last - first + 1).astype(float)
 
 

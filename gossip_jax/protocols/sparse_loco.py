@@ -13,6 +13,7 @@ from jax import Array
 from jaxtyping import Key
 
 from gossip_jax._base import checks, keys
+from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor, top_k
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -32,8 +33,8 @@ from gossip_jax.spec._protocol import Protocol, built_in
 class SparseState(NamedTuple):
     """State of `sparse_loco`. Both fields have the parameters' structure, in float32 or wider."""
 
-    params: Any  # φ: the outer parameters, equal on all workers
-    error: Any  # e_i: the error-feedback buffer, which holds what this worker has not sent yet
+    params: PyTree  # φ: the outer parameters, equal on all workers
+    error: PyTree  # e_i: the error-feedback buffer, which holds what this worker has not sent yet
 
 
 @built_in
@@ -92,21 +93,21 @@ def sparse_loco(
       2025 (https://arxiv.org/abs/2508.15706)
     """
     owner = "sparse_loco"
-    chosen = _or_default(compressor)
-    check_compressor(owner, chosen)
+    codec = _or_default(compressor)
+    check_compressor(owner, codec)
     beta = checks.in_range(owner, "beta", beta, "[0, 1]")
     alpha = checks.in_range(owner, "alpha", alpha, "(0, inf)")
 
-    def init(params: Any) -> SparseState:
+    def init(params: PyTree) -> SparseState:
         start = float32_copy(params)
         return SparseState(start, jax.tree.map(jnp.zeros_like, start))
 
-    def synchronise(delta: Any, state: SparseState, round: Round) -> tuple[Any, SparseState]:
+    def synchronise(delta: PyTree, state: SparseState, round: Round) -> tuple[PyTree, SparseState]:
         if mean_over_senders and round.inactive is not None:
             raise ValueError(f"{owner}: mean_over_senders would count the round's inactive workers")
         error = jax.tree.map(lambda e, d: beta * e - d, state.error, delta)
         step, error = compressed_mean(
-            chosen,
+            codec,
             error,
             keys.for_compression(round.step, key),
             axis_name,
@@ -129,9 +130,9 @@ def _make(
     key: Array | None = None,
     **compression: Any,
 ) -> Protocol:
-    made = make_compressor(**compression)
+    codec = make_compressor(**compression)
     return sparse_loco(
-        made, period, error_decay, sparse_learning_rate, key=key, mean_over_senders=mean_over_senders
+        codec, period, error_decay, sparse_learning_rate, key=key, mean_over_senders=mean_over_senders
     )
 
 
@@ -139,9 +140,9 @@ def _or_default(compressor: Any) -> Any:
     return top_k(1 / 32, chunk=4096) if compressor is None else compressor
 
 
-def _traffic(rounds: Round, params: Any, compressor: Any, period: int, **options: Any) -> Traffic:
-    made = make_compressor(_or_default(compressor), **compression_options(options))
-    return traffic.all_gather(rounds, made.message(float32_shapes(params)), period)
+def _traffic(rounds: Round, params: PyTree, compressor: Any, period: int, **options: Any) -> Traffic:
+    codec = make_compressor(_or_default(compressor), **compression_options(options))
+    return traffic.all_gather(rounds, codec.message(float32_shapes(params)), period)
 
 
 SPEC = Spec(
@@ -152,7 +153,10 @@ SPEC = Spec(
     rounds="none",
     traffic=_traffic,
     options=(
-        *(replace(one, default=1 / 32) if one.name == "fraction" else one for one in COMPRESSION),
+        *(
+            replace(option, default=1 / 32) if option.name == "fraction" else option
+            for option in COMPRESSION
+        ),
         communication_period(15),
         Option("error_decay", float, "Decay of the error-feedback buffer per outer step.", 0.95),
         Option("sparse_learning_rate", float, "Learning rate of the outer steps.", 1.0, is_traced=True),

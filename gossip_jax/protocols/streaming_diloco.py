@@ -19,6 +19,7 @@ from jaxtyping import Key
 from gossip_jax import exchange
 from gossip_jax._base import _finite, checks, limits
 from gossip_jax._base._mesh import with_auto_axes
+from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _outer
 from gossip_jax.protocols._fragments import (
@@ -52,27 +53,35 @@ _NAME = "streaming_diloco"
 class StreamingState(NamedTuple):
     """State of `streaming_diloco`. All fields but `error` are equal on all workers."""
 
-    params: Any  # the outer parameters φ: the parameters' structure, in float32 or wider
+    params: PyTree  # the outer parameters φ: the parameters' structure, in float32 or wider
     # The outer optimizer's state for the whole of φ. Its arrays that do not mirror a parameter, such as
     # step counts, have a last axis with one entry per fragment.
-    optimizers: Any
-    flight: Any  # the outer gradients Δ that were sent but not applied, like φ; None without a delay
-    error: Any = None  # this worker's error-feedback buffer, like φ; None without a compressor
+    optimizers: PyTree
+    flight: PyTree  # the outer gradients Δ that were sent but not applied, like φ; None without a delay
+    error: PyTree = None  # this worker's error-feedback buffer, like φ; None without a compressor
 
 
 class ChosenState(StreamingState):
-    """The same state, if the pattern is "contiguous" or the user's own. `upgrade_state` asks that."""
+    """A `StreamingState` for the pattern "contiguous" or a user's pattern.
+
+    The class records how the parameters were split, which `upgrade_state` needs to know.
+    """
 
     __slots__ = ()
 
 
 class InterleavedState(StreamingState):
-    """Likewise, if it is "sliced" or "strided"."""
+    """A `StreamingState` for the pattern "sliced" or "strided". See `ChosenState`."""
 
     __slots__ = ()
 
 
-_STATES = {"auto": StreamingState, "sliced": InterleavedState, "strided": InterleavedState}
+def _state_class(pattern: Any) -> type[StreamingState]:
+    if pattern is None:
+        return StreamingState
+    if not isinstance(pattern, str) or pattern == "contiguous":
+        return ChosenState
+    return StreamingState if pattern == "auto" else InterleavedState
 
 
 @built_in
@@ -150,10 +159,10 @@ def streaming_diloco(
     count = checks.at_least_one(_NAME, "fragments", fragments)
     limits.check(_NAME, "fragments", count, limits.MAX_FRAGMENTS)
     period = checks.period(_NAME, period)
-    is_known = isinstance(period, int)
+    is_known = isinstance(period, int)  # a traced period cannot be checked
     if is_known and period % count:
         raise ValueError(f"{_NAME}: period must be a multiple of fragments, {count}; got {period}")
-    if not (isinstance(delay, int) and delay >= 0) or (is_known and delay >= period // count):
+    if not isinstance(delay, int) or delay < 0 or (is_known and delay >= period // count):
         raise ValueError(
             f"{_NAME}: delay must be a whole number in [0, {period // count}), less than period / "
             f"fragments; got {delay!r}"
@@ -179,8 +188,8 @@ class _Stream:
 
     outer: optax.GradientTransformation
     mean: OuterMean
-    count: int
-    interval: int  # steps from one fragment's turn to the next's
+    count: int  # the number of fragments
+    interval: int  # the steps from one fragment's turn to the next fragment's
     delay: int
     merge: Any
     pattern: Any
@@ -190,25 +199,30 @@ class _Stream:
         """Whether a fragment is sent, or may arrive."""
         return (rounds.step % self.interval == 0) | ((rounds.step - self.delay) % self.interval == 0)
 
-    def init(self, params: Any) -> StreamingState:
+    def init(self, params: PyTree) -> StreamingState:
         start = _outer.float32_copy(_outer.common_start(params, self.axis_name))
         optimizers = _init_outer(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
-        named = self.pattern if isinstance(self.pattern, str) else "auto" * (self.pattern is None)
-        kind = _STATES.get(named, ChosenState)
-        return kind(start, optimizers, flight, self.mean.init_error(start))
+        state_class = _state_class(self.pattern)
+        return state_class(start, optimizers, flight, self.mean.init_error(start))
 
-    def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def update(
+        self, updates: PyTree, state: PyTree, params: PyTree = None, *, round: Any = None, **_: Any
+    ):
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
         _arguments.refuse_masked(_NAME, round)
         return self._advance(updates, jax.tree.leaves(params), state, round)
 
-    def synchronise(self, params: Any, state: Any, *, round: Any = None, **_: Any) -> tuple[Any, Any]:
+    def synchronise(
+        self, params: PyTree, state: PyTree, *, round: Any = None, **_: Any
+    ) -> tuple[PyTree, PyTree]:
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
         _arguments.refuse_masked(_NAME, round)
         return self._advance(params, None, state, round)
 
-    def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:
+    def _advance(
+        self, tree: PyTree, base: PyTree, state: StreamingState, round: Round
+    ) -> tuple[PyTree, PyTree]:
         """Sends and applies the fragments that are due. `tree` is the values of a `Replica`."""
         values, structure = jax.tree.flatten(tree)
         if not values:
@@ -220,49 +234,51 @@ class _Stream:
             )
         fragments = partition(_NAME, state.params, self.count, self.pattern)
 
-        def send(fragment: int, replica: Replica, state: Any, round: Round) -> Any:
+        def send(fragment: int, replica: Replica, state: PyTree, round: Round) -> PyTree:
             gradients, state = self._average(fragments[fragment], replica, state, round)
-            return replica, state._replace(
-                flight=write_pieces(fragments[fragment], state.flight, gradients)
-            )
+            flight = write_pieces(fragments[fragment], state.flight, gradients)
+            return replica, state._replace(flight=flight)
 
-        def receive(fragment: int, replica: Replica, state: Any, round: Round) -> Any:
+        def receive(fragment: int, replica: Replica, state: PyTree, round: Round) -> PyTree:
             gradients = read_pieces(fragments[fragment], state.flight)
             return self._apply(fragment, fragments[fragment], gradients, replica, state)
 
-        def both(fragment: int, replica: Replica, state: Any, round: Round) -> Any:
+        def send_and_receive(fragment: int, replica: Replica, state: PyTree, round: Round) -> PyTree:
             gradients, state = self._average(fragments[fragment], replica, state, round)
             return self._apply(fragment, fragments[fragment], gradients, replica, state)
 
-        def on_auto_axes(run: Callable[..., Any], carry: Any) -> Any:
+        def on_auto_axes(run: Callable[..., Any], carry: PyTree) -> PyTree:
             return with_auto_axes(run, (carry, base, round), like=carry)
 
-        def in_turn(step: Array, action: Callable[..., Any], carry: Any) -> Any:
+        def in_turn(step: Array, action: Callable[..., Any], carry: PyTree) -> PyTree:
             """Runs `action` for the fragment whose turn is at `step`, if there is one."""
 
-            def run(fragment: int, carry: Any, base: Any, round: Round) -> Any:
-                replica, state = action(fragment, Replica(carry[0], base), carry[1], round)
+            def run(fragment: int, carry: PyTree, base: PyTree, round: Round) -> PyTree:
+                values, state = carry
+                replica, state = action(fragment, Replica(values, base), state, round)
                 return replica.values, state
 
-            def select(carry: Any) -> Any:
-                # Unlike `lax.switch`, this does not copy the other fragments.
-                for fragment in filter(fragments.__getitem__, range(self.count)):
+            def select(carry: PyTree) -> PyTree:
+                # Unlike `lax.switch`, a conditional for each fragment does not copy the others.
+                for fragment, pieces in enumerate(fragments):
+                    if not pieces:
+                        continue
                     is_turn = (step // self.interval) % self.count == fragment
                     change = functools.partial(on_auto_axes, functools.partial(run, fragment))
                     carry = exchange.when(is_turn, change, carry, self.axis_name)
                 return carry
 
-            return exchange.when(
-                (step > 0) & (step % self.interval == 0), select, carry, self.axis_name
-            )
+            is_any_turn = (step > 0) & (step % self.interval == 0)
+            return exchange.when(is_any_turn, select, carry, self.axis_name)
 
+        carry = values, state
         if self.delay:
-            carry = in_turn(
-                round.step, send, in_turn(round.step - self.delay, receive, (values, state))
-            )
+            carry = in_turn(round.step - self.delay, receive, carry)
+            carry = in_turn(round.step, send, carry)
         else:
-            carry = in_turn(round.step, both, (values, state))
-        return structure.unflatten(carry[0]), carry[1]
+            carry = in_turn(round.step, send_and_receive, carry)
+        values, state = carry
+        return structure.unflatten(values), state
 
     def _average(
         self, pieces: Sequence[Piece], replica: Replica, state: StreamingState, round: Round
@@ -270,12 +286,12 @@ class _Stream:
         """Returns each piece's mean outer gradient, and the state with the new compression error."""
         like = [replica.like(piece.leaf) for piece in pieces]
         points = [replica.read(piece) for piece in pieces]
-        own = [
-            -change for change in _outer.displacement(read_pieces(pieces, state.params), points, like)
-        ]
+        changes = _outer.displacement(read_pieces(pieces, state.params), points, like)
+        local_gradients = [-change for change in changes]
         if state.error is None:
-            return self.mean(own, None, round)[0], state
-        gradients, error = self.mean(own, read_pieces(pieces, state.error), round)
+            gradients, _ = self.mean(local_gradients, None, round)
+            return gradients, state
+        gradients, error = self.mean(local_gradients, read_pieces(pieces, state.error), round)
         return gradients, state._replace(error=write_pieces(pieces, state.error, error))
 
     def _apply(
@@ -287,20 +303,23 @@ class _Stream:
         state: StreamingState,
     ) -> tuple[Replica, StreamingState]:
         """Runs the outer step of a fragment, and merges the result into the replica."""
-        new, optimizers = _step_outer(
+        new_outer, optimizers = _step_outer(
             self.outer, fragment, pieces, gradients, state.optimizers, state.params
         )
-        for piece, outer in zip(pieces, new, strict=True):
-            if not isinstance(self.merge, float) or self.merge:
+        may_merge = not isinstance(self.merge, float) or self.merge != 0  # it may be traced
+        for piece, outer_values in zip(pieces, new_outer, strict=True):
+            merged = outer_values
+            if may_merge:  # φ + m (θ - φ)
                 merge = jnp.asarray(self.merge, float)
-                outer = outer + _finite.scaled_difference(merge, replica.read(piece), outer)
-            replica = replica.write(piece, outer)
-        return replica, state._replace(
-            params=write_pieces(pieces, state.params, new), optimizers=optimizers
-        )
+                merged = outer_values + _finite.scaled_difference(
+                    merge, replica.read(piece), outer_values
+                )
+            replica = replica.write(piece, merged)
+        params = write_pieces(pieces, state.params, new_outer)
+        return replica, state._replace(params=params, optimizers=optimizers)
 
 
-def _init_outer(outer: optax.GradientTransformation, params: Any, num_fragments: int) -> Any:
+def _init_outer(outer: optax.GradientTransformation, params: PyTree, num_fragments: int) -> PyTree:
     """Returns the state of an outer optimizer that steps one fragment at a time, and sees all of φ.
 
     It has the structure of the optimizer's own. Arrays that mirror a parameter, such as a momentum, are
@@ -309,10 +328,13 @@ def _init_outer(outer: optax.GradientTransformation, params: Any, num_fragments:
     """
     state = outer.init(params)
     leaves, structure = jax.tree.flatten(state)
-    return structure.unflatten(
-        jnp.stack([leaf] * num_fragments, axis=-1) if mirrored is None else leaf
-        for leaf, mirrored in zip(leaves, _mirrored_parameters(state, params), strict=True)
-    )
+    stored = []
+    for leaf, param_index in zip(leaves, _mirrored_parameters(state, params), strict=True):
+        if param_index is None:
+            stored.append(jnp.stack([leaf] * num_fragments, axis=-1))
+        else:
+            stored.append(leaf)
+    return structure.unflatten(stored)
 
 
 def _step_outer(
@@ -320,8 +342,8 @@ def _step_outer(
     fragment: int,
     pieces: Sequence[Piece],
     gradients: Sequence[Array],
-    state: Any,
-    params: Any,
+    state: PyTree,
+    params: PyTree,
 ) -> tuple[list[Array], Any]:
     """Steps one fragment. The outer gradient is zero elsewhere, and XLA drops the work done there.
 
@@ -338,28 +360,35 @@ def _step_outer(
     """
     mirrored = _mirrored_parameters(jax.eval_shape(outer.init, params), params)
     stored, structure = jax.tree.flatten(state)
-    own = [leaf[..., fragment] if i is None else leaf for leaf, i in zip(stored, mirrored, strict=True)]
-    padded, params_structure = jax.tree.flatten(jax.tree.map(jnp.zeros_like, params))
-    for piece, gradient in zip(pieces, gradients, strict=True):
-        padded[piece.leaf] = piece.replace(padded[piece.leaf], gradient)
+    fragment_state = [
+        leaf[..., fragment] if param_index is None else leaf
+        for leaf, param_index in zip(stored, mirrored, strict=True)
+    ]
+    zeros = jax.tree.map(jnp.zeros_like, params)
+    full_gradient = write_pieces(pieces, zeros, gradients)
     new_params, new_state = _outer.outer_update(
-        outer, params_structure.unflatten(padded), structure.unflatten(own), params
+        outer, full_gradient, structure.unflatten(fragment_state), params
     )
-    by_leaf = {piece.leaf: piece for piece in pieces}
+    piece_of_leaf = {piece.leaf: piece for piece in pieces}
 
-    def store(old: Array, new: Array, index: int | None) -> Array:
-        if index is None:
+    def store(old: Array, new: Array, param_index: int | None) -> Array:
+        """Takes over this fragment's part of a new leaf of the state."""
+        if param_index is None:
             return old.at[..., fragment].set(new)
-        piece = by_leaf.get(index)
+        piece = piece_of_leaf.get(param_index)
         return old if piece is None else piece.replace(old, piece.select(new))
 
-    new_leaves = jax.tree.leaves(new_params)
-    state = structure.unflatten(map(store, stored, jax.tree.leaves(new_state), mirrored))
-    return [piece.select(new_leaves[piece.leaf]) for piece in pieces], state
+    changes = zip(stored, jax.tree.leaves(new_state), mirrored, strict=True)
+    state = structure.unflatten([store(old, new, param_index) for old, new, param_index in changes])
+    return read_pieces(pieces, new_params), state
 
 
-def _mirrored_parameters(state: Any, params: Any) -> list[int | None]:
-    """Returns, for each leaf of an optimizer state, the index of the parameter that it mirrors."""
+def _mirrored_parameters(state: PyTree, params: PyTree) -> list[int | None]:
+    """Returns the index of the parameter that each leaf of an optimizer state mirrors, or None.
+
+    A leaf mirrors a parameter if it has that parameter's shape and place, in a subtree with the
+    parameters' structure. `optax.masked` puts a `MaskedNode`, which is no leaf, in some of the places.
+    """
 
     def is_masked(node: Any) -> bool:
         return isinstance(node, optax.MaskedNode)
@@ -369,22 +398,23 @@ def _mirrored_parameters(state: Any, params: Any) -> list[int | None]:
     def is_like_params(node: Any) -> bool:
         return jax.tree.structure(node, is_leaf=is_masked) == structure
 
-    found: list[int | None] = []
+    mirrored: list[int | None] = []
     for node in jax.tree.leaves(state, is_leaf=is_like_params):
         if not is_like_params(node):
-            found.append(None)
+            mirrored.append(None)
             continue
-        index = 0
+        param_index = 0
         for leaf, param in zip(jax.tree.leaves(node, is_leaf=is_masked), slots, strict=True):
             if not is_masked(leaf):
                 is_mirror = not is_masked(param) and jnp.shape(leaf) == jnp.shape(param)
-                found.append(index if is_mirror else None)
-            index += not is_masked(param)
-    return found
+                mirrored.append(param_index if is_mirror else None)
+            if not is_masked(param):
+                param_index += 1
+    return mirrored
 
 
 def _traffic(
-    rounds: Round, params: Any, period: int, fragments: int, pattern: Any = None, **options: Any
+    rounds: Round, params: PyTree, period: int, fragments: int, pattern: Any = None, **options: Any
 ) -> Traffic:
     mean = mean_from_options(_NAME, **options)
     shapes = _outer.float32_shapes(params)
@@ -395,9 +425,8 @@ def _traffic(
     for fragment, pieces in enumerate(partition(_NAME, shapes, fragments, pattern)):
         if pieces:
             sent = jax.eval_shape(functools.partial(read_pieces, pieces), shapes)
-            total += mean.count_traffic(
-                traffic.select_rounds(rounds, is_due & (turns == fragment)), sent
-            )
+            fragment_rounds = traffic.select_rounds(rounds, is_due & (turns == fragment))
+            total += mean.count_traffic(fragment_rounds, sent)
     return total
 
 
