@@ -1,4 +1,4 @@
-"""The settings of a run: their groups, defaults, validation and stored form."""
+"""The settings of a run: their sections, defaults, validation and stored form."""
 
 from gossip_jax.runner.config.config import DEFAULTS as DEFAULTS
 from gossip_jax.runner.config.config import Config as Config

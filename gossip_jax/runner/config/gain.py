@@ -22,18 +22,25 @@ def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
     of its limit overshoots, and lowers the gain further. That limit is 1 for pairs, and less on a graph
     where a worker has several peers at once.
     """
+    # 1 up to half of the limit of α, and then falling to 0 at the limit.
     margin = np.clip(2 - 2 * np.asarray(alpha) / _limit_of_alpha(config.draw), 0, 1)
-    contacts = config.schedule(1.0, 1).contact_probability().sum(axis=1)
-    contacts = min(contacts[contacts > 0], default=0) * np.asarray(p if config.depends_on_p else 1.0)
-    present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
-    frequency = np.minimum(contacts, 1) * present / config["period"]
-    delay = np.minimum(config["overlap"] * frequency, 1)  # the next exchange ends it at the latest
-    return GAIN_TIMES_LAG * frequency / (1 + 2 * delay) * margin
+
+    # Each worker's expected number of contacts in a round with p = 1.
+    contacts = config.schedule(p=1.0, period=1).contact_probability().sum(axis=1)
+    fewest_contacts = min(contacts[contacts > 0], default=0)
+    contact_rate = fewest_contacts * np.asarray(p if config.depends_on_p else 1.0)
+    share_present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
+    exchanges_per_step = np.minimum(contact_rate, 1) * share_present / config["period"]
+
+    # In intervals between exchanges. The next exchange ends the delay at the latest.
+    delay = np.minimum(config["overlap"] * exchanges_per_step, 1)
+    return GAIN_TIMES_LAG * exchanges_per_step / (1 + 2 * delay) * margin
 
 
-@functools.lru_cache(maxsize=8)  # if p or α changes, the trainer derives gains for every plan
+@functools.lru_cache(maxsize=8)  # if p or α changes, the trainer derives gains many times in a run
 def _limit_of_alpha(schedule: CommunicationSchedule) -> float:
-    return min(highest_rate(jax.eval_shape(lambda: schedule(keys.run_key(0), 1))), 1)
+    round_shapes = jax.eval_shape(lambda: schedule(keys.run_key(0), 1))
+    return min(highest_rate(round_shapes), 1)
 
 
 def default(config: Resolved) -> dict[str, float]:
@@ -45,4 +52,5 @@ def default(config: Resolved) -> dict[str, float]:
         return {}
     if config.has_own_peers or config.has_own_graph or config.varies("p") or config.varies("alpha"):
         return {}
-    return {"gain": float(f"{derive(config, config['p'], config['alpha']):.3g}")}
+    gain = derive(config, config["p"], config["alpha"])
+    return {"gain": float(f"{gain:.3g}")}  # rounded to three significant digits

@@ -31,16 +31,15 @@ SPANS = ("warmup", "decay_for")
 """The settings that are a number of steps, or a percentage of the run."""
 
 
-def _is_optimizer(name: str, found: Any) -> bool:
+def _is_optimizer(name: str, member: Any) -> bool:
     if name.startswith(("_", "scale_by_")) or name in _UNSUPPORTED:
         return False
-    is_function = inspect.isfunction(found) or isinstance(found, functools.partial)
-    return is_function and "learning_rate" in inspect.signature(found).parameters
+    is_function = inspect.isfunction(member) or isinstance(member, functools.partial)
+    return is_function and "learning_rate" in inspect.signature(member).parameters
 
 
-OPTIMIZERS = tuple(
-    sorted({"muon", *(name for name, one in vars(optax).items() if _is_optimizer(name, one))})
-)
+_IN_OPTAX = {name for name, member in vars(optax).items() if _is_optimizer(name, member)}
+OPTIMIZERS = tuple(sorted(_IN_OPTAX | {"muon"}))
 """The optax optimizers that take a learning rate and need only gradients and parameters."""
 
 
@@ -63,33 +62,40 @@ def make(
       momentum: the momentum of SGD, which is Nesterov's unless `arguments` say otherwise.
       clip: the largest global norm of the gradient; 0 for no limit.
       stacked: `TaskSpec.stacked`, for `--layerwise`.
-      outputs_first: `TaskSpec.outputs_first`. It counts only with `stacked`.
+      outputs_first: `TaskSpec.outputs_first`. It is ignored without `stacked`.
       traced: values that replace those in `arguments`. The momentum and `clip` may be traced too.
 
     Raises:
       ValueError: the name or an argument is unknown.
     """
-    given = _parsed(name, arguments) | traced
-    if name == "sgd":  # a momentum of 0 would keep a buffer
-        given = {"momentum": momentum if is_set(momentum) else None, "nesterov": True} | given
+    options = _parse_arguments(name, arguments) | traced
+    if name == "sgd":
+        # With a momentum of 0 instead of None, optax would still allocate a buffer.
+        options.setdefault("momentum", momentum if is_set(momentum) else None)
+        options.setdefault("nesterov", True)
     if stacked and name == "muon":
-        given.setdefault("muon_weight_dimension_numbers", functools.partial(jax.tree.map, _as_matrix))
-    made = _function(name)(learning_rate, **given)
+        options.setdefault("muon_weight_dimension_numbers", functools.partial(jax.tree.map, _as_matrix))
+    optimizer = _factory(name)(learning_rate, **options)
     if stacked:
-        made = _by_layer(made, stacked)
+        optimizer = _by_layer(optimizer, stacked)
         if outputs_first and name == "muon":  # no other optimizer tells inputs from outputs
-            made = _with_outputs_last(made, outputs_first, stacked)
-    return clipped(made, clip)
+            optimizer = _with_outputs_last(optimizer, outputs_first, stacked)
+    return clipped(optimizer, clip)
 
 
 def weight_decay(name: str, arguments: Sequence[str]) -> float | None:
     """Returns the weight decay that AdamW is given, if that is a number."""
-    value = _parsed(name, arguments).get("weight_decay") if name == "adamw" and arguments else None
+    if name != "adamw" or not arguments:
+        return None
+    value = _parse_arguments(name, arguments).get("weight_decay")
     return float(value) if isinstance(value, int | float) else None
 
 
 def _as_matrix(leaf: jax.Array) -> optax.contrib.MuonDimensionNumbers | None:
-    """A convolution's outputs are on its last axis. Three axes are ambiguous, and get Adam."""
+    """Returns the axes by which Muon views an array as a matrix, or None if Adam is to update it.
+
+    A convolution's outputs are on its last axis. An array with three axes is ambiguous, and gets Adam.
+    """
     if leaf.ndim in (0, 1, 3):
         return None
     return optax.contrib.MuonDimensionNumbers(tuple(range(leaf.ndim - 1)), leaf.ndim - 1)
@@ -98,21 +104,25 @@ def _as_matrix(leaf: jax.Array) -> optax.contrib.MuonDimensionNumbers | None:
 def _by_layer(
     optimizer: optax.GradientTransformation, stacked: Callable[[PyTree], PyTree]
 ) -> optax.GradientTransformation:
-    """Maps an optimizer over the first axis of the stacked arrays. Without any, it stays the same."""
+    """Applies an optimizer to each layer of the arrays that stack layers on their first axis.
+
+    `stacked` marks those arrays. If it marks none, the result behaves as `optimizer` does.
+    """
     mapped = optax.GradientTransformation(jax.vmap(optimizer.init), jax.vmap(optimizer.update))
 
-    def of(params: PyTree) -> optax.GradientTransformation:
-        if not any(jax.tree.leaves(marks := stacked(params))):
+    def optimizer_for(params: PyTree) -> optax.GradientTransformation:
+        marks = stacked(params)
+        if not any(jax.tree.leaves(marks)):
             return optimizer
-        depths = jax.tree.map(lambda mark, leaf: len(leaf) if mark else 0, marks, params)
-        parts = {
-            depth: mapped if depth else optimizer for depth in sorted(set(jax.tree.leaves(depths)))
-        }
-        return optax.partition(parts, lambda _: depths)
+        # One `vmap` needs equally many layers in all its arrays. Depth 0 labels the unstacked arrays.
+        depths = jax.tree.map(lambda is_stacked, leaf: len(leaf) if is_stacked else 0, marks, params)
+        distinct_depths = sorted(set(jax.tree.leaves(depths)))
+        by_depth = {depth: mapped if depth else optimizer for depth in distinct_depths}
+        return optax.partition(by_depth, lambda _: depths)
 
     return optax.GradientTransformation(
-        lambda params: of(params).init(params),
-        lambda updates, state, params=None: of(updates).update(updates, state, params),
+        lambda params: optimizer_for(params).init(params),
+        lambda updates, state, params=None: optimizer_for(updates).update(updates, state, params),
     )
 
 
@@ -123,47 +133,54 @@ def _with_outputs_last(
 ) -> optax.GradientTransformation:
     """Shows an optimizer the marked arrays with their outputs on the last axis, as optax expects."""
 
-    def axes_of(params: PyTree) -> PyTree:
-        def axis(is_marked: bool, is_stacked: bool, leaf: jax.Array) -> int:
-            return int(is_stacked) if is_marked and leaf.ndim > 1 else -1
+    def marks_of(mark: Callable[[PyTree], PyTree], params: PyTree) -> PyTree:
+        marks = mark(params)
+        return jax.tree.map(lambda _: False, params) if marks is None else marks
 
-        none = jax.tree.map(lambda _: False, params)
-        marks = (
-            found if (found := of(params)) is not None else none for of in (outputs_first, stacked)
+    def output_axis(has_outputs_first: bool, is_stacked: bool, leaf: jax.Array) -> int:
+        if not has_outputs_first or leaf.ndim <= 1:
+            return -1
+        return 1 if is_stacked else 0
+
+    def output_axes(params: PyTree) -> PyTree:
+        return jax.tree.map(
+            output_axis, marks_of(outputs_first, params), marks_of(stacked, params), params
         )
-        return jax.tree.map(axis, *marks, params)
 
     def to_last(leaf: jax.Array, axis: int) -> jax.Array:
         return leaf if axis < 0 else jnp.moveaxis(leaf, axis, -1)
 
-    def back(leaf: jax.Array, axis: int) -> jax.Array:
+    def from_last(leaf: jax.Array, axis: int) -> jax.Array:
         return leaf if axis < 0 else jnp.moveaxis(leaf, -1, axis)
 
-    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
-        axes = axes_of(updates)
-        params = None if params is None else jax.tree.map(to_last, params, axes)
-        updates, state = optimizer.update(jax.tree.map(to_last, updates, axes), state, params)
-        return jax.tree.map(back, updates, axes), state
+    def init(params: PyTree) -> optax.OptState:
+        return optimizer.init(jax.tree.map(to_last, params, output_axes(params)))
 
-    return optax.GradientTransformation(
-        lambda params: optimizer.init(jax.tree.map(to_last, params, axes_of(params))), update
-    )
+    def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
+        axes = output_axes(updates)
+        if params is not None:
+            params = jax.tree.map(to_last, params, axes)
+        updates, state = optimizer.update(jax.tree.map(to_last, updates, axes), state, params)
+        return jax.tree.map(from_last, updates, axes), state
+
+    return optax.GradientTransformation(init, update)
 
 
 def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.GradientTransformation:
-    """Returns the optimizer for gradients that are clipped to a global norm, unless that is 0.
+    """Makes an optimizer clip its gradients to the global norm `clip` first, unless that is 0.
 
     An `optax.MultiSteps` gets its accumulated gradient clipped. The norm is taken in float32 or wider.
     """
     if not is_set(clip):
         return optimizer
-    steps: Any = getattr(optimizer.update, "__self__", None)
-    is_summing = type(steps) is optax.MultiSteps
-    inner = optax.with_extra_args_support(steps.inner_opt if is_summing else optimizer)
+    # The `update` of an `optax.MultiSteps` is a method that is bound to it.
+    wrapper: Any = getattr(optimizer.update, "__self__", None)
+    is_multi_steps = type(wrapper) is optax.MultiSteps
+    inner = optax.with_extra_args_support(wrapper.inner_opt if is_multi_steps else optimizer)
 
     def init(params: PyTree) -> optax.OptState:
         state: Any = optimizer.init(params)
-        if _accumulation.accumulates(state.inner_opt_state if is_summing else state):
+        if _accumulation.accumulates(state.inner_opt_state if is_multi_steps else state):
             raise ValueError(
                 f"{flag('clip')} must limit the accumulated gradient, and cannot reach it inside this "
                 f"optimizer: put optax.MultiSteps outermost, or replace it by {flag('accumulate')}"
@@ -171,23 +188,26 @@ def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.Gradi
         return state
 
     def update(grads: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree) -> PyTree:
-        wide, _ = optax.clip_by_global_norm(clip).update(jax.tree.map(at_least_float32, grads), ())
-        return inner.update(optax.tree.cast_like(wide, grads), state, params, **extra)
+        wide_grads = jax.tree.map(at_least_float32, grads)
+        clipped_grads, _ = optax.clip_by_global_norm(clip).update(wide_grads, ())
+        return inner.update(optax.tree.cast_like(clipped_grads, grads), state, params, **extra)
 
-    whole: Any = _accumulation.with_inner_update(steps, update).update if is_summing else update
+    outer_update: Any = update
+    if is_multi_steps:
+        outer_update = _accumulation.with_inner_update(wrapper, update).update
     # Checkpoints hold the state of a chain whose first link is empty.
-    return optax.chain(optax.identity(), optax.GradientTransformationExtraArgs(init, whole))
+    return optax.chain(optax.identity(), optax.GradientTransformationExtraArgs(init, outer_update))
 
 
-@functools.cache  # a table checks the same one for each of its rows
+@functools.cache  # a table checks the same optimizer for each of its rows
 def check(name: str, arguments: tuple[str, ...]) -> None:
     """Raises ValueError if the optimizer cannot be built with these arguments."""
-    if not _parsed(name, arguments):
+    if not _parse_arguments(name, arguments):
         return
 
     def update(params: PyTree, learning_rate: jax.Array) -> PyTree:
-        made = make(name, arguments, learning_rate, 0.9)
-        return made.update(params, made.init(params), params)
+        optimizer = make(name, arguments, learning_rate, momentum=0.9)
+        return optimizer.update(params, optimizer.init(params), params)
 
     # Shapes only: an array would make JAX create its devices before their number is set.
     params = {"weight": jax.ShapeDtypeStruct((2, 2), float)}
@@ -197,7 +217,8 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
         with jax.numpy_dtype_promotion("standard"), warnings.catch_warnings(action="ignore"):
             jax.eval_shape(update, params, rate)
     except Exception as error:
-        reason = (str(error).splitlines() or [type(error).__name__])[0]
+        lines = str(error).splitlines()
+        reason = lines[0] if lines else type(error).__name__
         raise ValueError(
             f"train: {flag('optimizer_args')} {' '.join(arguments)}: {name} rejects them: {reason}"
         ) from error
@@ -205,7 +226,10 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
 
 def steps_of(span: int | str, num_steps: int) -> int:
     """Returns one of the `SPANS` in steps, for a run of this length."""
-    return round(num_steps * float(span.removesuffix("%")) / 100) if isinstance(span, str) else span
+    if isinstance(span, str):
+        percentage = float(span.removesuffix("%"))
+        return round(num_steps * percentage / 100)
+    return span
 
 
 class Decay(NamedTuple):
@@ -213,8 +237,8 @@ class Decay(NamedTuple):
 
     kind: str  # a key of `FINAL_RATES`
     end: int  # the step at which it reaches the final rate
-    start: int | None = None  # None: after the warm-up
-    final: float | None = None  # a fraction of the peak; None: that of its kind
+    start: int | None = None  # the step at which it begins; None for the end of the warm-up
+    final: float | None = None  # the final rate as a fraction of the peak; None for `FINAL_RATES[kind]`
 
 
 def schedule(
@@ -225,28 +249,33 @@ def schedule(
         return learning_rate
 
     # optax's schedules take no traced length, and stored runs hold digests of the cosine's program.
-    def rate(update: Any) -> Any:
-        highest = learning_rate(update) if callable(learning_rate) else learning_rate
-        rising = jnp.minimum((update + 1) / (warmup if is_set(warmup) else 1), 1.0)
+    def rate(step: Any) -> Any:
+        peak = learning_rate(step) if callable(learning_rate) else learning_rate
+        warmup_steps = warmup if is_set(warmup) else 1
+        warmup_factor = jnp.minimum((step + 1) / warmup_steps, 1.0)
         if decay is None:
-            return highest * rising
+            return peak * warmup_factor
         start = warmup if decay.start is None else decay.start
         final = FINAL_RATES[decay.kind] if decay.final is None else decay.final
         length = decay.end - start
-        if isinstance(length, Tracer):
+        if isinstance(length, Tracer):  # convert it to a weakly typed float, like that of Python
             length = jax.lax.full_like(0.0, jnp.maximum(length, 1))
         else:
             length = float(max(length, 1))
-        done = jnp.clip((update - start) / length, 0.0, 1.0)
+        progress = jnp.clip((step - start) / length, 0.0, 1.0)
         if decay.kind == "linear":
-            return highest * rising * optax.linear_schedule(1.0, final, 1)(done)
-        return highest * rising * (final + (1 - final) * (1 + jnp.cos(jnp.pi * done)) / 2)
+            return peak * warmup_factor * optax.linear_schedule(1.0, final, 1)(progress)
+        return peak * warmup_factor * (final + (1 - final) * (1 + jnp.cos(jnp.pi * progress)) / 2)
 
     return rate
 
 
-def _function(name: str) -> Callable[..., optax.GradientTransformation]:
-    return {"sgd": _sgd, "muon": optax.contrib.muon}.get(name) or getattr(optax, name)
+def _factory(name: str) -> Callable[..., optax.GradientTransformation]:
+    if name == "sgd":
+        return _sgd
+    if name == "muon":
+        return optax.contrib.muon
+    return getattr(optax, name)
 
 
 def _sgd(
@@ -257,32 +286,36 @@ def _sgd(
     weight_decay: float = 0.0,
 ) -> optax.GradientTransformation:
     """`optax.sgd` with L2 weight decay, which is added to the gradient."""
-    made = optax.sgd(learning_rate, momentum, nesterov, accumulator_dtype)
-    return optax.chain(optax.add_decayed_weights(weight_decay), made) if weight_decay else made
+    sgd = optax.sgd(learning_rate, momentum, nesterov, accumulator_dtype)
+    return optax.chain(optax.add_decayed_weights(weight_decay), sgd) if weight_decay else sgd
 
 
-def _parsed(name: str, arguments: Sequence[str]) -> dict[str, Any]:
+def _parse_arguments(name: str, arguments: Sequence[str]) -> dict[str, Any]:
+    """Returns the values of an optimizer's NAME=VALUE arguments, or raises ValueError."""
     if name not in OPTIMIZERS:
         raise ValueError(
             f"train: {flag('optimizer')} must be one of {', '.join(OPTIMIZERS)}; got {name}"
         )
-    settings = {"learning_rate": flag("learning_rate")}
-    settings |= {"momentum": flag("momentum")} if name == "sgd" else {}
-    declared = inspect.signature(_function(name)).parameters
-    allowed = [argument for argument in declared if argument not in settings]
-    given: dict[str, Any] = {}
+    # These arguments are settings with a flag of their own.
+    flags = {"learning_rate": flag("learning_rate")}
+    if name == "sgd":
+        flags["momentum"] = flag("momentum")
+    parameters = inspect.signature(_factory(name)).parameters
+    allowed = [parameter for parameter in parameters if parameter not in flags]
+    values: dict[str, Any] = {}
     for argument in arguments:
         key, equals, text = argument.partition("=")
-        if key in settings:
-            raise ValueError(f"train: {flag('optimizer_args')}: {key} is set by {settings[key]}")
+        if key in flags:
+            raise ValueError(f"train: {flag('optimizer_args')}: {key} is set by {flags[key]}")
         if not equals or key not in allowed:
             raise ValueError(
                 f"train: {flag('optimizer_args')} must be NAME=VALUE; the names of {name} are "
                 f"{', '.join(allowed)}; got {argument}"
             )
-        given[key] = keywords.parse_value(text)
-        if type(declared[key].default) is bool and isinstance(given[key], str):  # any text is true
+        values[key] = keywords.parse_value(text)
+        is_switch = type(parameters[key].default) is bool
+        if is_switch and isinstance(values[key], str):  # any text would count as true
             raise ValueError(
                 f"train: {flag('optimizer_args')}: {key} must be true or false; got {text}"
             )
-    return given
+    return values

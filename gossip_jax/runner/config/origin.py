@@ -1,4 +1,4 @@
-"""What a run with `--init-from` stores about its source, so that it resumes without that source."""
+"""What a run with `--init-from` stores about its parent run, so that it can resume without it."""
 
 import dataclasses
 import re
@@ -15,16 +15,16 @@ class Cursor:
     """The seed of the order, the shards and the validation split."""
     validation_examples: int | None = None
     steps: int = 0
-    """The steps that a stream has been asked for."""
+    """The number of steps for which a stream has been read."""
     examples: int = 0
     """The examples that all workers together have read."""
     epoch: tuple[int, int] | None = None
     """The steps and the examples of an epoch, if the first run drew its order by epochs."""
     resized: tuple[int, Cursor] | None = None
-    """The workers and the last cursor before their number changed. The order from there on was dealt
-    out as the present shards, and `examples` counts from there."""
+    """If the number of workers has changed: the earlier number, and the last cursor before the change.
+    The order from there on was divided into the present shards, and `examples` counts from there."""
     holds_out_tenth: bool = True
-    """That setting of the first run. A cursor that was stored without it had True."""
+    """The first run's setting of this name. It was True for cursors that were stored without it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,14 +32,14 @@ class Origin:
     """The checkpoint from which a run has started."""
 
     run: str
-    """The name of the source, which stays if its folder is moved."""
+    """The name of the parent run, which does not change if its folder is moved."""
     start: str
     """The name of the start that trained the checkpoint. A run may have trained a step twice."""
     step: int
     cursor: Cursor | None
-    """None if the source was trained on other data."""
+    """The parent's position in the data, or None if it was trained on other data."""
     has_outer_momentum: bool
-    """Whether the source had the run's protocol with an outer momentum, which the run takes over."""
+    """Whether the parent had the same protocol with an outer momentum, which this run takes over."""
 
 
 def split_step(given: Sequence[str]) -> tuple[list[str], int | None]:
@@ -49,11 +49,18 @@ def split_step(given: Sequence[str]) -> tuple[list[str], int | None]:
       >>> split_step(["host0/run@200", "host1/run"])
       (['host0/run', 'host1/run'], 200)
     """
-    matches = [re.fullmatch(r"(.+)@([0-9]{1,18})", text) for text in given]
-    steps = {int(match[2]) for match in matches if match}
+    runs: list[str] = []
+    steps: set[int] = set()
+    for text in given:
+        match = re.fullmatch(r"(?P<run>.+)@(?P<step>[0-9]{1,18})", text)
+        if match:
+            runs.append(match["run"])
+            steps.add(int(match["step"]))
+        else:
+            runs.append(text)
     if len(steps) > 1 or 0 in steps or "" in given:
         raise ValueError(
             f"{flag('init_from')} takes RUN or RUN@STEP, with one step of 1 or more; got {list(given)}"
         )
-    runs = [match[1] if match else text for match, text in zip(matches, given, strict=True)]
-    return runs, min(steps, default=None)
+    step = steps.pop() if steps else None
+    return runs, step

@@ -13,7 +13,7 @@ from gossip_jax.runner.config.config import Config
 
 
 class _Outer(NamedTuple):
-    """The settings of an outer optimizer, and the synchronisations that its momentum needs."""
+    """The names of an outer optimizer's settings, and how many synchronisations its momentum needs."""
 
     momentum: str
     learning_rate: str
@@ -31,13 +31,14 @@ _OUTER = {
 def open_defaults(config: Config) -> dict[str, float]:
     """Returns the settings that are yet to be derived, with their values for a long run.
 
-    If the user has given the momentum, none is: the learning rate then has its usual default.
+    If the user has given the momentum, nothing is derived, and the learning rate has its usual default.
     """
     outer = _OUTER.get(config["protocol"])
     if outer is None or config[outer.momentum] is not None:
         return {}
     names = [name for name in (outer.momentum, outer.learning_rate) if config[name] is None]
-    return {one.name: one.default for one in SPECS[config["protocol"]].options if one.name in names}
+    options = SPECS[config["protocol"]].options
+    return {option.name: option.default for option in options if option.name in names}
 
 
 def is_short(config: Config, num_steps: int) -> bool:
@@ -48,7 +49,8 @@ def is_short(config: Config, num_steps: int) -> bool:
 
 def has_momentum(config: Config) -> bool:
     """Returns whether a run's complete settings have an outer momentum."""
-    return (outer := _OUTER.get(config["protocol"])) is not None and bool(config[outer.momentum])
+    outer = _OUTER.get(config["protocol"])
+    return outer is not None and bool(config[outer.momentum])
 
 
 def settings(config: Config) -> tuple[str, ...]:
@@ -59,15 +61,20 @@ def settings(config: Config) -> tuple[str, ...]:
 
 def derive(config: Config, num_steps: int) -> dict[str, float]:
     """Returns the values of the `open_defaults` for a run of so many steps."""
-    usual = open_defaults(config)
+    long_run_values = open_defaults(config)
     origin = config.training.origin
-    if not is_short(config, num_steps) or (origin and origin.has_outer_momentum):
-        return usual
-    return {name: 0.0 if name == _OUTER[config["protocol"]].momentum else 1.0 for name in usual}
+    inherits_momentum = origin is not None and origin.has_outer_momentum
+    if not is_short(config, num_steps) or inherits_momentum:
+        return long_run_values
+    outer = _OUTER[config["protocol"]]
+    plain_averaging = {outer.momentum: 0.0, outer.learning_rate: 1.0}
+    return {name: plain_averaging[name] for name in long_run_values}
 
 
 def derived_earlier(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the values that a stored run has derived, of the settings that `config` leaves open."""
-    names = stored["derived_defaults"]
-    found = {name: stored[name] for name in open_defaults(config) if name in names}
-    return found | {"derived_defaults": names} if names else {}
+    derived_names = stored["derived_defaults"]
+    if not derived_names:
+        return {}
+    values = {name: stored[name] for name in open_defaults(config) if name in derived_names}
+    return values | {"derived_defaults": derived_names}

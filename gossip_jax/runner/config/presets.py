@@ -16,7 +16,7 @@ DEFAULT_PROTOCOLS: tuple[ProtocolName, ...] = (
     "push_sum",
     "local_sgd",
 )
-"""Compared if the user names none: compiling all protocols takes minutes."""
+"""The protocols that are compared if the user names none. Compiling all of them would take minutes."""
 
 
 def at_frequency(protocol: str, p: float) -> dict[str, Any]:
@@ -30,6 +30,6 @@ def at_frequency(protocol: str, p: float) -> dict[str, Any]:
         settings = {}
     else:
         settings = {"period": round(1 / p)}
-    if "fragments" in spec.compiled:  # it must divide the period
+    if "fragments" in spec.compiled:  # the number of fragments must divide the period
         settings["fragments"] = math.gcd(4, round(1 / p))
     return {"protocol": protocol} | settings

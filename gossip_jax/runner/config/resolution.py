@@ -1,7 +1,7 @@
 """`resolve`: describes a user's code, fills in the defaults of the protocol and task, and validates."""
 
 import dataclasses
-import functools
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,8 @@ from gossip_jax.runner.util import children
 from gossip_jax.runner.util.flag_names import flag
 
 _MAX_DEFAULT_EVAL_EVERY = 500
-_LEAST_VALIDATED = 20  # steps between validations, which else can take longer than the training
+# With fewer steps between them, validations can take longer than the training.
+_MIN_STEPS_BETWEEN_VALIDATIONS = 20
 _BUILT_IN_TEXT_BYTES = 200_000
 
 
@@ -32,18 +33,30 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
     """
     validation.check_ranges(given)
     config = Resolved.unchecked(given)
-    for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
-        is_own = config["task"] is not None if name == "task" else user_objects.is_own(config[name])
-        if is_own and config[f"{name}_info"] is None:
-            ask = functools.partial(describe, config)
-            what = f"the import of {flag(name, config[name])}"
-            info = ask() if may_use_jax else children.ask(ask, what, on_cpu=True)
-            config = Resolved.unchecked(config, **{f"{name}_info": info})
+    if config["task"] is not None and config["task_info"] is None:
+        task_info = _describe(config, "task", _describe_task, may_use_jax)
+        config = Resolved.unchecked(config, task_info=task_info)
+    if user_objects.is_own(config["protocol"]) and config["protocol_info"] is None:
+        protocol_info = _describe(config, "protocol", Resolved.describe_protocol, may_use_jax)
+        config = Resolved.unchecked(config, protocol_info=protocol_info)
     config = Resolved.unchecked(config, **_defaults(config))
     config = Resolved.unchecked(config, **_implied(config))
-    validation.check_ranges(config)  # a task's own defaults
+    validation.check_ranges(config)  # again, since a user's task may have supplied defaults
     validation.check_compatible(config)
     return Resolved.unchecked(config, **gain.default(config))
+
+
+def _describe[T](
+    config: Resolved, setting: str, describe: Callable[[Resolved], T], may_use_jax: bool
+) -> T:
+    """Returns `describe(config)`, which imports the user's code that `setting` names.
+
+    If this process must not use JAX, a child process makes the call.
+    """
+    if may_use_jax:
+        return describe(config)
+    activity = f"the import of {flag(setting, config[setting])}"
+    return children.ask(lambda: describe(config), activity, on_cpu=True)
 
 
 def _describe_task(config: Resolved) -> TaskInfo:
@@ -55,80 +68,109 @@ def _defaults(config: Resolved) -> dict[str, Any]:
     """Returns a value for each setting that was left to its protocol or task."""
     spec = config.spec
     task = config.task
-    defaults = FALLBACKS | {"model": next(iter(task.models), None)}
+    data = config.data
+
+    # Each of the following blocks overrides those before it.
+    first_model = next(iter(task.models), None)
+    defaults = FALLBACKS | {"model": first_model}
     if spec.rounds in ("graph", "fixed graph"):
         defaults["peers"] = "graph"
     elif spec.rounds == "pairs":
-        defaults |= {"peers": "pairing", "p": 1.0}
-    is_drawn = (config["peers"] or "graph") != "graph" or config["routes"] in ("at_random", "matcha")
-    if spec.is_of_every_update and is_drawn:
+        defaults["peers"] = "pairing"
         defaults["p"] = 1.0
-    defaults |= {**task.defaults, **_of_protocol(config)}
-    defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
+    has_random_peers = config["peers"] not in (None, "graph")
+    has_random_routes = config["routes"] in ("at_random", "matcha")
+    if spec.is_of_every_update and (has_random_peers or has_random_routes):
+        defaults["p"] = 1.0
+
+    defaults.update(task.defaults)
+    defaults.update(_protocol_defaults(config))
+    for option in spec.options:
+        defaults[option.name] = option.default_for(config.training.workers)
+
+    # These settings stay None for now.
     defaults["gain"] = None  # it follows from the other settings, once they are checked
-    if config.has_own_compressor:  # it may have defaults of its own
-        defaults |= dict.fromkeys(user_objects.SIZES)
-    defaults |= dict.fromkeys(outer.open_defaults(config))  # the trainer derives them
-    total = config["total_examples"]
-    if total is not None:
-        defaults["steps"] = total // config["batch_size"]
-    data = config.data
+    if config.has_own_compressor:
+        for name in user_objects.SIZES:
+            defaults[name] = None  # the user's function may have a default for it
+    for name in outer.open_defaults(config):
+        defaults[name] = None  # the trainer derives it
+
+    if config["total_examples"] is not None:
+        defaults["steps"] = config["total_examples"] // config["batch_size"]
     if data.text_file is None:
         defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES
-    has_own_code = data.task is not None or any(
+    has_user_code = data.task is not None or any(
         user_objects.is_own(config[name]) for name in user_objects.SETTINGS
     )
     has_relative_path = any(path and not path.is_absolute() for path in (data.text_file, data.data_dir))
-    if has_own_code or has_relative_path or "task_dir" in task.reads:
+    if has_user_code or has_relative_path or "task_dir" in task.reads:
         defaults["task_dir"] = Path.cwd()
     return {name: value for name, value in defaults.items() if config[name] is None}
 
 
 def _implied(config: Resolved) -> dict[str, Any]:
     """Returns the settings that follow from others, and paths and rates in their standard form."""
-    found: dict[str, Any] = {}
+    implied: dict[str, Any] = {}
     if config.data.task_dir is not None:
-        found["task_dir"] = config.data.task_dir.absolute()
-    for name in user_objects.RATES:  # such as 1/32
+        implied["task_dir"] = config.data.task_dir.absolute()
+    for name in user_objects.RATES:
         text = config[name]
+        # A text with a single value, such as 1/32, is a number and no schedule.
         if isinstance(text, str) and not user_objects.is_own(text) and "," not in text:
-            found[name] = parse(name, text, None)[0][1]
-    has_b1 = any(one.startswith("b1=") for one in config["optimizer_args"])
-    has_momentum = config.spec.defaults.get("momentum") == 0  # to which Adam would add its default one
-    if config["optimizer"] in ("adam", "adamw") and has_momentum and not has_b1:
-        found["optimizer_args"] = (*config["optimizer_args"], "b1=0.0")
+            _, value = parse(name, text, num_steps=None)[0]
+            implied[name] = value
+
+    # Adam would add its default momentum to that of a protocol which has one built in.
+    has_b1 = any(argument.startswith("b1=") for argument in config["optimizer_args"])
+    protocol_has_momentum = config.spec.defaults.get("momentum") == 0
+    if config["optimizer"] in ("adam", "adamw") and protocol_has_momentum and not has_b1:
+        implied["optimizer_args"] = (*config["optimizer_args"], "b1=0.0")
+
     if config["optimizer"] in LAYERWISE and config["layerwise"] is None:
-        found["layerwise"] = True
+        implied["layerwise"] = True
     if config["participation"] < 1 and config["share_statistics"] is None:
-        found["share_statistics"] = True
+        implied["share_statistics"] = True
     if config.communication.shares:
-        found["balance"] = True
+        implied["balance"] = True
     if config.asynchrony.ray is not None:
-        found["asynchronous"] = True
+        implied["asynchronous"] = True
+
+    # With a number of steps, the interval between two evaluations takes the place of an epoch.
     steps = config.training.steps
     if steps is not None:
-        every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
-        found |= {"eval_every": every, "epochs": -(-steps // every)}
-        if config.training.eval_every is None and "validate_every" not in config.given():
-            found["validate_every"] = -(-_LEAST_VALIDATED // every)
-    return found
+        eval_every = config.training.eval_every
+        if eval_every is None:
+            eval_every = min(_divide_rounding_up(steps, 10), _MAX_DEFAULT_EVAL_EVERY)
+            if "validate_every" not in config.given():
+                implied["validate_every"] = _divide_rounding_up(
+                    _MIN_STEPS_BETWEEN_VALIDATIONS, eval_every
+                )
+        implied["eval_every"] = eval_every
+        implied["epochs"] = _divide_rounding_up(steps, eval_every)
+    return implied
 
 
-def _of_protocol(config: Resolved) -> dict[str, Any]:
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
+
+
+def _protocol_defaults(config: Resolved) -> dict[str, Any]:
     """Returns the protocol's defaults that suit this task and optimizer.
 
-    A momentum and a learning rate are a pair for SGD, and leave a task's own values alone. Only a
-    momentum of 0 always holds: the protocol then has one of its own.
+    A protocol's momentum and learning rate are tuned together for SGD, and do not override a task's
+    values. Only a momentum of 0 always applies, since the protocol then has a momentum built in.
     """
-    found = dict(config.spec.defaults)
-    of_task = config.task.defaults
-    if not found.keys() >= {"momentum", "learning_rate"}:
-        return found
-    momentum = found.pop("momentum")
-    rate = found.pop("learning_rate")
-    is_sgd = (config["optimizer"] or {**of_task, **found}.get("optimizer", "sgd")) == "sgd"
-    if momentum == 0 or (is_sgd and "momentum" not in of_task):
-        found["momentum"] = momentum
-        if is_sgd and config["momentum"] in (None, momentum) and "learning_rate" not in of_task:
-            found["learning_rate"] = rate
-    return found
+    defaults = dict(config.spec.defaults)
+    task_defaults = config.task.defaults
+    if "momentum" not in defaults or "learning_rate" not in defaults:
+        return defaults
+    momentum = defaults.pop("momentum")
+    learning_rate = defaults.pop("learning_rate")
+    default_optimizer = defaults.get("optimizer", task_defaults.get("optimizer", "sgd"))
+    is_sgd = (config["optimizer"] or default_optimizer) == "sgd"
+    if momentum == 0 or (is_sgd and "momentum" not in task_defaults):
+        defaults["momentum"] = momentum
+        if is_sgd and config["momentum"] in (None, momentum) and "learning_rate" not in task_defaults:
+            defaults["learning_rate"] = learning_rate
+    return defaults

@@ -29,7 +29,9 @@ OF_PEERS: tuple[Routes, ...] = ("pairs", "matchings")
 
 def routes_of(graph: str | gj.Graph, routes: str | None) -> str:
     """Returns `--routes`, or its default for this graph."""
-    return routes or ("in_turn" if graph == "base" else "every")
+    if routes:
+        return routes
+    return "in_turn" if graph == "base" else "every"
 
 
 @functools.cache  # so that a program compiled for a schedule serves every seed
@@ -43,29 +45,30 @@ def communication_schedule(
 ) -> gj.CommunicationSchedule:
     """Returns the schedule that the settings of these names describe."""
     if peers != "graph":
-        draw = gj.pairing if peers == "pairing" else gj.uniform_peers
-        return draw(num_workers, p, period, routes=routes if routes in OF_PEERS else "auto")
+        factory = gj.pairing if peers == "pairing" else gj.uniform_peers
+        return factory(num_workers, p, period, routes=routes if routes in OF_PEERS else "auto")
     if isinstance(graph, gj.Graph):
         if routes == "matcha" and graph.inverse is None:
             raise ValueError(
                 f"{flag('routes', 'matcha')} needs an undirected {flag('graph')}; {graph.name} is "
                 "directed"
             )
-        made = graph
+        topology = graph
     elif graph == "complete":
-        made = gj.graphs.complete(num_workers, "matchings")  # by default, small ones have pairs
+        # By default, a small complete graph would have a route for each pair of workers.
+        topology = gj.graphs.complete(num_workers, "matchings")
     else:
-        made = make_graph(graph, num_workers)
+        topology = make_graph(graph, num_workers)
     match routes_of(graph, routes):
         case "in_turn":
-            return gj.schedules.round_robin(made, period)
+            return gj.schedules.round_robin(topology, period)
         case "at_random":
-            return gj.schedules.random_turn(made, p, period)
+            return gj.schedules.random_turn(topology, p, period)
         case "matcha":
-            found = gj.graphs.matcha(_as_matchings(made), p)
-            return gj.schedules.bernoulli(found.graph, found.probabilities, period)
+            matcha = gj.graphs.matcha(_as_matchings(topology), p)
+            return gj.schedules.bernoulli(matcha.graph, matcha.probabilities, period)
         case _:
-            return gj.schedules.static(made, period)
+            return gj.schedules.static(topology, period)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -73,7 +76,7 @@ class OwnSchedule:
     """A user's function `(key, step) -> Round`, as a communication schedule."""
 
     function: Callable[[Array, Array], object]
-    name: str  # of its setting
+    name: str  # the setting and its value, for error messages
     num_workers: int
     period: int = 1
 
@@ -88,18 +91,19 @@ class OwnSchedule:
         return jax.eval_shape(self, gj.keys.run_key(0), 1).graph
 
     def route_probability(self) -> np.ndarray:
-        """NaN, since only its rounds tell."""
+        """Returns NaN for each route, since the probabilities of a user's function are unknown."""
         return np.full(self.graph.num_routes, np.nan)
 
     def contact_probability(self) -> np.ndarray:
-        """Likewise."""
-        return np.full((self.num_workers,) * 2, np.nan)
+        """Returns NaN for each pair of workers, since the probabilities are unknown."""
+        return np.full((self.num_workers, self.num_workers), np.nan)
 
 
 def parse(name: str, text: str, num_steps: int | None) -> list[tuple[int, float]]:
-    """Returns each value of a spelled p or α after the number of steps from which it holds.
+    """Parses a schedule of p or α into pairs of a step and the value that holds from that step on.
 
-    Without the length of the run, the steps are not compared, and those of shares are 0.
+    If `num_steps`, the length of the run, is None, the order of the steps is not checked, and
+    percentages of the run become step 0.
 
     Raises:
       ValueError: the text is malformed, or its steps are not in order.
@@ -108,34 +112,49 @@ def parse(name: str, text: str, num_steps: int | None) -> list[tuple[int, float]
       >>> parse("p", "1/4,0.125@100,0@90%", num_steps=1000)
       [(0, 0.25), (100, 0.125), (900, 0.0)]
     """
-    found = list[tuple[int, float]]()
+    changes: list[tuple[int, float]] = []
     try:
-        for value, at, start in (one.strip().partition("@") for one in text.split(",")):
-            share = _number(start[:-1]) / 100 if start.endswith("%") else None
-            step = int(start if at else 0) if share is None else math.ceil(share * (num_steps or 0))
-            is_in_order = (
-                (at and not (num_steps and step < found[-1][0])) if found else not (step or share)
-            )
-            if not (is_in_order and step >= 0 and 0 <= (share or 0) < 1):
+        for entry in text.split(","):
+            value, separator, start = entry.strip().partition("@")
+            share = 0
+            step = 0
+            if start.endswith("%"):
+                share = _number(start.removesuffix("%")) / 100
+                step = math.ceil(share * (num_steps or 0))
+            elif separator:
+                step = int(start)
+            if step < 0 or not 0 <= share < 1:
                 raise ValueError
-            found.append((step, float(_number(value))))
+
+            if not changes:
+                if step or share:  # the first value must hold from the start
+                    raise ValueError
+            else:
+                previous_step, _ = changes[-1]
+                if not separator or (num_steps and step < previous_step):
+                    raise ValueError
+            changes.append((step, float(_number(value))))
     except ValueError, ArithmeticError:
         raise ValueError(
             f"train: {flag(name)} must be a number, FILE.py:NAME, or a first value followed by values "
             f"at rising steps or shares of the run, as in 1/4,1/16@100,0@90%; got {text}"
         ) from None
-    return found
+    return changes
 
 
 def _number(text: str) -> Fraction:
-    """Reads a fraction or a decimal. `Fraction` alone would compute any power of ten in full."""
-    return Fraction(text if "/" in text else str(float(text)))
+    """Parses a fraction or a decimal number."""
+    if "/" in text:
+        return Fraction(text)
+    # Through `float`, since `Fraction` alone would compute a huge power of ten in full.
+    return Fraction(str(float(text)))
 
 
 def piecewise(changes: Sequence[tuple[int, float]], counts: np.ndarray) -> np.ndarray:
-    """Returns the float32 values after so many steps, given changes like those of `parse`."""
+    """Returns the float32 values after `counts` steps, for `changes` such as `parse` returns."""
     starts, values = zip(*changes, strict=True)
-    return np.array(values, np.float32)[np.searchsorted(starts, counts, side="right") - 1]
+    latest_change = np.searchsorted(starts, counts, side="right") - 1
+    return np.array(values, np.float32)[latest_change]
 
 
 def make_graph(name: str, num_workers: int) -> gj.Graph:
@@ -149,7 +168,7 @@ def make_graph(name: str, num_workers: int) -> gj.Graph:
 def _as_matchings(graph: gj.Graph) -> gj.Graph:
     """Returns the same edges, decomposed into matchings."""
     edges = {frozenset(pair) for route in range(graph.num_routes) for pair in graph.pairs(route)}
-    return gj.graphs.from_edges(graph.num_workers, sorted(map(sorted, edges)))
+    return gj.graphs.from_edges(graph.num_workers, sorted(sorted(edge) for edge in edges))
 
 
 def groups_in_turn(graph: gj.Graph, period: int, pace: Sequence[int]) -> list[tuple[int, ...]]:
@@ -162,17 +181,22 @@ def groups_in_turn(graph: gj.Graph, period: int, pace: Sequence[int]) -> list[tu
       period: the communication period τ.
       pace: each worker takes every so many steps.
     """
-    # Two workers are both present in every so many communication rounds.
-    both = np.lcm(np.lcm.outer(pace, pace), period) // period
+    # [W, W]: two workers are both present in every so many communication rounds.
+    meeting_interval = np.lcm(np.lcm.outer(pace, pace), period) // period
     reaches = np.eye(len(pace), dtype=bool)
     for sources, receives, turn in zip(graph.sources, graph.receives, graph.turns, strict=True):
-        worker = np.flatnonzero(receives)
-        source = sources[worker]
+        receivers = np.flatnonzero(receives)
+        senders = sources[receivers]
+        # An edge is used if its phase ever falls on a round in which both of its workers are present.
         # Modulo m, the multiples of n are those of gcd(n, m).
-        reaches[worker, source] |= (turn + 1) % np.gcd(both[worker, source], graph.num_turns) == 0
-    for _ in range(len(pace).bit_length()):  # transitive closure
+        phase_interval = np.gcd(meeting_interval[receivers, senders], graph.num_turns)
+        is_used = (turn + 1) % phase_interval == 0
+        reaches[receivers, senders] |= is_used
+    for _ in range(len(pace).bit_length()):  # the transitive closure, by repeated squaring
         reaches = reaches @ reaches
-    return sorted({tuple(np.flatnonzero(row).tolist()) for row in reaches & reaches.T})
+    reach_each_other = reaches & reaches.T
+    components = {tuple(np.flatnonzero(row).tolist()) for row in reach_each_other}
+    return sorted(components)
 
 
 @functools.cache
@@ -184,16 +208,20 @@ def without_one_way_edges(graph: gj.Graph, away: tuple[int, ...] = ()) -> gj.Gra
 
     Args:
       graph: the graph of the present workers.
-      away: those of them that neither send nor receive.
+      away: the workers of the graph that neither send nor receive.
     """
     is_away = np.isin(np.arange(graph.num_workers), away)
-    between_others = graph.receives & ~(is_away | is_away[graph.sources])
-    group = np.zeros(graph.num_workers, int)
-    left = _with_edges(graph, between_others)
-    for number, workers in enumerate(groups_in_turn(left, 1, (1,) * graph.num_workers)):
-        group[list(workers)] = number
-    one_way = between_others & (group != group[graph.sources])
-    return _with_edges(graph, graph.receives & ~one_way) if one_way.any() else graph
+    is_live_edge = graph.receives & ~(is_away | is_away[graph.sources])
+    live_graph = _with_edges(graph, is_live_edge)
+    components = groups_in_turn(live_graph, period=1, pace=(1,) * graph.num_workers)
+    component_of = np.zeros(graph.num_workers, int)
+    for number, workers in enumerate(components):
+        component_of[list(workers)] = number
+    # An edge lies on a cycle exactly if it stays within a strongly connected component.
+    is_one_way = is_live_edge & (component_of != component_of[graph.sources])
+    if not is_one_way.any():
+        return graph
+    return _with_edges(graph, graph.receives & ~is_one_way)
 
 
 def _with_edges(graph: gj.Graph, receives: np.ndarray) -> gj.Graph:

@@ -1,8 +1,8 @@
-"""The groups of settings. A field's name is its flag and its key in tables and stored files.
+"""The sections of settings. A field's name is its flag and its key in tables and stored files.
 
-Its metadata gives its role. A setting affects the `result` of a run, or only its `place` (devices and
-files). It may also be compiled into the `program`, or be an option of a `protocol`. Records store the
-settings that affect the result.
+A field's metadata gives its role. A setting affects the `result` of a run, or only its `place` (devices
+and files). It may also be compiled into the `program`, or be an option of a `protocol`. Records store
+the settings that affect the result.
 """
 
 import dataclasses
@@ -24,6 +24,7 @@ from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util.cli import IntOrAuto, or_own
+from gossip_jax.spec import Option
 
 RESULT = {"of": ("result",)}
 COMPILED = {"of": ("result", "program")}
@@ -32,10 +33,10 @@ PLACE = {"of": ("place",)}
 PLACE_COMPILED = {"of": ("place", "program")}
 
 MAY_CHANGE = {"may_change": True}
-"""`--resume` may give it another value."""
+"""Marks a setting that may get another value with `--resume`."""
 
 NOT_STORED = {"not_stored": True}
-"""It is left out of `config.json`."""
+"""Marks a setting that is left out of `config.json`."""
 
 LogName = Literal["tensorboard", "wandb"]
 OnNan = Literal["stop", "isolate", "restart", "continue"]
@@ -122,7 +123,7 @@ class DataConfig:
     text, content or body, or else the only string."""
 
     reader: tyro.conf.Suppress[int] = field(default=Reader.WHOLE.value, metadata=RESULT)
-    """The `Reader` of a user's files. A run keeps its own, so that it continues on the same data."""
+    """The `Reader` of a user's files. A resumed run uses its stored one, and so gets the same data."""
 
     text_bytes: int | None = field(default=None, metadata=RESULT)
     """Bytes of text to train on, sampled from the whole text. Default: all of a --text-file, and
@@ -414,7 +415,8 @@ class CommunicationConfig:
     """The settings of the outer optimizer whose values were derived from the run's first length."""
 
 
-_WIDER = {  # than in the Specs, since they also take a schedule or a user's code
+# These options have wider types than in the Specs, since they also take a schedule or a user's code.
+_WIDER_TYPES = {
     "alpha": Annotated[float | str | None, tyro.conf.arg(metavar="ALPHA|SCHEDULE")],
     "compressor": Annotated[
         str | None, tyro.conf.arg(metavar=or_own(["None", *get_args(CompressorName)]))
@@ -422,29 +424,38 @@ _WIDER = {  # than in the Specs, since they also take a schedule or a user's cod
 }
 
 
-def _option(name: str) -> tuple[str, Any, Any]:
-    """Returns the field of an option, whose help names its protocols and their defaults."""
-    options = {spec.name: one for spec in SPECS.values() for one in spec.options if one.name == name}
-    first = next(iter(options.values()))
-    by_default = dict[str, list[str]]()
-    for protocol, option in options.items():
-        is_shown = (option.default is not None or option.shown) and option.kind is not bool
-        default = f" (default: {option.shown or option.default})" if is_shown else ""
-        by_default.setdefault(default, []).append(protocol)
-    users = [", ".join(protocols) + default for default, protocols in by_default.items()]
+def _options_by_name() -> dict[str, dict[str, Option]]:
+    """Returns, for each option's name, the protocols that have it, with their declarations of it."""
+    options: dict[str, dict[str, Option]] = {"alpha": {}, "period": {}}  # these two come first
+    for spec in SPECS.values():
+        for option in spec.options:
+            options.setdefault(option.name, {})[spec.name] = option
+    return options
+
+
+def _option_field(name: str, by_protocol: dict[str, Option]) -> tuple[str, Any, Any]:
+    """Returns an option's name, type and field. Its help names its protocols and their defaults."""
+    protocols_by_default: dict[str, list[str]] = {}
+    for protocol, option in by_protocol.items():
+        default = ""
+        if option.kind is not bool and (option.default is not None or option.shown):
+            default = f" (default: {option.shown or option.default})"
+        protocols_by_default.setdefault(default, []).append(protocol)
+    clauses = [", ".join(protocols) + default for default, protocols in protocols_by_default.items()]
     if name == "period":
-        users.append("every protocol that selects peers (default: 1)")
-    text = tyro.conf.arg(help=f"{first.help} For {'; '.join(users)}.", help_behavior_hint="")
+        clauses.append("every protocol that selects peers (default: 1)")
+
+    first, *_ = by_protocol.values()
+    help_marker = tyro.conf.arg(help=f"{first.help} For {'; '.join(clauses)}.", help_behavior_hint="")
     if first.kind is bool or name == "variant":  # the records of all protocols hold a variant
-        return name, Annotated[first.kind, text], field(default=first.default, metadata=OPTION)
-    kind = _WIDER.get(name, first.kind | None)
-    return name, Annotated[kind, text], field(default=None, metadata=OPTION)
+        return name, Annotated[first.kind, help_marker], field(default=first.default, metadata=OPTION)
+    # None stands for the default of the run's protocol.
+    optional_type = _WIDER_TYPES.get(name, first.kind | None)
+    return name, Annotated[optional_type, help_marker], field(default=None, metadata=OPTION)
 
 
-_NAMES = dict.fromkeys(
-    ["alpha", "period", *(one.name for spec in SPECS.values() for one in spec.options)]
-)
-_Options = dataclasses.make_dataclass("_Options", map(_option, _NAMES), frozen=True)
+_OPTION_FIELDS = [_option_field(name, by_protocol) for name, by_protocol in _options_by_name().items()]
+_Options = dataclasses.make_dataclass("_Options", _OPTION_FIELDS, frozen=True)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Settings in files: their TOML and JSON values, and their paths.
 
-Checksums identify a model or a dataset, so the settings that say where it is may move.
+A model or a dataset is identified by its checksum, so the settings that give its path may change.
 """
 
 import os
@@ -33,8 +33,10 @@ KINDS = {
 """The names of value types in error messages."""
 
 _RATE = re.compile(r"\d[\d.,/@%~ ]*")
-_TYPES = {name: kind for group in GROUPS.values() for name, kind in get_type_hints(group).items()}
-STORED = [name for name, one in FIELDS.items() if "not_stored" not in one.metadata]
+_TYPES = {name: hint for section in GROUPS.values() for name, hint in get_type_hints(section).items()}
+
+STORED = [name for name, field in FIELDS.items() if "not_stored" not in field.metadata]
+"""The names of the settings in `config.json`."""
 
 
 def to_stored(config: Config) -> dict[str, Any]:
@@ -44,69 +46,83 @@ def to_stored(config: Config) -> dict[str, Any]:
 
 def typed(key: str, value: Any) -> Any:
     """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
-    if isinstance(value, user_objects.Given) or (
-        key in (*user_objects.RATES, *SPANS) and isinstance(value, str)
-    ):
+    if isinstance(value, user_objects.Given):
+        return value
+    if key in (*user_objects.RATES, *SPANS) and isinstance(value, str):  # a schedule or a percentage
         return value
     if key == "init_from" and isinstance(value, str):
         return (value,)
-    kind = _TYPES[key]
-    if get_origin(kind) in (Union, UnionType):  # an optional Literal is a typing.Union
-        if value is None or (value == "auto" and Literal["auto"] in get_args(kind)):
+
+    expected = _TYPES[key]
+    if get_origin(expected) in (Union, UnionType):  # an optional Literal is a typing.Union
+        alternatives = get_args(expected)
+        if value is None or (value == "auto" and Literal["auto"] in alternatives):
             return value
-        kind = get_args(kind)[0]
-    if get_origin(kind) is Literal:
-        if value not in get_args(kind):
-            raise ValueError(f"{key} must be one of {', '.join(get_args(kind))}; got {value!r}")
+        expected = alternatives[0]
+    if get_origin(expected) is Literal:
+        if value not in get_args(expected):
+            raise ValueError(f"{key} must be one of {', '.join(get_args(expected))}; got {value!r}")
         return value
-    if get_origin(kind) is tuple:
-        of = get_args(kind)[0]
-        if not (isinstance(value, list) and all(_is_of(of, item) for item in value)):
-            items = "whole numbers" if of is int else "strings"
+    if get_origin(expected) is tuple:
+        item_type = get_args(expected)[0]
+        if not _is_list_of(item_type, value):
+            items = "whole numbers" if item_type is int else "strings"
             raise ValueError(f"{key} must be a list of {items}; got {value!r}")
         return tuple(value)
-    if key in BUILT_IN and not (value in list(BUILT_IN[key]) or user_objects.is_own(value)):
-        names = ", ".join(filter(None, BUILT_IN[key]))
-        raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
-    if kind in (TaskInfo, ProtocolInfo):
-        return kind.from_json(value)
-    if kind is Origin:
+    if key in BUILT_IN:
+        choices = list(BUILT_IN[key])  # a list, since the value may be unhashable
+        if value not in choices and not user_objects.is_own(value):
+            names = ", ".join(choice for choice in choices if choice is not None)
+            raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
+    if expected in (TaskInfo, ProtocolInfo):
+        return expected.from_json(value)
+    if expected is Origin:
         return msgspec.convert(value, Origin)
-    if kind is float and type(value) is int:
+    if expected is float and type(value) is int:
         return float(value)
-    if kind is Path and type(value) is str:
+    if expected is Path and type(value) is str:
         return Path(value)
-    if type(value) is not kind:
-        raise ValueError(f"{key} must be {KINDS.get(kind, 'a string')}; got {value!r}")
+    if type(value) is not expected:
+        raise ValueError(f"{key} must be {KINDS.get(expected, 'a string')}; got {value!r}")
     return value
 
 
-def _is_of(kind: type, value: object) -> bool:
-    return isinstance(value, kind) and not isinstance(value, bool)
+def _is_list_of(item_type: type, value: object) -> bool:
+    """Returns whether a value is a list of this type. A bool does not count as an int."""
+    if not isinstance(value, list):
+        return False
+    return all(isinstance(item, item_type) and not isinstance(item, bool) for item in value)
 
 
 def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the result of `Config.settings` without its paths, for comparing it between machines."""
-    found = {name: value for name, value in settings.items() if name not in ("text_file", "init_from")}
-    if found.get("dataset") not in TASKS:
-        found["dataset"] = "(your own)"
-    if "task_args" in found:
-        special = arguments_of(found.get("task"))
-        found["task_args"] = [
-            f"{name}={'(a path)' if name in special.paths and os.path.isabs(text) else text}"
-            for name, _, text in (one.partition("=") for one in found["task_args"])
-            if name not in special.local
-        ]
+    result = {name: value for name, value in settings.items() if name not in ("text_file", "init_from")}
+    if result.get("dataset") not in TASKS:
+        result["dataset"] = "(your own)"
+    if "task_args" in result:
+        traits = arguments_of(result.get("task"))
+        arguments = []
+        for argument in result["task_args"]:
+            name, _, text = argument.partition("=")
+            if name in traits.local:
+                continue
+            if name in traits.paths and os.path.isabs(text):
+                text = "(a path)"
+            arguments.append(f"{name}={text}")
+        result["task_args"] = arguments
     for name in ("task", *user_objects.SETTINGS):
-        if user_objects.is_own(found.get(name)):
-            found[name] = os.path.basename(found[name])
-    return found
+        if user_objects.is_own(result.get(name)):
+            result[name] = os.path.basename(result[name])
+    return result
 
 
 def moved_task_args(
     task: str | None, arguments: Sequence[str], old: Path | None, new: Path | None
 ) -> tuple[str, ...]:
-    """Returns a task's arguments after the run's `task_dir` has moved, with all that it held."""
+    """Returns a task's arguments after the run's `task_dir` has moved from `old` to `new`.
+
+    A path within the old directory is replaced by the same path within the new one, if that exists.
+    """
     if old is None or new is None:
         return tuple(arguments)
 
@@ -114,10 +130,10 @@ def moved_task_args(
         name, _, text = argument.partition("=")
         if name not in arguments_of(task).paths or not Path(text).is_relative_to(old.absolute()):
             return argument
-        there = new.absolute() / Path(text).relative_to(old.absolute())
-        return f"{name}={there}" if there.exists() else argument
+        new_path = new.absolute() / Path(text).relative_to(old.absolute())
+        return f"{name}={new_path}" if new_path.exists() else argument
 
-    return tuple(map(moved, arguments))
+    return tuple(moved(argument) for argument in arguments)
 
 
 def public(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -125,19 +141,19 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
 
     It names files without their folders, and a task's arguments without their values.
     """
-    found = dict(settings)
+    result = dict(settings)
     for name in ("dataset", "text_file", "task", *user_objects.SETTINGS):
-        is_schedule = name in user_objects.RATES and not user_objects.is_own(
-            found[name]
-        )  # its slashes are fractions
-        if isinstance(found[name], str) and not is_schedule:
-            found[name] = Path(found[name]).name
-    found["init_from"] = [Path(one).name for one in found["init_from"]]
-    found["task_args"] = [one.partition("=")[0] for one in found["task_args"]]
+        value = result[name]
+        # The slashes in a schedule of p or α are fractions.
+        is_schedule = name in user_objects.RATES and not user_objects.is_own(value)
+        if isinstance(value, str) and not is_schedule:
+            result[name] = Path(value).name
+    result["init_from"] = [Path(run).name for run in result["init_from"]]
+    result["task_args"] = [argument.partition("=")[0] for argument in result["task_args"]]
     for setting in ("optimizer_args", "protocol_args"):
-        texts = keywords.by_name(found[setting]).items()
-        found[setting] = [f"{name}={public_text(text)}" for name, text in texts]
-    return found
+        texts = keywords.by_name(result[setting])
+        result[setting] = [f"{name}={public_text(text)}" for name, text in texts.items()]
+    return result
 
 
 def public_text(text: str) -> str:
@@ -148,8 +164,8 @@ def public_text(text: str) -> str:
 def without_folders(value: Any) -> Any:
     """Cuts each path in an argument's value to its last part. A fraction such as 1/32 is no path."""
     if isinstance(value, dict):
-        return {without_folders(key): without_folders(one) for key, one in value.items()}
+        return {without_folders(key): without_folders(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set):
-        return type(value)(map(without_folders, value))
+        return type(value)(without_folders(item) for item in value)
     is_path = isinstance(value, str) and "/" in value and not _RATE.fullmatch(value)
     return Path(value).name if is_path else value

@@ -1,4 +1,4 @@
-"""A user's own protocol, graph, schedule and so on: FILE.py:NAME, MODULE:NAME, or an object."""
+"""Loads a user's protocol, graph, schedule and so on, from FILE.py:NAME, MODULE:NAME, or an object."""
 
 import functools
 import re
@@ -16,10 +16,11 @@ from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.flag_names import flag
 
 RATES = ("p", "alpha")
-"""The settings that are a number, or else a schedule: its spelling, or a user's function."""
+"""The settings that are a number or a schedule. A schedule is a text, or a user's function."""
 SETTINGS = ("protocol", "compressor", "graph", "peers", "controller", *RATES)
+"""The settings that may name a user's code."""
 SIZES = ("fraction", "bits")
-"""The settings that the function of a compressor may name."""
+"""The settings that a user's compressor factory gets if it has arguments of these names."""
 _PYTHON = "<python>:"
 
 
@@ -30,13 +31,14 @@ class Given(str):
 
     @classmethod
     def of(cls, setting: str, value: object) -> Self:
-        """Names an object after itself if it has a name, or else after its setting."""
+        """Wraps an object. The text is made from the object's name, or else from the setting's."""
         name = str(getattr(value, "__name__", None) or getattr(value, "name", None) or setting)
-        return cls.named(_PYTHON + (re.sub(r"\W+", "_", name).strip("_") or setting), value)
+        identifier = re.sub(r"\W+", "_", name).strip("_") or setting
+        return cls.named(_PYTHON + identifier, value)
 
     @classmethod
     def named(cls, text: str, value: object) -> Self:
-        """Returns an object with this text."""
+        """Wraps an object under this text."""
         given = cls(text)
         given.value = value
         return given
@@ -53,7 +55,7 @@ def is_from_python(value: object) -> bool:
 
 
 def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
-    """Like `loading.find`, also for a `Given`."""
+    """Returns the object that a setting names, as `loading.find` does, or that a `Given` holds."""
     if isinstance(reference, Given):
         return reference.value
     if is_from_python(reference):
@@ -65,74 +67,93 @@ def find(setting: str, reference: str, directory: Path | None, kind: type) -> ob
 
 
 def function(setting: str, reference: str, directory: Path | None) -> Callable[..., Any]:
-    """Like `find`, for a setting that takes a function."""
-    if not callable(found := find(setting, reference, directory, FunctionType)):
-        raise ValueError(f"{flag(setting, reference)} must be a function; got {type(found).__name__}")
-    return found
+    """Returns the function that a setting names. Raises ValueError if it names something else."""
+    target = find(setting, reference, directory, FunctionType)
+    if not callable(target):
+        raise ValueError(f"{flag(setting, reference)} must be a function; got {type(target).__name__}")
+    return target
 
 
 def defaults_of(function: Callable[..., object]) -> dict[str, object]:
     """Returns the defaults of a function's arguments."""
-    declared = parameters_of(function).values()
-    return {one.name: one.default for one in declared if one.default is not one.empty}
+    return {
+        name: parameter.default
+        for name, parameter in parameters_of(function).items()
+        if parameter.default is not parameter.empty
+    }
 
 
 def compressor_call(
     reference: str, directory: Path | None, given: Mapping[str, object], ours: Mapping[str, object]
 ) -> tuple[Callable[..., object], dict[str, object]]:
-    """Returns the function that makes a compressor, and its arguments.
+    """Returns the factory of a user's compressor, and the arguments with which to call it.
 
-    It gets the `given` settings that it names, and `ours` only where it has no default of its own.
+    Args:
+      reference: the value of `--compressor`. It names a `Compressor`, or a function that returns one.
+      directory: where the user's code is looked up.
+      given: the `SIZES` that the user has set. The factory gets those that it names.
+      ours: the protocol's defaults of the `SIZES`, for arguments of the factory that have no default.
     """
-    found = find("compressor", reference, directory, Compressor)
-    function = found if callable(found) else lambda: found
-    names = parameters_of(function)
-    own = defaults_of(function)
-    offered = {name: one for name, one in ours.items() if name not in own} | dict(given)
-    return function, {name: one for name, one in offered.items() if name in names}
+    target = find("compressor", reference, directory, Compressor)
+    factory = target if callable(target) else lambda: target
+    parameters = parameters_of(factory)
+    factory_defaults = defaults_of(factory)
+    offered = {name: value for name, value in ours.items() if name not in factory_defaults}
+    offered.update(given)
+    return factory, {name: value for name, value in offered.items() if name in parameters}
 
 
 def compressor(
     reference: str, directory: Path | None, given: Mapping[str, object], ours: Mapping[str, object]
 ) -> Compressor:
-    """Returns the compressor of `compressor_call`, or raises ValueError."""
-    function, arguments = compressor_call(reference, directory, given, ours)
+    """Builds a user's compressor, or raises ValueError. `compressor_call` explains the arguments."""
+    factory, arguments = compressor_call(reference, directory, given, ours)
     with loading.user_code(flag("compressor", reference)):
-        found = function(**arguments)
-    if not isinstance(found, Compressor):
+        result = factory(**arguments)
+    if not isinstance(result, Compressor):
         raise ValueError(
             f"{flag('compressor', reference)} must be a gossip_jax.compression.Compressor, or a "
-            f"function that returns one; got {type(found).__name__}"
+            f"function that returns one; got {type(result).__name__}"
         )
-    anew = retracing.anew()
-    return Compressor(
-        found.name, anew(found.encode), anew(found.decode), found.mask and anew(found.mask)
-    )
+    traced_anew = retracing.anew()
+    mask = None if result.mask is None else traced_anew(result.mask)
+    return Compressor(result.name, traced_anew(result.encode), traced_anew(result.decode), mask)
 
 
 def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
-    """Returns the graph of a run, or raises ValueError."""
-    found = find("graph", reference, directory, gj.Graph)
-    with loading.user_code(what := flag("graph", reference)):
-        found = _called(found, num_workers) if callable(found) and not isinstance(found, Set) else found
-    if isinstance(found, list | tuple | Set) or hasattr(found, "edges") or getattr(found, "ndim", 0):
-        with prefixed(what):
-            found = gj.graphs.from_edges(len(getattr(found, "nodes", range(num_workers))), found)
-    if not isinstance(found, gj.Graph):
+    """Returns a user's graph as a `Graph` of so many workers, or raises ValueError."""
+    label = flag("graph", reference)
+    topology: Any = find("graph", reference, directory, gj.Graph)
+    # The edges of a networkx graph are a callable set, and no function of the number of workers.
+    if callable(topology) and not isinstance(topology, Set):
+        with loading.user_code(label):
+            topology = _call_graph_function(topology, num_workers)
+
+    is_edge_list = isinstance(topology, list | tuple | Set)
+    is_networkx_graph = hasattr(topology, "edges")
+    is_array = bool(getattr(topology, "ndim", 0))
+    if is_edge_list or is_networkx_graph or is_array:
+        with prefixed(label):
+            nodes = getattr(topology, "nodes", range(num_workers))
+            topology = gj.graphs.from_edges(len(nodes), topology)
+
+    if not isinstance(topology, gj.Graph):
         raise ValueError(
-            f"{what} must be a gossip_jax.Graph, a networkx graph, a list of edges, a mixing matrix, "
-            f"or a function of the number of workers that returns one; got {type(found).__name__}"
+            f"{label} must be a gossip_jax.Graph, a networkx graph, a list of edges, a mixing matrix, "
+            f"or a function of the number of workers that returns one; got {type(topology).__name__}"
         )
-    if found.num_workers != num_workers:
-        raise ValueError(f"{what} has {found.num_workers} workers; got {flag('workers', num_workers)}")
-    return found
+    if topology.num_workers != num_workers:
+        raise ValueError(
+            f"{label} has {topology.num_workers} workers; got {flag('workers', num_workers)}"
+        )
+    return topology
 
 
 def forget_graphs() -> None:
-    """Has the functions of graphs be called again. Call it between runs."""
-    _called.cache_clear()
+    """Clears the cached results of users' graph functions. Call it between runs."""
+    _call_graph_function.cache_clear()
 
 
-@functools.cache  # a random graph stays the same within a run
-def _called(function: Callable[[int], object], num_workers: int) -> object:
+@functools.cache  # so that a random graph stays the same within a run
+def _call_graph_function(function: Callable[[int], object], num_workers: int) -> object:
     return function(num_workers)

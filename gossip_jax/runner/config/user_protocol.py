@@ -28,12 +28,13 @@ from gossip_jax.schedules.traffic import Traffic, point_to_point, unknown
 from gossip_jax.spec import DELAYED, Option, Protocol, Spec
 from gossip_jax.spec._delayed import delayed
 
+# The settings for which a protocol may supply a default.
 _DEFAULTS = Literal["p", "period", "peers", "routes", "momentum", "learning_rate", "optimizer", "clip"]
 ANY_ARGUMENT = "**"
 
 
 class Source(NamedTuple):
-    """The settings `protocol`, `protocol_args` and `task_dir`."""
+    """Where to find a user's protocol: the settings `protocol`, `protocol_args` and `task_dir`."""
 
     reference: str
     arguments: tuple[str, ...]
@@ -41,31 +42,39 @@ class Source(NamedTuple):
 
     def load(self) -> tuple[Spec, dict[str, Any]]:
         """Imports the protocol, and returns it with its `protocol_args`. Raises ValueError."""
-        spec = found = user_objects.find("protocol", self.reference, self.directory, Spec)
-        if not isinstance(spec, Spec):
-            if not (callable(found) or isinstance(found, Protocol)):
-                raise ValueError(
-                    f"{flag('protocol', self.reference)} must be a function that returns a "
-                    f"gossip_jax.Protocol, or a gossip_jax.spec.Spec; got {type(found).__name__}"
-                )
-            factory = cast(Callable[..., Protocol], found if callable(found) else lambda: found)
-            spec = Spec(factory=factory, needs_all=True)
-        return spec, parse_arguments(
+        target = user_objects.find("protocol", self.reference, self.directory, Spec)
+        if isinstance(target, Spec):
+            spec = target
+        elif callable(target):
+            spec = Spec(factory=cast(Callable[..., Protocol], target), needs_all=True)
+        elif isinstance(target, Protocol):
+            spec = Spec(factory=lambda: target, needs_all=True)
+        else:
+            raise ValueError(
+                f"{flag('protocol', self.reference)} must be a function that returns a "
+                f"gossip_jax.Protocol, or a gossip_jax.spec.Spec; got {type(target).__name__}"
+            )
+        protocol_args = parse_arguments(
             flag("protocol_args"), parameters(spec), self.arguments, self.reference
         )
+        return spec, protocol_args
 
     def argument_names(self) -> tuple[str, ...]:
-        """Returns those of the factory, with `ANY_ARGUMENT` for `**options`."""
-        declared = parameters(self.load()[0]).values()
-        return tuple(ANY_ARGUMENT if one.kind is one.VAR_KEYWORD else one.name for one in declared)
+        """Returns the names of the factory's arguments, with `ANY_ARGUMENT` for `**options`."""
+        spec, _ = self.load()
+        return tuple(
+            ANY_ARGUMENT if parameter.kind is parameter.VAR_KEYWORD else parameter.name
+            for parameter in parameters(spec).values()
+        )
 
     def taken(self, options: Collection[str]) -> list[str]:
-        """Returns those of the protocols' options that the factory names and `protocol_args` lack."""
-        spec, given = self.load()
+        """Returns those of these options that the factory takes, and `protocol_args` do not set."""
+        spec, protocol_args = self.load()
         taken = {name for name in options if name in parameters(spec) or spec.has(name)}
-        taken -= {DELAYED.name, *given}
-        if "compressor" in taken:  # they describe the compressor
-            taken |= compression_options(dict.fromkeys(options)).keys() - given.keys()
+        taken -= {DELAYED.name, *protocol_args}
+        if "compressor" in taken:  # the options that describe the compressor come with it
+            compressor_options = compression_options(dict.fromkeys(options))
+            taken.update(compressor_options.keys() - protocol_args.keys())
         return sorted(taken)
 
 
@@ -89,30 +98,36 @@ class ProtocolInfo:
     options: tuple[str, ...] = ()
     """The settings that the factory gets."""
     arguments: tuple[str, ...] | None = None
-    """`Source.argument_names`."""
+    """The names of the factory's arguments, as `Source.argument_names` returns them."""
     needs_learning_rate: bool = False
-    """Whether the factory gets the run's learning rate also if that is constant."""
+    """Whether the factory gets the run's learning rate even if that is constant."""
     keeps_learning_rate: bool = False
-    """Whether it keeps its default of that argument. If not, the run's schedule replaces that."""
+    """Whether the factory uses its default for `learning_rate`, and not the run's schedule."""
 
     @classmethod
     def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> ProtocolInfo:
         """Imports a protocol, builds it with these settings, and describes it. Raises ValueError."""
-        spec, given = source.load()
-        declared = {one.name: one.default for one in spec.options}
-        rate = (user_objects.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
-        needs_rate = spec.follows_learning_rate and rate is None and not _is_built_in(spec)
-        lazy = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
-        protocol = lazy.build(**options)
-        defaults = dict(spec.defaults)
+        spec, protocol_args = source.load()
+        declared_options = {option.name: option for option in spec.options}
+        if "learning_rate" in declared_options:
+            default_rate = declared_options["learning_rate"].default
+        else:
+            default_rate = user_objects.defaults_of(spec.make or spec.factory).get("learning_rate")
+        needs_rate = spec.follows_learning_rate and default_rate is None and not _is_built_in(spec)
+        lazy_spec = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
+        protocol = lazy_spec.build(**options)
         rounds = "none" if protocol.goes_by_step else spec.rounds
-        period = next((one.default_for(num_workers) for one in spec.options if one.name == "period"), 0)
-        if period and rounds != "none" and "period" not in given:  # it is the schedule's too
-            defaults["period"] = period
+
+        defaults = dict(spec.defaults)
+        if "period" in declared_options:
+            period = declared_options["period"].default_for(num_workers)
+            if period and rounds != "none" and "period" not in protocol_args:
+                defaults["period"] = period  # the communication schedule must have the same period
+
         # Without rounds, a worker cannot learn which others are missing.
         needs_all = spec.needs_all or (rounds == "none" and not states_dropout(spec))
-        found = {
-            "label": spec.label or lazy.name,
+        fields = {
+            "label": spec.label or lazy_spec.name,
             "rounds": rounds,
             "defaults": sorted(defaults.items()),
             "averages_gradients": spec.averages_gradients,
@@ -125,29 +140,35 @@ class ProtocolInfo:
             "options": sorted(options),
             "arguments": source.argument_names(),
             "needs_learning_rate": needs_rate,
-            "keeps_learning_rate": rate is not None,
+            "keeps_learning_rate": default_rate is not None,
         }
         with prefixed(flag("protocol", source.reference)):
-            return cls.from_json(found)
+            return cls.from_json(fields)  # which checks the types of what the user has declared
 
     def to_json(self) -> dict[str, Any]:
-        """Returns it as JSON values, without the fields that have their defaults."""
-        names = [name for name, default in _FIELDS.items() if getattr(self, name) != default]
-        return msgspec.json.decode(msgspec.json.encode({name: getattr(self, name) for name in names}))
+        """Returns the fields as JSON values, without those that have their defaults."""
+        fields = {
+            name: getattr(self, name)
+            for name, default in _FIELD_DEFAULTS.items()
+            if getattr(self, name) != default
+        }
+        return msgspec.json.decode(msgspec.json.encode(fields))
 
     @classmethod
     def from_json(cls, content: object) -> ProtocolInfo:
         """Inverts `to_json`, or raises ValueError."""
         with prefixed("the protocol's Spec is invalid", msgspec.ValidationError):
             info = msgspec.convert(content, cls)
-        known = {option.name for spec in SPECS.values() for option in spec.options}
-        unknown = set(info.options) - known
-        if unknown:
-            raise ValueError(f"the protocol's Spec is invalid: there is no option {min(unknown)!r}")
+        known_options = {option.name for spec in SPECS.values() for option in spec.options}
+        unknown_options = set(info.options) - known_options
+        if unknown_options:
+            raise ValueError(
+                f"the protocol's Spec is invalid: there is no option {min(unknown_options)!r}"
+            )
         return info
 
 
-_FIELDS = {one.name: one.default for one in dataclasses.fields(ProtocolInfo)}
+_FIELD_DEFAULTS = {field.name: field.default for field in dataclasses.fields(ProtocolInfo)}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -158,14 +179,15 @@ class OwnSpec(Spec):
     num_workers: int
     needs_learning_rate: bool = False
     keeps_learning_rate: bool = False
-    factory: Any = lambda key=None, learning_rate=None, **options: None  # what `build` is offered
+    # Never called. `Spec` reads this signature to learn which arguments `build` is offered.
+    factory: Any = lambda key=None, learning_rate=None, **options: None
 
     @classmethod
     def of(cls, source: Source, num_workers: int, info: ProtocolInfo) -> OwnSpec:
         """Returns the spec that `info` describes."""
-        options = tuple(Option(name, object, "") for name in info.options)
-        fields = {name: getattr(info, name) for name in _FIELDS if name != "arguments"}
-        fields |= {"defaults": dict(info.defaults), "options": options}
+        fields = {name: getattr(info, name) for name in _FIELD_DEFAULTS if name != "arguments"}
+        fields["defaults"] = dict(info.defaults)
+        fields["options"] = tuple(Option(name, object, "") for name in info.options)
         return cls(source=source, num_workers=num_workers, **fields)
 
     def __post_init__(self) -> None:
@@ -174,123 +196,135 @@ class OwnSpec(Spec):
 
     @property
     def name(self) -> str:
-        """NAME of the reference."""
+        """The NAME in FILE.py:NAME or MODULE:NAME."""
         return self.source.reference.rpartition(":")[2]
 
     @property
     def follows_learning_rate(self) -> bool:
-        """See `Spec`."""
+        """Whether the factory is offered the local optimizer's learning-rate schedule."""
         return not self.keeps_learning_rate
 
     @property
     def kept_at_restart(self) -> tuple[type, ...]:
-        """See `Spec`."""
-        return *self.source.load()[0].conserved, *super().kept_at_restart
+        """The state types that a restarted worker does not copy. This imports the user's protocol."""
+        spec, _ = self.source.load()
+        return *spec.conserved, *super().kept_at_restart
 
     def arguments(self, **offered: Any) -> tuple[Spec, dict[str, Any]]:
         """Returns the user's spec, and what its factory is called with if `build` gets `offered`.
 
-        `protocol_args` replace what is offered, and that replaces the defaults of the spec's options.
+        `protocol_args` override the offered values, which override the defaults of the spec's options.
         """
-        spec, given = self.source.load()
-        name = offered.get("compressor")
-        if isinstance(name, str) and not spec.has("compressor"):
-            options = compression_options(offered) | {"compressor": name}
-            offered["compressor"] = compressor_from_options(self.name, **options)
-        found = {one.name: one.default_for(self.num_workers) for one in spec.options}
-        found |= {
-            name: one
-            for name, one in offered.items()
-            if one is not None and (name in parameters(spec) or spec.has(name))
-        }
-        found.pop(DELAYED.name, None)
-        return spec, found | given
+        spec, protocol_args = self.source.load()
+        compressor = offered.get("compressor")
+        if isinstance(compressor, str) and not spec.has("compressor"):
+            # A factory that does not declare this option expects a `Compressor`, and not its name.
+            compressor_options = compression_options(offered) | {"compressor": compressor}
+            offered["compressor"] = compressor_from_options(self.name, **compressor_options)
+        arguments = {option.name: option.default_for(self.num_workers) for option in spec.options}
+        for name, value in offered.items():
+            if value is not None and (name in parameters(spec) or spec.has(name)):
+                arguments[name] = value
+        arguments.pop(DELAYED.name, None)  # `build` applies the delay
+        return spec, arguments | protocol_args
 
     def build(self, **options: Any) -> Protocol:
-        """See `Spec`. A caller that only inspects the protocol may leave out the key and the rate."""
-        what = flag("protocol", self.source.reference)
+        """Creates the user's protocol, or raises ValueError.
+
+        A caller that only inspects the protocol may leave out the key and the learning rate.
+        """
+        label = flag("protocol", self.source.reference)
+        user_spec, _ = self.source.load()
         if self.needs_learning_rate:
             options.setdefault("learning_rate", optax.constant_schedule(1.0))
-        elif not self.keeps_learning_rate and _is_built_in(self.source.load()[0]):
-            options.setdefault("learning_rate", 1.0)  # a constant cancels
-        if options.get("key") is None and self.source.load()[0].needs_key:
+        elif not self.keeps_learning_rate and _is_built_in(user_spec):
+            options.setdefault("learning_rate", 1.0)  # a constant rate cancels out
+        if options.get("key") is None and user_spec.needs_key:
             options["key"] = keys.run_key(0)
         spec, arguments = self.arguments(**options)
         factory = spec.make or spec.factory
         try:
-            inspect.Signature(list(parameters_of(factory).values())).bind(**arguments)
+            signature = inspect.Signature(list(parameters_of(factory).values()))
+            signature.bind(**arguments)
         except TypeError as error:
-            raise ValueError(f"{what}: {error}; give {flag('protocol_args')} NAME=VALUE") from error
-        with user_code(what):
+            raise ValueError(f"{label}: {error}; give {flag('protocol_args')} NAME=VALUE") from error
+        with user_code(label):
             protocol = factory(**arguments)
         if not isinstance(protocol, Protocol):
             raise ValueError(
-                f"{what} must return gossip_jax.Protocol(init, update); got {type(protocol).__name__}"
+                f"{label} must return gossip_jax.Protocol(init, update); got {type(protocol).__name__}"
             )
         return delayed(protocol) if options.get(DELAYED.name) else protocol
 
     @retracing.anew()
     def count(self, rounds: Round, params: PyTree, **options: Any) -> Traffic:
-        """See `Spec`."""
+        """Counts the traffic of stacked rounds, by the user's function if the spec has one."""
         spec, _ = self.source.load()
         if spec.traffic is unknown:
-            return _traffic_of(self.build(**options), rounds, params)
-        with user_code(what := f"the traffic of {flag('protocol', self.source.reference)}"):
-            found = self._call(spec.traffic, (rounds, params), options)
-        if not isinstance(found, Traffic) or np.shape(found.bytes_sent) != (rounds.num_workers,):
-            raise ValueError(f"{what} must be a gossip_jax.traffic.Traffic with each worker's bytes")
-        return dataclasses.replace(found, exchanges=float(found.exchanges))
+            return _infer_traffic(self.build(**options), rounds, params)
+        label = f"the traffic of {flag('protocol', self.source.reference)}"
+        with user_code(label):
+            traffic = self._call(spec.traffic, (rounds, params), options)
+        if not isinstance(traffic, Traffic) or np.shape(traffic.bytes_sent) != (rounds.num_workers,):
+            raise ValueError(f"{label} must be a gossip_jax.traffic.Traffic with each worker's bytes")
+        return dataclasses.replace(traffic, exchanges=float(traffic.exchanges))
 
     def _check(self, round: Round, **options: Any) -> None:
-        check = self.source.load()[0].check
+        spec, _ = self.source.load()
         with user_code(flag("protocol", self.source.reference)):
-            self._call(check, (round,), options)
+            self._call(spec.check, (round,), options)
 
     def _call(
-        self, function: Callable[..., object], first: tuple[object, ...], options: dict[str, Any]
+        self, function: Callable[..., object], positional: tuple[object, ...], options: dict[str, Any]
     ) -> object:
         """Calls a function of the user's spec with those of the factory's arguments that it takes."""
-        spec, arguments = self.arguments(**options)
-        arguments = user_objects.defaults_of(spec.make or spec.factory) | options | arguments
-        if any(one.kind is one.VAR_KEYWORD for one in parameters_of(function).values()):
-            return function(*first, **arguments)
-        return keywords.call(function, *first, **arguments)
+        spec, factory_arguments = self.arguments(**options)
+        offered = user_objects.defaults_of(spec.make or spec.factory) | options | factory_arguments
+        declared = parameters_of(function).values()
+        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in declared):
+            return function(*positional, **offered)
+        return keywords.call(function, *positional, **offered)
 
 
 def _is_built_in(spec: Spec) -> bool:
-    return any(spec.factory is one.factory for one in SPECS.values())
+    return any(spec.factory is built_in.factory for built_in in SPECS.values())
 
 
-def _traffic_of(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic:
-    """Counts what is certain of a protocol that does not state its traffic."""
+def _infer_traffic(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic:
+    """Counts as much as can be known of the traffic of a protocol that does not state it.
+
+    If a built-in factory made the protocol, its spec counts everything. Otherwise the bytes are
+    unknown, and the exchanges are counted only if a traced step sends once over its round.
+    """
     if protocol.origin is not None:
-        return SPECS[protocol.origin[0]].count(rounds, params, **protocol.origin[1])
-    joined = protocol.join(optax.identity())
-    found = unknown(rounds, params)
-    is_plain = list[bool]()
+        built_in_name, built_in_options = protocol.origin
+        return SPECS[built_in_name].count(rounds, params, **built_in_options)
+    optimizer = protocol.join(optax.identity())
+    traffic = unknown(rounds, params)
+    has_single_exchange: list[bool] = []  # filled in while `step` is traced
 
     def step(params: PyTree, round: Round) -> None:
-        state = joined.init(params)
+        state = optimizer.init(params)
         round = round.replace(is_common=True)
-        is_plain.append(
-            exchanges_once(lambda: joined.update(params, state, params, round=round), round)
+        has_single_exchange.append(
+            exchanges_once(lambda: optimizer.update(params, state, params, round=round), round)
         )
 
-    round = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rounds)
-    stacked = jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct((rounds.num_workers, *x.shape), x.dtype), params
+    single_round = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rounds)
+    stacked_params = jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct((rounds.num_workers, *leaf.shape), leaf.dtype), params
     )
-    jax.eval_shape(jax.vmap(step, (0, None), axis_name="workers"), stacked, round)
-    if not all(is_plain):
-        return found
-    return dataclasses.replace(found, exchanges=point_to_point(rounds, params).exchanges)
+    jax.eval_shape(jax.vmap(step, (0, None), axis_name="workers"), stacked_params, single_round)
+    if not all(has_single_exchange):
+        return traffic
+    return dataclasses.replace(traffic, exchanges=point_to_point(rounds, params).exchanges)
 
 
 def parameters(spec: Spec) -> Mapping[str, inspect.Parameter]:
-    """Returns those of the function that creates the protocol."""
+    """Returns the parameters of the function that creates the protocol."""
     return parameters_of(spec.make or spec.factory)
 
 
 def states_dropout(spec: Spec) -> bool:
-    """Returns whether a spec says if workers may drop out, and does not just leave it open."""
+    """Returns whether a spec explicitly allows or forbids that workers drop out."""
     return spec.allows_dropout or not spec.tolerates_dropout or spec in SPECS.values()

@@ -41,8 +41,9 @@ BUILT_IN = {
     "peers": (*get_args(PeersName), None),
     "compressor": (*get_args(CompressorName), None),
 }
-"""The values of `own.SETTINGS` beside a user's own."""
+"""The built-in choices of settings that may also name a user's code."""
 
+# The settings that must be whole numbers of 1 or more, and have no upper limit.
 _COUNTS = (
     "control_every",
     "epochs",
@@ -57,6 +58,7 @@ _COUNTS = (
 _POSITIVE = (lambda value: 0 < value < math.inf), "positive and finite"
 _BELOW_ONE = (lambda value: 0 <= value < 1), "in [0, 1)"
 _SPAN = "whole steps, and below 2^31; or a percentage of the run, such as 5%"
+# Each entry has a setting, a test of its value, and the words for the values that pass.
 _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
     ("features", lambda value: value % 32 == 0, "a multiple of 32"),
     ("dropout", lambda value: 0 <= value < 1, "at least 0 and below 1"),
@@ -84,6 +86,7 @@ _RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
 _MAX_STEPS_PER_LAUNCH = 2**20
 _KEEP_ALL = ("stop", "continue")  # the values of `on_nan` that leave no worker out
 _MILESTONES = ("halve_after", "tenth_after")
+# The values to which --asynchronous restricts other settings.
 _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "protocol": ("elastic_gossip",),
     "peers": ("uniform",),
@@ -104,38 +107,45 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
 
 def check_ranges(config: Config) -> None:
     """Raises ValueError if a setting is out of range. Settings that are None are skipped."""
-    for group in config.groups.values():
-        values.require_types(group)
+    for section in config.groups.values():
+        values.require_types(section)
     for name in (*LIMITS, *_COUNTS):
         value = config[name]
-        if value is not None:
-            checks.at_least_one("train", flag(name), value)
-            _require(config, name, f"at most {LIMITS.get(name)}", value <= LIMITS.get(name, math.inf))
-    total = config["total_examples"]
-    size = config["batch_size"]
-    _require(config, "total_examples", f"at least one batch, {size}", total is None or total >= size)
+        if value is None:
+            continue
+        checks.at_least_one("train", flag(name), value)
+        if name in LIMITS:
+            _require(config, name, f"at most {LIMITS[name]}", value <= LIMITS[name])
+    total_examples = config["total_examples"]
+    if total_examples is not None:
+        batch_size = config["batch_size"]
+        allowed = f"at least one batch, {batch_size}"
+        _require(config, "total_examples", allowed, total_examples >= batch_size)
     check_steps_per_launch("train", config.training.steps_per_launch)
     for name in (*_MILESTONES, "pace"):
         for number in config[name]:
             checks.at_least_one("train", flag(name), number)
-    for name, holds, allowed in _RANGES:
-        _require(config, name, allowed, config[name] is None or holds(config[name]))
+    for name, is_in_range, allowed in _RANGES:
+        _require(config, name, allowed, config[name] is None or is_in_range(config[name]))
     for name, choices in BUILT_IN.items():
-        allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
-        _require(config, name, allowed, config[name] in choices or user_objects.is_own(config[name]))
-    for name, allowed in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
+        listed = ", ".join(choice for choice in choices if choice is not None)
+        is_valid = config[name] in choices or user_objects.is_own(config[name])
+        _require(config, name, f"one of {listed}, or FILE.py:NAME", is_valid)
+    for name, interval in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
         value = config[name]
-        if not isinstance(value, str | None):
-            checks.in_range("train", flag(name), value, allowed)
-        elif value is not None and not user_objects.is_own(value):
-            for _, one in parse(name, value, num_steps=None):
-                checks.in_range("train", f"each value of {flag(name)}", one, "[0, 1]")
-    split_step(config["init_from"])
+        if value is None or user_objects.is_own(value):
+            continue
+        if isinstance(value, str):
+            for _, scheduled_value in parse(name, value, num_steps=None):
+                checks.in_range("train", f"each value of {flag(name)}", scheduled_value, "[0, 1]")
+        else:
+            checks.in_range("train", flag(name), value, interval)
+    split_step(config["init_from"])  # which raises if that is malformed
     _check_output(config)
 
 
 def check_steps_per_launch(command: str, value: object) -> None:
-    """Raises ValueError if the setting of that name is out of range."""
+    """Raises ValueError if a value of `--steps-per-launch` is out of range."""
     if not (value == "auto" or (type(value) is int and 1 <= value <= _MAX_STEPS_PER_LAUNCH)):
         raise ValueError(
             f"{command}: {flag('steps_per_launch')} must be auto, or a whole number from 1 to "
@@ -147,30 +157,30 @@ def check_compatible(config: Resolved) -> None:
     """Raises ValueError if settings contradict each other. Defaults must be filled in."""
     _check_task(config)
     _check_asynchronous(config)
-    _check_exchanges_apart(config)
+    _check_separate_exchanges(config)
     _check_control(config)
     training = config.training
     spec = config.spec
-    peers = config["peers"]
-    one_each = f"a number for each of the {training.workers} workers"
-    _require(config, "pace", one_each, len(config["pace"]) in (0, training.workers))
+
+    allowed = f"a number for each of the {training.workers} workers"
+    _require(config, "pace", allowed, len(config["pace"]) in (0, training.workers))
     if spec.rounds == "fixed graph":
-        _require(
-            config, "peers", f"graph with {spec.name}", peers == "graph" or user_objects.is_own(peers)
-        )
+        may_be_fixed = config["peers"] == "graph" or user_objects.is_own(config["peers"])
+        _require(config, "peers", f"graph with {spec.name}", may_be_fixed)
+
     if training.batch_size % training.workers:
         raise ValueError(
             f"train: {flag('batch_size')} counts the examples of all workers, so it must be a multiple "
             f"of {flag('workers')}; got {training.batch_size} for {training.workers} workers"
         )
-    divisor = f"a divisor of a worker's batch size, {training.local_batch}"
-    _require(config, "accumulate", divisor, training.local_batch % training.accumulate == 0)
-    micro_batch = training.micro_batch
+    allowed = f"a divisor of a worker's batch size, {training.local_batch}"
+    _require(config, "accumulate", allowed, training.local_batch % training.accumulate == 0)
     devices = training.devices_per_worker
-    divisor = f"a divisor of the examples that a worker computes at once, {micro_batch}"
-    _require(config, "devices_per_worker", divisor, micro_batch % devices == 0)
+    allowed = f"a divisor of the examples that a worker computes at once, {training.micro_batch}"
+    _require(config, "devices_per_worker", allowed, training.micro_batch % devices == 0)
     allowed = f"auto or shard_map with {flag('devices_per_worker')}"
     _require(config, "backend", allowed, devices == 1 or training.backend in ("auto", "shard_map"))
+
     if training.steps is None:
         _require_unset(config, f"without {flag('steps')}", "eval_every")
     elif training.total_examples is not None:
@@ -191,43 +201,55 @@ def require_effect(config: Resolved) -> None:
     if config["wire_bits"] is not None:
         _require(config, "wire_bits", f"left out with {spec.name}", spec.has("wire_bits"))
         _require(config, "wire_bits", f"left out with {flag('delayed', True)}", not config["delayed"])
-    if user_objects.is_own(protocol := config.communication.protocol):
-        for name in sorted(set(without_effect) & vars(config.options).keys() & config.unused):
+
+    protocol = config.communication.protocol
+    if user_objects.is_own(protocol):
+        ignored_options = set(without_effect) & vars(config.options).keys() & config.unused
+        for name in sorted(ignored_options):
             allowed = f"left out with {protocol}, which has no argument {name}"
-            if any(one.startswith(f"{name}=") for one in config.communication.protocol_args):
+            if any(argument.startswith(f"{name}=") for argument in config["protocol_args"]):
                 allowed = f"left out with {flag('protocol_args', name)}=VALUE"
             _require(config, name, allowed, config[name] == FALLBACKS.get(name))
     else:
         _require_unset(config, f"with {protocol}, which has settings of its own", "protocol_args")
-    for name in filter(DEPENDS_ON.get, without_effect):
-        other, needed = DEPENDS_ON[name]
-        why = f"without {flag(other, needed[0])}" + f" or {needed[-1]}" * (other == "schedule")
-        if other == "peers" and not spec.needs_schedule:
-            why = f"with {spec.name}"
-        elif config[other] in needed:
-            why = f"with {flag(other, config[other])}"
-        raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
+
+    for name in without_effect:
+        if name not in DEPENDS_ON:
+            continue
+        other_name, enabling_values = DEPENDS_ON[name]
+        if other_name == "peers" and not spec.needs_schedule:
+            reason = f"with {spec.name}"
+        elif config[other_name] in enabling_values:
+            reason = f"with {flag(other_name, config[other_name])}"
+        else:
+            reason = f"without {flag(other_name, enabling_values[0])}"
+            if other_name == "schedule":
+                reason += f" or {enabling_values[-1]}"
+        raise ValueError(f"train: {flag(name)} has no effect {reason}; got {config[name]}")
 
 
 def _check_task(config: Resolved) -> None:
     data = config.data
     task = config.task
-    named = f"with {flag('dataset', data.dataset) if data.task is None else flag('task', data.task)}"
     if data.task is None:
+        with_task = f"with {flag('dataset', data.dataset)}"
         _require_unset(config, f"without {flag('task')}", "task_args")
+    else:
+        with_task = f"with {flag('task', data.task)}"
     if data.task_object is not None:
         _require_unset(config, "with a Task object", "task_args")
     if "text_file" not in task.reads:
-        _require_unset(config, named, "text_file")
+        _require_unset(config, with_task, "text_file")
     if task.labels is None:
-        _require(config, "shards", f"iid {named}", data.shards == "iid")
+        _require(config, "shards", f"iid {with_task}", data.shards == "iid")
     for name in ("optimizer", "schedule"):
         if task.defaults.get(name) == OWN:
-            _require(config, name, f"left out {named}, which has its own", config[name] == OWN)
+            _require(config, name, f"left out {with_task}, which has its own", config[name] == OWN)
         else:
-            _require(config, name, f"another {named}, which has none of its own", config[name] != OWN)
-    allowed = " or ".join(task.models) or "left out"
-    _require(config, "model", f"{allowed} {named}", config["model"] in (None, *task.models))
+            allowed = f"another {with_task}, which has none of its own"
+            _require(config, name, allowed, config[name] != OWN)
+    allowed = " or ".join(task.models) if task.models else "left out"
+    _require(config, "model", f"{allowed} {with_task}", config["model"] in (None, *task.models))
 
 
 def _check_asynchronous(config: Resolved) -> None:
@@ -235,52 +257,71 @@ def _check_asynchronous(config: Resolved) -> None:
     if config["ray"] is None:
         _require_unset(config, f"without {flag('ray')}", "worker_resources")
     if config["asynchronous"]:
-        for name, allowed in _WITH_ASYNCHRONOUS.items():
-            named = " or ".join(map(str, allowed)) if all(allowed) else "left out"
-            _require(config, name, f"{named} with {switch}", config[name] in allowed)
+        for name, choices in _WITH_ASYNCHRONOUS.items():
+            # A choice of None, False, 0 or () is what a setting has if it is left out.
+            allowed = " or ".join(map(str, choices)) if all(choices) else "left out"
+            _require(config, name, f"{allowed} with {switch}", config[name] in choices)
     else:
         for name, default in vars(AsynchronousConfig()).items():
             _require(config, name, f"left out without {switch}", config[name] == default)
 
 
-def _check_exchanges_apart(config: Resolved) -> None:
-    settings = config.communication
+def _check_separate_exchanges(config: Resolved) -> None:
+    """Checks the settings with which exchanges run between or beside the steps."""
+    communication = config.communication
+    shares = communication.shares
     workers = config.training.workers
-    is_valid = len(settings.shares) in (0, workers) and all(0 < one < 2**31 for one in settings.shares)
+    is_valid = len(shares) in (0, workers) and all(0 < share < 2**31 for share in shares)
     _require(config, "shares", f"a positive number for each of the {workers} workers", is_valid)
     if not config.exchanges_apart:
         return
-    flags = (flag(name) for name in ("overlap", "shares", "balance") if config[name])
-    given = next(flags, flag("worker_weights", "examples"))
-    if settings.participation < 1:
-        given = flag("participation")
-        _require(config, "on_nan", f"stop or continue with {given}", config["on_nan"] in _KEEP_ALL)
-        _require_unset(config, f"with {given}", "wire_bits")
-        allowed = f"local_sgd, diloco, or a function that returns one of them, with {given}"
+
+    # The flag that the messages name as the cause of the restrictions.
+    if communication.participation < 1:
+        cause = flag("participation")
+    elif communication.overlap:
+        cause = flag("overlap")
+    elif shares:
+        cause = flag("shares")
+    elif communication.balance:
+        cause = flag("balance")
+    else:
+        cause = flag("worker_weights", "examples")
+
+    if communication.participation < 1:
+        _require(config, "on_nan", f"stop or continue with {cause}", config["on_nan"] in _KEEP_ALL)
+        _require_unset(config, f"with {cause}", "wire_bits")
+        allowed = f"local_sgd, diloco, or a function that returns one of them, with {cause}"
         _require(config, "protocol", allowed, config.spec.can_sample)
-        is_measured = settings.balance and not settings.shares  # speeds would follow the sample
-        _require(config, "balance", f"replaced by {flag('shares')} with {given}", not is_measured)
+        # Measured speeds would depend on which workers were sampled.
+        measures_speeds = communication.balance and not shares
+        _require(config, "balance", f"replaced by {flag('shares')} with {cause}", not measures_speeds)
     protocols = ", ".join(name for name, spec in SPECS.items() if spec.can_overlap)
-    _require(config, "protocol", f"one of {protocols} with {given}", config.spec.can_overlap)
-    _require_unset(config, f"with {given}", "asynchronous", "delayed", "drop_rate", "pace", "profile")
+    _require(config, "protocol", f"one of {protocols} with {cause}", config.spec.can_overlap)
+    _require_unset(config, f"with {cause}", "asynchronous", "delayed", "drop_rate", "pace", "profile")
 
 
 def _check_control(config: Resolved) -> None:
+    """Checks the schedules and controllers of p and α, and a user's function that selects peers."""
     controller = config["controller"]
     target = config["target_distance"]
-    given = flag("target_distance" if controller is None else "controller")
+    control_flag = flag("target_distance" if controller is None else "controller")
     if controller is not None:
-        _require_unset(config, f"with {given}", "target_distance")
+        _require_unset(config, f"with {control_flag}", "target_distance")
     if target is None:
         _require_unset(config, f"without {flag('target_distance')}", "byte_budget")
-    if config.is_controlled and not any(map(config.varies, ("p",) if target else user_objects.RATES)):
-        raise ValueError(f"train: {given} has nothing to set, since this run does not use {flag('p')}")
+    controllable = ("p",) if target else user_objects.RATES
+    if config.is_controlled and not any(config.varies(name) for name in controllable):
+        raise ValueError(
+            f"train: {control_flag} has nothing to set, since this run does not use {flag('p')}"
+        )
     if config["routes"] == "matcha" and config.varies("p"):
         raise ValueError(f"train: {flag('routes', 'matcha')} needs a constant {flag('p')}")
     for name in user_objects.RATES:
-        if isinstance(config[name], str):
-            is_set = controller is not None or (name == "p" and target is not None)
-            _require(config, name, f"a number with {given}, which starts from it", not is_set)
+        if isinstance(config[name], str):  # a schedule
+            is_controlled = controller is not None or (name == "p" and target is not None)
+            allowed = f"a number with {control_flag}, which starts from it"
+            _require(config, name, allowed, not is_controlled)
             allowed = f"a number with {flag('asynchronous', True)}"
             _require(config, name, allowed, not config["asynchronous"])
     if config.has_own_peers and "gain" in config.spec.traced and config["gain"] is None:
@@ -298,7 +339,7 @@ def _check_optimizer(config: Resolved) -> None:
     schedule = config["schedule"]
     if name != OWN:
         optimizers.check(name, config["optimizer_args"])
-    milestones = [one for one in _MILESTONES if config[one]]
+    milestones = [setting for setting in _MILESTONES if config[setting]]
     if schedule in optimizers.FINAL_RATES and milestones:
         raise ValueError(
             f"train: {flag(milestones[0])} needs {flag('schedule', 'constant')}, and it is {schedule}; "
@@ -327,9 +368,11 @@ def _check_output(config: Config) -> None:
 
 
 def _is_span(value: float | str, fewest: int) -> bool:
+    """Returns whether a value is a number of at least `fewest` steps, or a percentage up to 100."""
     if not isinstance(value, str):
         return fewest <= value < 2**31 and isinstance(value, int)
-    return bool(re.fullmatch(r"\d*\.?\d+%", value, re.ASCII)) and float(value[:-1]) <= 100
+    is_percentage = re.fullmatch(r"\d*\.?\d+%", value, re.ASCII) is not None
+    return is_percentage and float(value.removesuffix("%")) <= 100
 
 
 def _shown(value: object) -> object:
@@ -337,10 +380,12 @@ def _shown(value: object) -> object:
 
 
 def _require(config: Config, name: str, allowed: str, holds: bool) -> None:
+    """Raises ValueError unless `holds`. The message says that the setting "must be" `allowed`."""
     if not holds:
         raise ValueError(f"train: {flag(name)} must be {allowed}; got {_shown(config[name])}")
 
 
-def _require_unset(config: Config, why: str, *names: str) -> None:
+def _require_unset(config: Config, circumstance: str, *names: str) -> None:
+    """Raises ValueError if one of the settings is set, in a circumstance such as "with --ray"."""
     for name in names:
-        _require(config, name, f"left out {why}", not config[name])
+        _require(config, name, f"left out {circumstance}", not config[name])

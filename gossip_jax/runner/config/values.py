@@ -1,4 +1,4 @@
-"""The values that Python gives to settings. The command line's are converted and checked by tyro."""
+"""Converts and checks the values that Python code gives to settings. For flags, tyro does that."""
 
 import functools
 import numbers
@@ -17,6 +17,7 @@ from gossip_jax.runner.util.flag_names import flag
 ARGUMENTS = ("optimizer_args", "protocol_args", "task_args")
 """The settings that hold keyword arguments, each as NAME=VALUE."""
 
+# For each declared type: the types of the values that it accepts, and its name in error messages.
 _TYPES: dict[object, tuple[tuple[type, ...], str]] = {
     bool: ((int, NoneType), "True or False"),
     int: ((int, float), "a whole number"),
@@ -24,6 +25,7 @@ _TYPES: dict[object, tuple[tuple[type, ...], str]] = {
     str: ((str,), "a string"),
     Path: ((Path,), "a path"),
 }
+# Where an object goes that a user has given to one of these settings by mistake.
 _BELONG_TO_THE_TASK = {
     "optimizer": "Task(optimizer=...)",
     "learning_rate": "Task(schedule=...)",
@@ -35,35 +37,48 @@ _BELONG_TO_THE_TASK = {
 
 
 def plain(value: object) -> object:
-    """Returns arrays, their scalars, ranges and lists as Python's numbers and tuples of them."""
+    """Converts array scalars to Python numbers, and arrays, ranges and lists to tuples."""
     if hasattr(value, "__array__"):
         value = np.asarray(value).tolist()
-    return tuple(map(plain, value)) if isinstance(value, list | tuple | range) else value
+    if isinstance(value, list | tuple | range):
+        return tuple(plain(item) for item in value)
+    return value
 
 
 def as_declared(name: str, declared: object, value: object) -> object:
     """Converts a value to the declared type of its setting, if it stands for one of that type."""
-    if name in user_objects.SETTINGS and (
-        callable(value) if name in user_objects.RATES else not isinstance(value, str | None)
-    ):
+    if name in user_objects.RATES:
+        if callable(value):
+            return user_objects.Given.of(name, value)
+    elif name in user_objects.SETTINGS and not isinstance(value, str | None):
         return user_objects.Given.of(name, value)
+
     if name in ARGUMENTS and isinstance(value, Mapping):
-        return tuple(
-            keywords.argument(key, keywords.Written.of(storable(name, key, one)))
-            for key, one in value.items()
-        )
-    if name == "init_from" and isinstance(value, str | os.PathLike | list | tuple | None):
-        several = [value] if isinstance(value, str | os.PathLike) else value or ()
-        return tuple(
-            os.path.expanduser(one) if isinstance(one, str | os.PathLike) else one for one in several
-        )
+        arguments = []
+        for key, item in value.items():
+            text = keywords.Written.of(storable(name, key, item))
+            arguments.append(keywords.argument(key, text))
+        return tuple(arguments)
+
+    # A ~ in a path is expanded, as a shell would do.
+    if name == "init_from":
+        if value is None:
+            return ()
+        if isinstance(value, str | os.PathLike):
+            return (os.path.expanduser(value),)
+        if isinstance(value, list | tuple):
+            return tuple(
+                os.path.expanduser(run) if isinstance(run, str | os.PathLike) else run for run in value
+            )
     if isinstance(value, str | os.PathLike) and declared == Path | None:
-        return Path(os.path.expanduser(value))  # as a shell would
-    return os.path.expanduser(value) if isinstance(value, os.PathLike) else plain(value)
+        return Path(os.path.expanduser(value))
+    if isinstance(value, os.PathLike):
+        return os.path.expanduser(value)
+    return plain(value)
 
 
 def storable(setting: str, name: str, value: object) -> object:
-    """Returns an argument as a Python literal, or raises ValueError if its text would lose it."""
+    """Returns an argument as a Python literal. Raises ValueError if it cannot be stored as text."""
     literal = _with_python_scalars(value)
     if isinstance(literal, float) and _is_array_scalar(value):
         literal = float(str(np.asarray(value)))  # 0.1 in float32 is written as 0.1
@@ -82,9 +97,9 @@ def _is_array_scalar(value: object) -> bool:
 
 def _with_python_scalars(value: Any) -> object:
     if type(value) in (list, tuple):
-        return type(value)(map(_with_python_scalars, value))
+        return type(value)(_with_python_scalars(item) for item in value)
     if type(value) is dict:
-        return {key: _with_python_scalars(one) for key, one in value.items()}
+        return {key: _with_python_scalars(item) for key, item in value.items()}
     return np.asarray(value).item() if _is_array_scalar(value) else value
 
 
@@ -92,57 +107,73 @@ def stored_spelling(
     given: Mapping[str, Sequence[str]], stored: Mapping[str, Sequence[str]]
 ) -> dict[str, tuple[str, ...]]:
     """Returns a stored run's `ARGUMENTS` that have the given values, in any order or spelling."""
-    found = dict[str, tuple[str, ...]]()
+    matching: dict[str, tuple[str, ...]] = {}
     for setting in ARGUMENTS:
-        ours = keywords.by_name(given[setting])
-        theirs = keywords.by_name(stored[setting])
-        if ours.keys() == theirs.keys() and all(
-            keywords.is_spelling_of(text, theirs[name]) for name, text in ours.items()
-        ):
-            found[setting] = tuple(stored[setting])
-    return found
+        given_texts = keywords.by_name(given[setting])
+        stored_texts = keywords.by_name(stored[setting])
+        if given_texts.keys() != stored_texts.keys():
+            continue
+        if all(keywords.is_spelling_of(text, stored_texts[name]) for name, text in given_texts.items()):
+            matching[setting] = tuple(stored[setting])
+    return matching
 
 
 def own_form(name: str) -> str:
-    """Returns the end of an error message: where an object goes that was given to a setting."""
-    return f". Your own is given as {_BELONG_TO_THE_TASK[name]}" if name in _BELONG_TO_THE_TASK else ""
+    """Returns the end of an error message, which says where an object given to this setting belongs."""
+    if name not in _BELONG_TO_THE_TASK:
+        return ""
+    return f". Your own is given as {_BELONG_TO_THE_TASK[name]}"
 
 
 def require_types(group: object, owner: str = "train") -> None:
-    """Raises ValueError if a setting of a group has a value of the wrong kind."""
-    for name, kinds in _declared(type(group)).items():
+    """Raises ValueError if a field of `group`, a dataclass of settings, has the wrong type."""
+    for name, alternatives in _declared_types(type(group)).items():
         value = getattr(group, name)
-        is_default = value is getattr(type(group), name, ...)  # most are, and need no check
-        if not (is_default or any(_is_of(kind, value) for kind in kinds)):
-            allowed = " or ".join(_described(kind) for kind in kinds if kind is not NoneType)
-            got = value if isinstance(value, str) and "one of" in allowed else f"{value!r:.80}"
-            hint = "" if isinstance(value, str) else own_form(name)
-            raise ValueError(f"{owner}: {flag(name)} must be {allowed}; got {got}{hint}")
+        if value is getattr(type(group), name, ...):  # most values are the default, and need no check
+            continue
+        if any(_has_type(value, hint) for hint in alternatives):
+            continue
+        allowed = " or ".join(_describe_type(hint) for hint in alternatives if hint is not NoneType)
+        is_wrong_choice = isinstance(value, str) and "one of" in allowed
+        shown = value if is_wrong_choice else f"{value!r:.80}"
+        advice = "" if isinstance(value, str) else own_form(name)
+        raise ValueError(f"{owner}: {flag(name)} must be {allowed}; got {shown}{advice}")
 
 
 @functools.cache  # a report checks thousands of configs
-def _declared(group: type) -> dict[str, tuple[Any, ...]]:
+def _declared_types(section: type) -> dict[str, tuple[Any, ...]]:
     """Returns the alternatives of each setting's declared type."""
-    hints = get_type_hints(group).items()
-    return {
-        name: get_args(one) if get_origin(one) in (Union, UnionType) else (one,) for name, one in hints
-    }
+    alternatives: dict[str, tuple[Any, ...]] = {}
+    for name, hint in get_type_hints(section).items():
+        is_union = get_origin(hint) in (Union, UnionType)
+        alternatives[name] = get_args(hint) if is_union else (hint,)
+    return alternatives
 
 
-def _is_of(kind: Any, value: object) -> bool:
-    """`validation` checks that numbers are whole, and the settings that take a number or "auto"."""
-    if kind in _TYPES:
-        return isinstance(value, _TYPES[kind][0])
-    if get_origin(kind) is Literal:
-        return isinstance(value, str) and (value in get_args(kind) or kind == Literal["auto"])
-    if get_origin(kind) is tuple:
-        return isinstance(value, tuple) and all(_is_of(get_args(kind)[0], one) for one in value)
-    return isinstance(value, get_origin(kind) or kind)
+def _has_type(value: object, hint: Any) -> bool:
+    """Returns whether a value suits a type that is no union.
+
+    This leaves two checks to `validation`: that numbers are whole, and that a text is "auto" if the
+    setting takes a number or that word.
+    """
+    if hint in _TYPES:
+        accepted_types, _ = _TYPES[hint]
+        return isinstance(value, accepted_types)
+    if get_origin(hint) is Literal:
+        return isinstance(value, str) and (value in get_args(hint) or hint == Literal["auto"])
+    if get_origin(hint) is tuple:
+        item_type = get_args(hint)[0]
+        return isinstance(value, tuple) and all(_has_type(item, item_type) for item in value)
+    return isinstance(value, get_origin(hint) or hint)
 
 
-def _described(kind: object) -> str:
-    if get_origin(kind) is tuple:
-        return f"a list of {'whole numbers' if get_args(kind)[0] is int else 'strings'}"
-    if get_origin(kind) is Literal:
-        return f"one of {', '.join(get_args(kind))}"
-    return _TYPES[kind][1] if kind in _TYPES else str(kind)
+def _describe_type(hint: object) -> str:
+    if get_origin(hint) is tuple:
+        items = "whole numbers" if get_args(hint)[0] is int else "strings"
+        return f"a list of {items}"
+    if get_origin(hint) is Literal:
+        return f"one of {', '.join(get_args(hint))}"
+    if hint in _TYPES:
+        _, description = _TYPES[hint]
+        return description
+    return str(hint)
