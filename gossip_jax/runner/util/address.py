@@ -12,12 +12,11 @@ from gossip_jax.runner.util.flag_names import flag
 
 ALL_INTERFACES = ""
 
-# Not `is_private` of ipaddress, which includes reserved ranges, and lacks that of Tailscale.
-_PRIVATE_NETWORKS = [
-    *map(ip_network, ("127.0.0.0/8", "::1/128")),
-    *map(ip_network, ("169.254.0.0/16", "fe80::/10")),
-    *map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")),
-]
+# The `is_private` of ipaddress does not suit: it includes reserved ranges, and lacks that of Tailscale.
+_LOOPBACK = ("127.0.0.0/8", "::1/128")
+_LINK_LOCAL = ("169.254.0.0/16", "fe80::/10")
+_PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
+_PRIVATE_NETWORKS = [ip_network(network) for network in (*_LOOPBACK, *_LINK_LOCAL, *_PRIVATE)]
 
 
 class UntrustedNetworkError(ValueError):
@@ -74,12 +73,16 @@ def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> l
       UntrustedNetworkError: it has only public ones.
       OSError: the name does not resolve.
     """
-    found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    hosts = [plain(socket.getnameinfo(one[4][:4], socket.NI_NUMERICHOST)[0]) for one in found]
-    usable = [one for one in hosts if trust_network or not first_public([one])]
+    addresses: list[str] = []
+    for *_, socket_address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+        numeric_host, _ = socket.getnameinfo(socket_address[:4], socket.NI_NUMERICHOST)
+        addresses.append(plain(numeric_host))
+    usable = [address for address in addresses if trust_network or not first_public([address])]
     if usable:
         return usable
-    raise UntrustedNetworkError(owner if host == hosts[0] else f"{owner} ({host})", hosts[0])
+    if host != addresses[0]:  # it is a name
+        owner = f"{owner} ({host})"
+    raise UntrustedNetworkError(owner, addresses[0])
 
 
 def listening_addresses(coordinator: Address, trust_network: bool) -> list[Address]:
@@ -89,13 +92,16 @@ def listening_addresses(coordinator: Address, trust_network: bool) -> list[Addre
     know it by any of them. If it has none, as for the name of a service, the connections may arrive at
     any interface.
     """
-    own = list(filter(is_local, resolve(coordinator.host, trust_network)))
+    local_hosts = [host for host in resolve(coordinator.host, trust_network) if is_local(host)]
     name = coordinator.host.partition(".")[0].lower()
     if name != "localhost" and name == socket.gethostname().partition(".")[0].lower():
         # Debian resolves the machine's own name to 127.0.1.1, but other machines do not.
-        own = [host for host in own if not ip_address(host).is_loopback]
-    hosts = sorted(dict.fromkeys(own), key=lambda host: ip_address(host).version)
-    return [Address(host, coordinator.port) for host in hosts or [ALL_INTERFACES]]
+        local_hosts = [host for host in local_hosts if not ip_address(host).is_loopback]
+    if not local_hosts:
+        return [Address(ALL_INTERFACES, coordinator.port)]
+    distinct_hosts = list(dict.fromkeys(local_hosts))
+    distinct_hosts.sort(key=lambda host: ip_address(host).version)
+    return [Address(host, coordinator.port) for host in distinct_hosts]
 
 
 def listen(address: Address) -> socket.socket:
@@ -103,8 +109,10 @@ def listen(address: Address) -> socket.socket:
     try:
         if address.host == ALL_INTERFACES and socket.has_dualstack_ipv6():
             return socket.create_server(address, family=socket.AF_INET6, dualstack_ipv6=True)
-        if ":" in address.host:  # resolved, so that a link-local address keeps its interface
-            return socket.create_server(socket.getaddrinfo(*address)[0][4], family=socket.AF_INET6)
+        if ":" in address.host:
+            # Resolve an IPv6 address first, so that a link-local one does not lose its interface.
+            *_, socket_address = socket.getaddrinfo(address.host, address.port)[0]
+            return socket.create_server(socket_address, family=socket.AF_INET6)
         return socket.create_server(address)
     except OSError as error:
         raise OSError(
@@ -126,11 +134,13 @@ def is_local(host: str) -> bool:
 def plain(host: str) -> str:
     """Returns an IP address in its usual form. A dual-stack socket shows IPv4 as ::ffff:a.b.c.d."""
     address = ip_address(host)
-    return str((isinstance(address, IPv6Address) and address.ipv4_mapped) or address)
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
+    return str(address)
 
 
 def own_address(given: str) -> str:
-    """Returns the IP address that --advertise-address names, by itself or by its interface.
+    """Returns the IP address for --advertise-address, which is an address or the name of an interface.
 
     Raises:
       ValueError: this machine has no such address or interface.
@@ -151,20 +161,21 @@ def own_address(given: str) -> str:
 
 def interface_of(host: str) -> str | None:
     """Returns the name of the interface that has an IP address; None if there is none."""
-    return next((name for name, hosts in _interfaces().items() if host in hosts), None)
+    for name, hosts in _interfaces().items():
+        if host in hosts:
+            return name
+    return None
 
 
 def _interfaces() -> dict[str, list[str]]:
     """Returns each interface's IP addresses, IPv4 first, without IPv6's link-local ones."""
-    return {
-        name: [
-            one.address
-            for family in (socket.AF_INET, socket.AF_INET6)
-            for one in addresses
-            if one.family == family and "%" not in one.address
-        ]
-        for name, addresses in psutil.net_if_addrs().items()
-    }
+    interfaces: dict[str, list[str]] = {}
+    for name, entries in psutil.net_if_addrs().items():
+        ipv4 = [entry.address for entry in entries if entry.family == socket.AF_INET]
+        ipv6 = [entry.address for entry in entries if entry.family == socket.AF_INET6]
+        # A link-local address ends in %INTERFACE.
+        interfaces[name] = [host for host in ipv4 + ipv6 if "%" not in host]
+    return interfaces
 
 
 def free_port() -> int:

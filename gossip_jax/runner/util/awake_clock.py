@@ -14,7 +14,9 @@ _SHORTEST_SUSPENSION = 1.0  # seconds; twice the longest interval at which a clo
 
 
 class Clock:
-    """For a loop that updates it at least twice a second, so that a long gap means a suspension.
+    """A clock that leaves out the time for which the process was suspended.
+
+    A loop must update it at least twice a second, so that a long gap means a suspension.
 
     Attributes:
       now: the time in seconds at the last `update`.
@@ -30,8 +32,8 @@ class Clock:
         """Advances the clock and returns the time.
 
         Args:
-          timeout: the shortest that is measured with this clock. A gap of more than half of it since
-            the last update is a suspension.
+          timeout: the shortest timeout that is measured with this clock. A gap of more than half of it
+            since the last update counts as a suspension.
           busy: seconds of that gap in which the process is known to have run.
         """
         updated = time.monotonic()
@@ -54,20 +56,20 @@ class _Ticking:
 
     def __init__(self) -> None:
         self._clock = Clock(time.monotonic())
-        self._used = time.process_time()
+        self._cpu_time = time.process_time()
         self._lock = threading.Lock()
         threading.Thread(target=self._tick, name="awake", daemon=True).start()
 
     def read(self) -> float:
         with self._lock:
             # A call that holds the interpreter's lock also delays the ticks, but it uses CPU time.
-            before = self._used
-            self._used = time.process_time()
-            return self._clock.update(timeout=4.0, busy=self._used - before)
+            previous_cpu_time = self._cpu_time
+            self._cpu_time = time.process_time()
+            return self._clock.update(timeout=4.0, busy=self._cpu_time - previous_cpu_time)
 
     def _tick(self) -> None:
-        never = threading.Event()
-        while not never.wait(_TICK):
+        never_set = threading.Event()
+        while not never_set.wait(_TICK):
             self.read()
 
 
@@ -79,7 +81,7 @@ class Stopwatch:
     """Adds up the seconds spent in consecutive phases.
 
     Attributes:
-      phase: the present one.
+      phase: the name of the current phase.
       spent: the seconds of each phase, up to the last call of `enter`.
     """
 
@@ -98,15 +100,15 @@ class Stopwatch:
     @contextlib.contextmanager
     def during(self, phase: str) -> Iterator[None]:
         """Switches to another phase, and back at the end."""
-        before = self.phase
+        previous_phase = self.phase
         self.enter(phase)
         try:
             yield
         finally:
-            self.enter(before)
+            self.enter(previous_phase)
 
     def __str__(self) -> str:
         """Formats all phases, as in "3.0 s: compiling 2.0, training 1.0"."""
         self.enter(self.phase)
-        parts = ", ".join(f"{what} {spent:.1f}" for what, spent in self.spent.items())
+        parts = ", ".join(f"{phase} {spent:.1f}" for phase, spent in self.spent.items())
         return f"{sum(self.spent.values()):.1f} s: {parts}"

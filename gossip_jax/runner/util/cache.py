@@ -1,6 +1,6 @@
 """The user's cache of compiled programs and decoded datasets.
 
-It may be deleted at any time. If it cannot be written, or kept from other users, nothing is cached.
+It may be deleted at any time. If it cannot be written, or closed to other users, nothing is cached.
 """
 
 import contextlib
@@ -19,13 +19,13 @@ from gossip_jax.runner.util.files import sync, user_cache
 
 Arrays = Mapping[str, np.ndarray]
 
-_place: Path | None = None  # None before `use`, or if the cache cannot be used
+_place: Path | None = None  # the cache's folder; None before `use`, or if the cache cannot be used
 
 
 def private_root() -> Path:
     """Returns the cache's folder, after creating it or closing it to other users.
 
-    It holds copies of private data, the shared secret, and programs that are run as they are found.
+    It holds copies of private data, the shared secret, and programs that are run without a check.
 
     Raises:
       OSError: it cannot be created, or it belongs to another user.
@@ -66,10 +66,11 @@ def directory(name: str) -> Path | None:
     """Returns a folder in the cache, or None if the cache is off or cannot be written."""
     if _place is None:
         return None
+    folder = _place / name
     with contextlib.suppress(OSError):
-        for folder in (_place, _place / name):  # the cache may have been deleted since `use`
-            folder.mkdir(mode=0o700, exist_ok=True)
-    return _place / name if os.access(_place / name, os.W_OK) else None
+        _place.mkdir(mode=0o700, exist_ok=True)  # the cache may have been deleted since `use`
+        folder.mkdir(mode=0o700, exist_ok=True)
+    return folder if os.access(folder, os.W_OK) else None
 
 
 def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
@@ -86,30 +87,34 @@ def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
     path = folder / name
     with contextlib.suppress(OSError, ValueError, EOFError):
         return _read(path, source)
-    made = make()
+    result = make()
     with contextlib.suppress(OSError):
-        _write(path, source, made)
-    return made
+        _write(path, source, result)
+    return result
 
 
-def _read(path: Path, source: object) -> Arrays:
-    """Raises OSError, ValueError or EOFError if the entry is missing, damaged or stale."""
+def _read(path: Path, key: object) -> Arrays:
+    """Maps an entry's arrays.
+
+    Raises OSError, ValueError or EOFError if the entry is missing, damaged or stale.
+    """
     content = json.loads((path / "source.json").read_bytes())
-    if not isinstance(content, dict) or content.get("source") != json.loads(json.dumps(source)):
+    # The round trip through JSON turns tuples into lists, as storing the key did.
+    if not isinstance(content, dict) or content.get("source") != json.loads(json.dumps(key)):
         raise ValueError(f"{path} is stale")
     return {name: np.load(path / f"{name}.npy", mmap_mode="r") for name in content["arrays"]}
 
 
-def _write(path: Path, source: object, made: Arrays) -> None:
+def _write(path: Path, key: object, named_arrays: Arrays) -> None:
     """Replaces an entry atomically, since other processes may read or write it meanwhile."""
-    with tempfile.TemporaryDirectory(dir=path.parent, ignore_cleanup_errors=True) as unfinished:
-        new = Path(unfinished, "new")
-        new.mkdir()
-        for name, array in made.items():
-            np.save(new / f"{name}.npy", array)
-        content = {"source": source, "arrays": list(made)}
-        (new / "source.json").write_text(json.dumps(content), encoding="utf-8")
-        sync(new)
+    with tempfile.TemporaryDirectory(dir=path.parent, ignore_cleanup_errors=True) as staging:
+        new_entry = Path(staging, "new")
+        new_entry.mkdir()
+        for name, array in named_arrays.items():
+            np.save(new_entry / f"{name}.npy", array)
+        content = {"source": key, "arrays": list(named_arrays)}
+        (new_entry / "source.json").write_text(json.dumps(content), encoding="utf-8")
+        sync(new_entry)
         if path.exists():
-            path.rename(Path(unfinished, "old"))
-        new.rename(path)
+            path.rename(Path(staging, "old"))  # where it is deleted with the staging folder
+        new_entry.rename(path)

@@ -1,6 +1,6 @@
-"""Child processes: a call in a forked one, and the output and signals of those that keep running.
+"""Child processes: calling a function in one, and the output and signals of long-running ones.
 
-Forking saves a child's imports, so the parent must have no JAX backend.
+Children are forked, which saves them the imports. So the parent must have no JAX backend.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ def ask[T](function: Callable[[], T], what: str, on_cpu: bool = False) -> T:
       on_cpu: keeps the child off the accelerators, which other processes may hold.
 
     Raises:
-      ValueError: the function raised that or an OSError, with this message.
+      ValueError: the function raised a ValueError or an OSError, with the same message.
       ChildEndedError: the child exited or was killed, or has printed another exception.
     """
 
@@ -63,41 +63,46 @@ def ask[T](function: Callable[[], T], what: str, on_cpu: bool = False) -> T:
 
 
 def ask_in_stages[T](function: Callable[[OnStage], T], stage: str, timeout: float | None) -> T:
-    """Like `ask`, for a function that announces further stages.
+    """Like `ask`, for a function that announces the stages of its work. `stage` names the first.
 
     Raises:
       TimeoutError: a stage took more than `timeout` seconds, and the child was killed.
     """
     reader, writer = multiprocessing.Pipe(duplex=False)
     flush_output()
-    child = os.fork()
-    if not child:
+    child_pid = os.fork()
+    if child_pid == 0:
         reader.close()
-        _answer(function, writer)
+        _run_in_child(function, writer)
     writer.close()
-    answers: list[T] | ValueError = []
+
+    # The result comes in a list, since it may itself be a string or None.
+    answer: list[T] | ValueError | None = None
     try:
         with reader, contextlib.suppress(EOFError):
-            while not answers:
+            while answer is None:
                 if not reader.poll(timeout):
                     raise TimeoutError(f"{stage} did not end within {timeout:g} s")
                 message = reader.recv()
-                stage, answers = (message, []) if isinstance(message, str) else (stage, message)
+                if isinstance(message, str):
+                    stage = message
+                else:
+                    answer = message
     except BaseException:
-        os.kill(child, signal.SIGKILL)
-        if timeout is None:  # otherwise it may be stuck in a driver
-            os.waitpid(child, 0)
+        os.kill(child_pid, signal.SIGKILL)
+        if timeout is None:  # otherwise the child may be stuck in a driver, and never end
+            os.waitpid(child_pid, 0)
         raise
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    if isinstance(answers, ValueError):
-        raise answers
-    if not answers:
-        raise ChildEndedError(stage, code)
-    return answers[0]
+    _, status = os.waitpid(child_pid, 0)
+    if answer is None:
+        raise ChildEndedError(stage, os.waitstatus_to_exitcode(status))
+    if isinstance(answer, ValueError):
+        raise answer
+    return answer[0]
 
 
-def _answer(function: Callable[[OnStage], object], parent: Connection) -> NoReturn:
-    """Sends the stages' names, and then a list with the result, or the error."""
+def _run_in_child(function: Callable[[OnStage], object], parent: Connection) -> NoReturn:
+    """Calls the function and exits. It sends each stage's name, and then `[result]` or a ValueError."""
     code = 1
     try:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent reports it
@@ -125,11 +130,11 @@ class Output:
 
     def __init__(self) -> None:
         self._reader, self.writer = multiprocessing.Pipe(duplex=False)
-        self._rest = b""
+        self._partial_line = b""
 
     @property
     def closed(self) -> bool:
-        """Whether all has been read."""
+        """Whether the parent's end is closed, as it is once all output has been read."""
         return self._reader.closed
 
     def fileno(self) -> int:
@@ -138,15 +143,17 @@ class Output:
 
     def lines(self) -> list[str]:
         """Returns the next lines that are complete, without waiting."""
-        chunks = [self._rest]
+        chunks = [self._partial_line]
         while not self.closed and self._reader.poll():
-            chunks.append(os.read(self.fileno(), 2**16))
-            if not chunks[-1]:
+            chunk = os.read(self.fileno(), 2**16)
+            if chunk:
+                chunks.append(chunk)
+            else:  # the end of the output
                 self.close()
-        *lines, self._rest = b"".join(chunks).split(b"\n")
-        if self.closed and self._rest:
-            lines = [*lines, self._rest]
-            self._rest = b""
+        *lines, self._partial_line = b"".join(chunks).split(b"\n")
+        if self.closed and self._partial_line:
+            lines.append(self._partial_line)
+            self._partial_line = b""
         return [line.decode(errors="backslashreplace") for line in lines]
 
     def close(self) -> None:
@@ -155,5 +162,5 @@ class Output:
 
 
 def noting_signals(received: list[int]) -> contextlib.AbstractContextManager[None]:
-    """Only appends the stop signals to a list, for a parent that passes them on."""
+    """Returns a context in which stop signals are only appended to a list, for a parent to pass on."""
     return handling(stop_signals(), received.append)

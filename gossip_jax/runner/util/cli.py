@@ -35,7 +35,8 @@ IntOrAuto = Annotated[
 ]
 """A setting whose flag also takes the word auto, which the command replaces by a number at once."""
 
-_uses: dict[str, Iterator[int]] = {}  # of each result of `new_path`: threads may ask within one second
+# Counts how often `new_path` has made each name, since several threads may ask within one second.
+_name_counters: dict[str, Iterator[int]] = {}
 
 
 def make_console(quiet: bool = False) -> Console:
@@ -81,8 +82,10 @@ def or_own(names: Iterable[str]) -> str:
 def new_path(name: str) -> Path:
     """Returns a new path below `runs/`, the default place for results."""
     stem = f"{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
-    number = next(_uses.setdefault(stem, itertools.count(1)))  # both steps are atomic
-    return Path("runs", stem + f"-{number}" * (number > 1))
+    # Both `setdefault` and `next` are atomic, so this needs no lock.
+    counter = _name_counters.setdefault(stem, itertools.count(1))
+    number = next(counter)
+    return Path("runs", stem if number == 1 else f"{stem}-{number}")
 
 
 def make_cpu_devices(number: int, exactly: bool = False) -> None:
@@ -90,10 +93,11 @@ def make_cpu_devices(number: int, exactly: bool = False) -> None:
 
     A caller's earlier request for more stands, unless the number is needed `exactly`.
     """
-    if "JAX_NUM_CPU_DEVICES" not in os.environ and "device_count" not in xla.flags():
-        earlier = 0 if exactly else jax.config.values["jax_num_cpu_devices"]
-        with contextlib.suppress(RuntimeError):
-            jax.config.update("jax_num_cpu_devices", max(number, earlier))
+    if "JAX_NUM_CPU_DEVICES" in os.environ or "device_count" in xla.flags():
+        return
+    earlier_request = 0 if exactly else jax.config.values["jax_num_cpu_devices"]
+    with contextlib.suppress(RuntimeError):  # JAX has created its devices already
+        jax.config.update("jax_num_cpu_devices", max(number, earlier_request))
 
 
 def require_devices() -> None:
@@ -107,29 +111,32 @@ def require_devices() -> None:
         xla.add_flag("xla_gpu_first_collective_call_terminate_timeout_seconds", 3600)
     try:
         platform = jax.devices()[0].platform
-    except (RuntimeError, AssertionError) as error:  # it asserts that there are GPUs
-        named = os.environ.get("JAX_PLATFORMS", "")
-        raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {brief(error)}") from error
+    except (RuntimeError, AssertionError) as error:  # JAX asserts that there are GPUs
+        requested = os.environ.get("JAX_PLATFORMS", "")
+        raise ValueError(f"JAX finds no device of JAX_PLATFORMS={requested}: {brief(error)}") from error
     if platform == "gpu" and not jax.distributed.is_initialized():
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")  # it listens even for one process's GPUs
+        # NCCL opens a listening socket even for the GPUs of one process, so limit it to loopback.
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")
     warning = next(_fallback_warnings(), None)
     if warning:
         log.warning(warning)
 
 
-@functools.cache  # once in a process
+@functools.cache
 def _fallback_warnings() -> Iterator[str | None]:
+    """Returns the same iterator at each call, so that a process shows its one warning only once."""
     return iter([plugins.fallback()])
 
 
 @contextlib.contextmanager
 def reported(*mistakes: type[Exception], kept: Path | None = None) -> Iterator[None]:
-    """Ends the program with a message on an interrupt, where memory is short, and on `mistakes`.
+    """Turns an interrupt, a lack of memory and `mistakes` into an error message and an exit code.
+
+    The exit code is 130 after Ctrl-C, the `exit_code` of a `Stopped`, and otherwise 2.
 
     Args:
-      mistakes: the exceptions that bad input raises here: the program exits with 2.
-      kept: where what was done so far is to be found, after an interrupt: it exits with 130, or with
-        the code of a `Stopped`.
+      mistakes: the exceptions that bad input raises in this context.
+      kept: where the work so far is stored. The message after Ctrl-C names it.
     """
     try:
         yield
@@ -138,22 +145,27 @@ def reported(*mistakes: type[Exception], kept: Path | None = None) -> Iterator[N
     except DoesNotFitError as error:
         _fail(str(error))
     except KeyboardInterrupt:
-        _fail("interrupted" + (f"; what was measured so far is in {kept}" if kept else ""), code=130)
+        message = "interrupted"
+        if kept:
+            message += f"; what was measured so far is in {kept}"
+        _fail(message, code=130)
     except Exception as error:
         if is_out_of_memory(error):
             _fail(explain_out_of_memory(error))
-        if is_runtime_failure(error) or not isinstance(error, mistakes):  # such as a lost peer
+        # A runtime failure, such as a lost peer, may be a ValueError, but is no mistake of the user.
+        if is_runtime_failure(error) or not isinstance(error, mistakes):
             raise
         _fail(str(error))
 
 
 def explain_out_of_memory(error: BaseException) -> str:
-    """Returns one line with the remedies."""
-    first, *_ = str(error).splitlines() or ["in Python"]
-    return f"out of memory: use a smaller model, a smaller batch or fewer workers ({first})"
+    """Returns a one-line message for a lack of memory, with the remedies."""
+    lines = str(error).splitlines()
+    detail = lines[0] if lines else "in Python"
+    return f"out of memory: use a smaller model, a smaller batch or fewer workers ({detail})"
 
 
 def _fail(message: str, code: int = 2) -> NoReturn:
-    with contextlib.suppress(OSError):  # nobody may read it
+    with contextlib.suppress(OSError):  # the reader may be gone
         print(f"error: {message}", file=sys.stderr)
     raise SystemExit(code)

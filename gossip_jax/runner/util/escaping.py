@@ -9,41 +9,74 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 # An underscore inside a word is literal, so names such as all_reduce stay readable in the source.
 _MARKDOWN = re.compile(r"[\\`*\[\]#|~$]|(?<![^\W_])_|_(?![^\W_])")
 
-# Each character is followed by the name of its command, in text and in formulas.
-_WORDS = "§S ¶P ßss æae ÆAE øo ØO łl ŁL œoe"
-_SYMBOLS = (
+# Each entry is a character followed by the name of its LaTeX command.
+_TEXT_COMMANDS = "§S ¶P ßss æae ÆAE øo ØO łl ŁL œoe"
+_MATH_COMMANDS = (
     "≈approx ≤leq ≥geq ≠neq ±pm ×times ·cdot ∞infty ∝propto ∈in √surd ‖Vert ∇nabla ∂partial ∆Delta "
     "µmu →to ←gets"
 )
-_LATEX = {
-    **{character: f"\\{character}" for character in "%&_#${}"},
-    **{character: f"${character}$" for character in "<>|"},
-    **{character: f"{{{character}}}" for character in "[]*"},  # after \\ they would be its arguments
-    "\\": r"\textbackslash{}",
-    "^": r"\textasciicircum{}",
-    "~": r"\textasciitilde{}",
-    "`": r"\textasciigrave{}",
-    '"': r"\texttt{\char34}",
-    "−": r"$-$",
-    "–": "--",
-    "—": "---",
-    "…": r"\ldots{}",
-    "†": r"$^\dagger$",
-    "‡": r"$^\ddagger$",
-    "°": r"$^\circ$",
-    **dict(zip("\u2018\u2019“”", ("{`}", "{'}", "{``}", "{''}"), strict=True)),
-    **{one[0]: f"\\{one[1:]}{{}}" for one in _WORDS.split()},
-    **{one[0]: f"$\\{one[1:]}$" for one in _SYMBOLS.split()},
-    **{one: f"$^{digit}$" for digit, one in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")},
-    **{one: f"$_{digit}$" for digit, one in enumerate("₀₁₂₃₄₅₆₇₈₉")},
-    **{
-        letter: f"$\\{name.title() if letter.isupper() else name}$"
-        for letter in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΥΦΨΩ"
-        for name in [unicodedata.name(letter).split()[-1].lower().replace("lamda", "lambda")]
-    },
+_GREEK_LETTERS = "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΥΦΨΩ"
+
+
+def _latex_table() -> dict[str, str]:
+    """Returns the LaTeX for each character that cannot be written as it is."""
+    table = {
+        "\\": r"\textbackslash{}",
+        "^": r"\textasciicircum{}",
+        "~": r"\textasciitilde{}",
+        "`": r"\textasciigrave{}",
+        '"': r"\texttt{\char34}",
+        "−": r"$-$",
+        "–": "--",
+        "—": "---",
+        "…": r"\ldots{}",
+        "†": r"$^\dagger$",
+        "‡": r"$^\ddagger$",
+        "°": r"$^\circ$",
+        "\N{LEFT SINGLE QUOTATION MARK}": "{`}",
+        "\N{RIGHT SINGLE QUOTATION MARK}": "{'}",
+        "“": "{``}",
+        "”": "{''}",
+    }
+    for character in "%&_#${}":
+        table[character] = f"\\{character}"
+    for character in "<>|":
+        table[character] = f"${character}$"
+    for character in "[]*":  # without braces, they would be the arguments of a preceding \\
+        table[character] = f"{{{character}}}"
+    for entry in _TEXT_COMMANDS.split():
+        table[entry[0]] = f"\\{entry[1:]}{{}}"
+    for entry in _MATH_COMMANDS.split():
+        table[entry[0]] = f"$\\{entry[1:]}$"
+    for digit, superscript in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹"):
+        table[superscript] = f"$^{digit}$"
+    for digit, subscript in enumerate("₀₁₂₃₄₅₆₇₈₉"):
+        table[subscript] = f"$_{digit}$"
+    for letter in _GREEK_LETTERS:
+        # Unicode's names end in the letter's name, as in GREEK SMALL LETTER LAMDA.
+        name = unicodedata.name(letter).split()[-1].lower().replace("lamda", "lambda")
+        command = name.title() if letter.isupper() else name
+        table[letter] = f"$\\{command}$"
+    return table
+
+
+_LATEX = _latex_table()
+
+# The LaTeX command of each accent.
+_ACCENTS = {
+    "\N{COMBINING GRAVE ACCENT}": "`",
+    "\N{COMBINING ACUTE ACCENT}": "'",
+    "\N{COMBINING CIRCUMFLEX ACCENT}": "^",
+    "\N{COMBINING TILDE}": "~",
+    "\N{COMBINING MACRON}": "=",
+    "\N{COMBINING BREVE}": "u",
+    "\N{COMBINING DOT ABOVE}": ".",
+    "\N{COMBINING DIAERESIS}": '"',
+    "\N{COMBINING RING ABOVE}": "r",
+    "\N{COMBINING DOUBLE ACUTE ACCENT}": "H",
+    "\N{COMBINING CARON}": "v",
+    "\N{COMBINING CEDILLA}": "c",
 }
-_MARKS = "\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030a\u030b\u030c\u0327"
-_ACCENTS = dict(zip(_MARKS, "`'^~=u.\"rHvc", strict=True))
 
 
 def one_line(text: str) -> str:
@@ -53,30 +86,39 @@ def one_line(text: str) -> str:
 
 def markdown(text: str) -> str:
     """Escapes text for use within a line of Markdown, such as a heading or a table cell."""
-    return _MARKDOWN.sub(r"\\\g<0>", one_line(text).replace("&", "&amp;").replace("<", "&lt;"))
+    without_html = one_line(text).replace("&", "&amp;").replace("<", "&lt;")
+    return _MARKDOWN.sub(r"\\\g<0>", without_html)  # a backslash before each match
 
 
 def code_span(text: str) -> str:
     """Returns text as inline code in Markdown."""
     text = one_line(text)
-    fence = "`" * (1 + max(map(len, re.findall("`+", text)), default=0))
-    return f"{fence} {text} {fence}" if "`" in text else f"`{text}`"
+    if "`" not in text:
+        return f"`{text}`"
+    longest_run = max(len(backticks) for backticks in re.findall("`+", text))
+    fence = "`" * (longest_run + 1)
+    return f"{fence} {text} {fence}"
 
 
 def latex(text: str) -> str:
     """Escapes text for LaTeX. Where its fonts lack a character, pdflatex prints the code point."""
     text = unicodedata.normalize("NFC", one_line(text))
-    without_ligatures = re.split(r"(?<=-)(?=-)|(?<=')(?=')|(?<=,)(?=,)", text)
-    return "{}".join("".join(map(_latex_character, part)) for part in without_ligatures)
+    # LaTeX would join --, '' and ,, into one glyph, unless {} stands between the two characters.
+    parts = re.split(r"(?<=-)(?=-)|(?<=')(?=')|(?<=,)(?=,)", text)
+    escaped_parts = ["".join(map(_latex_character, part)) for part in parts]
+    return "{}".join(escaped_parts)
 
 
 def _latex_character(character: str) -> str:
+    if character in _LATEX:
+        return _LATEX[character]
+    if character.isascii():
+        return character
     letter, *accents = unicodedata.normalize("NFD", character)
-    if character in _LATEX or character.isascii():
-        return _LATEX.get(character, character)
     if letter.isascii() and letter.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
         return f"\\{_ACCENTS[accents[0]]}{{{letter}}}"
-    return rf"{{\ifdefined\Umathchar {character}\else [U+{ord(character):04X}]\fi}}"  # XeTeX and LuaTeX
+    # Only XeTeX and LuaTeX, which can set any character, define \Umathchar.
+    return rf"{{\ifdefined\Umathchar {character}\else [U+{ord(character):04X}]\fi}}"
 
 
 def csv_cell(value: Any) -> Any:

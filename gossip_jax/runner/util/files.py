@@ -23,9 +23,12 @@ LOCK = ".lock"
 """The name of the file that a process locks while it writes to a directory."""
 
 
-_STALE_HANDLES = 3  # in a row: those of the file, and of folders above it
-_NEW_FOLDERS = 4  # above a file, whose entries may be new: as in RESULTS/runs/GROUP/ROW
-_FILES_IN_A_FOLDER = 6  # as in a checkpoint; a mount may rename only smaller ones
+# How many stale handles one call may meet in a row: those of the file, and of folders above it.
+_STALE_HANDLES = 3
+# How many folders above a file may have new entries, as in RESULTS/runs/TABLE/ROW.
+_NEW_FOLDERS = 4
+# As many files as a checkpoint has. A mount may be able to rename only smaller folders.
+_FILES_IN_A_FOLDER = 6
 _LOCKS_UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK}
 _URL_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+._:-]*:")
 
@@ -37,7 +40,9 @@ def user_cache() -> Path:
 
 def require_local(path: Path, flag: str) -> None:
     """Raises ValueError if `path` is a URL; `Path` would take gs://bucket for a local folder `gs:`."""
-    scheme, *rest = path.parts or [""]
+    if not path.parts:
+        return
+    scheme, *rest = path.parts
     if _URL_SCHEME.fullmatch(scheme):
         raise ValueError(
             f"{flag} {scheme}//{'/'.join(rest)} is a URL, and only local paths are supported. Mount "
@@ -117,7 +122,7 @@ def utf8_path(directory: Path) -> Iterator[Path]:
 
 
 def write_atomically(path: Path, content: str | bytes) -> None:
-    """Writes bytes, or a text as UTF-8, atomically. Of processes that do so at once, one succeeds.
+    """Writes bytes, or a text as UTF-8, atomically. If processes do so at once, one's content remains.
 
     Raises:
       ValueError: `path` is a URL.
@@ -131,7 +136,9 @@ def write_atomically(path: Path, content: str | bytes) -> None:
         try:
             sync(partial)
             os.replace(partial, path)
-        except FileNotFoundError:  # another writer has finished meanwhile, and deleted it as below
+        except FileNotFoundError:
+            # Another writer has finished meanwhile, and its clean-up has deleted this partial file.
+            # That is no error if its file exists.
             path.stat()
     except OSError as error:
         with contextlib.suppress(OSError):
@@ -144,7 +151,7 @@ def write_atomically(path: Path, content: str | bytes) -> None:
 
 
 def is_partial(name: str, of: str) -> bool:
-    """Returns whether `name` is that of an unfinished `write_atomically` of the file named `of`."""
+    """Returns whether `name` is a temporary file of `write_atomically` for the file named `of`."""
     return re.fullmatch(rf"\.[0-9a-f]{{16}}\.{re.escape(of)}\.partial", name) is not None
 
 
@@ -171,14 +178,16 @@ def require_renames(directory: Path, what: str) -> None:
     directory = directory.absolute()
     remedy = ""
     try:
-        nearest = next(place for place in (directory, *directory.parents) if exists(place))
+        nearest = next(folder for folder in (directory, *directory.parents) if exists(folder))
         with tempfile.TemporaryDirectory(
             prefix=f"{LOCK}.", dir=nearest, ignore_cleanup_errors=True
         ) as trial:
-            (folder := Path(trial, "old")).mkdir()
+            folder = Path(trial, "old")
+            folder.mkdir()
             for number in range(_FILES_IN_A_FOLDER):
                 (folder / str(number)).touch()
             sync(folder / "0")
+            # From here on, only the rename can fail.
             remedy = (
                 ", when a folder is renamed. Use a local disk, or a mount that renames folders, such "
                 "as gcsfuse with --rename-dir-limit 100"
@@ -191,7 +200,7 @@ def require_renames(directory: Path, what: str) -> None:
 def past_stale_handles[T](call: Callable[[], T]) -> T:
     """Repeats a call that fails because another host has deleted or replaced its file.
 
-    NFS then forgets its handle of that file, and looks the name up again.
+    After such a failure, NFS forgets its stale handle of the file, and looks the name up again.
     """
     for _ in range(_STALE_HANDLES):
         try:
@@ -237,11 +246,13 @@ def files_below(directory: Path, follows_links: bool = False) -> list[Path]:
       OSError: a directory cannot be read. `Path.rglob` would skip it silently.
     """
 
-    def stop(error: OSError) -> None:
+    def reraise(error: OSError) -> None:
         raise error
 
-    walked = os.walk(directory, onerror=stop, followlinks=follows_links)
-    return sorted(Path(folder, name) for folder, _, names in walked for name in names)
+    files: list[Path] = []
+    for folder, _, names in os.walk(directory, onerror=reraise, followlinks=follows_links):
+        files.extend(Path(folder, name) for name in names)
+    return sorted(files)
 
 
 def copy_contents(source: Path, copy: Path) -> None:
@@ -277,15 +288,15 @@ def sync(path: Path, is_deep: bool = True) -> None:
       OSError: the disk is full or broken.
     """
 
-    def flush(one: Path) -> None:
-        opened = os.open(one, os.O_RDONLY)
+    def flush(entry: Path) -> None:
+        descriptor = os.open(entry, os.O_RDONLY)
         try:
-            os.fsync(opened)
+            os.fsync(descriptor)
         except OSError as error:  # some file systems cannot sync directories
-            if error.errno != errno.EINVAL or not one.is_dir():
+            if error.errno != errno.EINVAL or not entry.is_dir():
                 raise
         finally:
-            os.close(opened)
+            os.close(descriptor)
 
     if is_deep and path.is_dir():
         with ThreadPoolExecutor() as pool:  # a file system commits simultaneous flushes together
@@ -303,4 +314,5 @@ def reason(error: OSError) -> str:
 
 def brief(error: BaseException) -> str:
     """Returns the first line of an error's message, without its full stop."""
-    return (str(error).strip() or type(error).__name__).splitlines()[0].rstrip(".:")
+    message = str(error).strip() or type(error).__name__
+    return message.splitlines()[0].rstrip(".:")

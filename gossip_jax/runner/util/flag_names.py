@@ -4,7 +4,9 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-_calls: list[None] = []  # no context variable: the threads that a call starts build messages too
+# One entry for each active `in_python`. It is no context variable, since the threads that a call starts
+# build messages too.
+_python_calls: list[None] = []
 
 
 def flag(name: str, value: object = ...) -> str:
@@ -17,23 +19,29 @@ def flag(name: str, value: object = ...) -> str:
       ...     flag("batch_size"), flag("backend", "vmap"), flag("download", True)
       ('`batch_size`', "backend='vmap'", 'download=True')
     """
-    if _calls:
+    if _python_calls:
+        if value is ...:
+            return f"`{name}`"
         shown = repr(os.fspath(value)) if isinstance(value, str | os.PathLike) else value
-        return f"`{name}`" if value is ... else f"{name}={shown}"
-    words = f"--{'no-' * (value is False)}{name.replace('_', '-')}"
-    return words if value is ... or isinstance(value, bool) else f"{words} {value}"
+        return f"{name}={shown}"
+    dashed = name.replace("_", "-")
+    if value is ... or value is True:
+        return f"--{dashed}"
+    if value is False:
+        return f"--no-{dashed}"
+    return f"--{dashed} {value}"
 
 
 def either(for_command: str, for_python: str) -> str:
     """Returns the words that suit the caller, such as "the same command" or "the same call"."""
-    return for_python if _calls else for_command
+    return for_python if _python_calls else for_command
 
 
 @contextlib.contextmanager
 def in_python() -> Iterator[None]:
-    """Lets the messages that any thread builds during this block name arguments in place of flags."""
-    _calls.append(None)
+    """Within this context, the messages of all threads name Python arguments in place of flags."""
+    _python_calls.append(None)
     try:
         yield
     finally:
-        _calls.pop()
+        _python_calls.pop()

@@ -1,4 +1,4 @@
-"""Graceful stops: at the first signal a run is saved within a few steps; at a second it is left."""
+"""Graceful stops: a first signal saves a run within a few steps, and a second one ends it at once."""
 
 import contextlib
 import os
@@ -33,16 +33,19 @@ def stop_signals() -> list[signal.Signals]:
     These are SIGINT and SIGTERM and, unless they are ignored as under nohup, SIGHUP and the warnings of
     schedulers.
     """
-    optional = [
-        one for one in (signal.SIGHUP, *WARNING_SIGNALS) if signal.getsignal(one) != signal.SIG_IGN
-    ]
-    return [signal.SIGINT, signal.SIGTERM, *optional]
+    optional = (signal.SIGHUP, *WARNING_SIGNALS)
+    not_ignored = [number for number in optional if signal.getsignal(number) != signal.SIG_IGN]
+    return [signal.SIGINT, signal.SIGTERM, *not_ignored]
 
 
 @contextlib.contextmanager
 def handling(numbers: Iterable[int], handle: Callable[[int], object]) -> Iterator[None]:
-    """Calls a function with the number of each of these signals, and then restores their handlers."""
-    old_handlers = {one: signal.signal(one, lambda number, _: handle(number)) for one in numbers}
+    """Within this context, each of these signals calls `handle` with its number."""
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        handle(number)
+
+    old_handlers = {number: signal.signal(number, on_signal) for number in numbers}
     try:
         yield
     finally:
@@ -59,25 +62,26 @@ class StopRequest:
     """The stop signals that a process has received.
 
     Attributes:
-      signal: the first one; None before any.
-      received: all of them.
+      signal: the number of the first signal, or None if there was none yet.
+      received: the numbers of all signals so far.
     """
 
     def __init__(self) -> None:
         self.signal: int | None = None
         self.received: set[int] = set()
-        self._demanded_at: float | None = None  # when the first came that is not a warning
+        self._demanded_at: float | None = None  # the time of the first signal that was not a warning
 
     def add(self, number: int) -> bool:
         """Records a signal, and returns whether it demands an immediate exit.
 
-        Ctrl-C does after any other signal, and SIGTERM or SIGHUP when they are repeated after a while.
-        A warning never does, because SIGXCPU repeats every second, and neither does the SIGTERM after
-        it.
+        Ctrl-C demands that after any earlier signal. SIGTERM and SIGHUP demand it if they are repeated
+        after a while. A scheduler's warning never does, because SIGXCPU repeats every second, and
+        neither does the first SIGTERM after a warning.
         """
         is_first = self.signal is None
         now = time.monotonic()
-        self.signal = self.signal or number
+        if is_first:
+            self.signal = number
         self.received.add(number)
         if number in WARNING_SIGNALS:
             return False
@@ -122,20 +126,21 @@ class Interrupts:
 
     def __init__(self, console: Console, resume_hint: str, is_call: bool = False):
         self._console = console
-        self._lost = f"{_LOST}; {resume_hint}"
+        self._lost_message = f"{_LOST}; {resume_hint}"
         self._is_call = is_call
-        self._handled = StopRequest()
-        self._watched = StopRequest()
+        # The Python handler and the watching thread each see every signal, so they count separately.
+        self._seen_by_handler = StopRequest()
+        self._seen_by_thread = StopRequest()
         self._is_active = False
 
     @property
     def received(self) -> int | None:
         """The number of the first signal, which the handler or the thread may see first."""
-        return self._watched.signal or self._handled.signal
+        return self._seen_by_thread.signal or self._seen_by_handler.signal
 
     def request_stop(self) -> None:
         """Has the effect of a first SIGTERM. Unlike a second signal, it never cuts a save short."""
-        self._handled.add(signal.SIGTERM)
+        self._seen_by_handler.add(signal.SIGTERM)
 
     def __enter__(self) -> Interrupts:
         if threading.current_thread() is not threading.main_thread():
@@ -161,25 +166,32 @@ class Interrupts:
         self._writer.close()  # ends the thread
         self._thread.join()
         self._reader.close()
-        if not self._is_call or (number := self.received) is None:
+        first_signal = self.received
+        if not self._is_call or first_signal is None:
             return
-        if callable(own := self._old_handlers[signal.Signals(number)]):
+        callers_handler = self._old_handlers[signal.Signals(first_signal)]
+        if callable(callers_handler):
             with contextlib.suppress(KeyboardInterrupt):
-                own(number, None)
+                callers_handler(first_signal, None)
         if error is None or isinstance(error, Interrupted):  # a loop around the call must stop too
             raise KeyboardInterrupt(str(error or "interrupted after the last step")) from None
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self._is_call and self._handled.add(number) and self._is_active:
-            raise KeyboardInterrupt(self._lost)
+        if not self._is_call:  # the thread does all the work
+            return
+        must_exit = self._seen_by_handler.add(number)
+        if must_exit and self._is_active:
+            raise KeyboardInterrupt(self._lost_message)
 
     def _watch(self) -> None:
-        while arrived := self._reader.recv(1):
-            number = arrived[0]
-            is_first = self._watched.signal is None
+        """Reads the signals' numbers from the wakeup socket, one byte each, until it is closed."""
+        while data := self._reader.recv(1):
+            number = data[0]
             if number not in self._old_handlers:
                 continue
-            if self._watched.add(number) and not self._is_call:
+            is_first = self._seen_by_thread.signal is None
+            must_exit = self._seen_by_thread.add(number)
+            if must_exit and not self._is_call:
                 self._exit_at_once(number)
             elif is_first:
                 line = either(SAVING, "saving and stopping; another interrupt stops at once")
@@ -189,6 +201,6 @@ class Interrupts:
     def _exit_at_once(self, number: int) -> None:
         try:
             self._console.show_cursor(True)
-            print(f"error: {self._lost}", file=sys.stderr, flush=True)
+            print(f"error: {self._lost_message}", file=sys.stderr, flush=True)
         finally:  # the main thread may be waiting for the compiled program
             os._exit(128 + number)

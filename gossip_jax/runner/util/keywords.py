@@ -9,7 +9,7 @@ from typing import Annotated, Any, Self
 from gossip_jax._base.signatures import parameters_of
 
 Verbatim = Annotated[Any, "verbatim"]
-"""Spelled `keywords.Verbatim`, it annotates the `**arguments` of a function that parses them itself."""
+"""Annotates the `**arguments` of a function that parses them itself. Write it `keywords.Verbatim`."""
 
 
 _WORDS = {"true": True, "false": False, "inf": math.inf, "-inf": -math.inf}
@@ -25,7 +25,7 @@ class Written(str):
 
     @classmethod
     def of(cls, value: object, text: str | None = None) -> Self:
-        """Returns a value with its own text, or with another."""
+        """Wraps a value. Its text is `text`, or by default `str(value)`."""
         written = cls(value if text is None else text)
         written.value = value
         return written
@@ -52,37 +52,40 @@ def are_equal(one: object, other: object) -> bool:
 
 def is_spelling_of(text: str, other: str) -> bool:
     """Returns whether an argument's text stands for the same value as a stored one."""
-    is_string = isinstance(text, Written) and isinstance(text.value, str)
-    return text == other or (not is_string and are_equal(parse_value(text), parse_value(other)))
+    if text == other:
+        return True
+    if isinstance(text, Written) and isinstance(text.value, str):  # a string has only one spelling
+        return False
+    return are_equal(parse_value(text), parse_value(other))
 
 
 def by_name(arguments: Iterable[str]) -> dict[str, str]:
     """Returns the text of each NAME=VALUE. This inverts `argument`."""
-    texts = dict[str, str]()
-    for one in arguments:
-        name, _, text = one.partition("=")
-        texts[name] = Written.of(one.value, text) if isinstance(one, Written) else text
+    texts: dict[str, str] = {}
+    for pair in arguments:
+        name, _, text = pair.partition("=")
+        texts[name] = Written.of(pair.value, text) if isinstance(pair, Written) else text
     return texts
 
 
 def require_as_given(setting: str, argument: str, read: object) -> None:
-    """Raises ValueError if a function would get another value than Python or TOML gave for it."""
+    """Raises ValueError if `read`, the parsed text, is not the value that Python or TOML gave."""
     if not isinstance(argument, Written) or are_equal(argument.value, read):
         return
     name = argument.partition("=")[0]
-    given = argument.value
-    if isinstance(given, str):
+    value = argument.value
+    if isinstance(value, str):
         remedy = f"to pass a string, annotate the parameter as `{name}: str`; else leave out the quotes"
     else:
         remedy = (
             "a parameter takes only strings if it is annotated as `str` or its default is one, so "
             "give a string, or change the parameter"
         )
-    raise ValueError(f"{setting}: {name} is {given!r}, but the function would get {read!r}: {remedy}")
+    raise ValueError(f"{setting}: {name} is {value!r}, but the function would get {read!r}: {remedy}")
 
 
 def takes(function: Callable[..., Any], name: str) -> bool:
-    """Returns whether the signature of a function names this argument, and nobody has bound it."""
+    """Returns whether a function's signature names this argument, and no `partial` has bound it."""
     return name in parameters_of(function) and not _is_bound(function, name)
 
 
@@ -93,12 +96,14 @@ def has_default(function: Callable[..., Any], name: str) -> bool:
 
 
 def _is_bound(function: Callable[..., Any], name: str) -> bool:
-    """The signature of a `functools.partial` shows a bound keyword as one with a default."""
+    """Returns whether a `functools.partial` binds this keyword. Its signature would still show it."""
     if isinstance(function, functools.partial):
         return name in function.keywords or _is_bound(function.func, name)
-    return (inner := getattr(function, "__wrapped__", None)) is not None and _is_bound(inner, name)
+    wrapped = getattr(function, "__wrapped__", None)
+    return wrapped is not None and _is_bound(wrapped, name)
 
 
 def call(function: Callable[..., Any], /, *arguments: Any, **offered: Any) -> Any:
     """Calls a function with `arguments`, and with those of `offered` that its signature names."""
-    return function(*arguments, **{name: one for name, one in offered.items() if takes(function, name)})
+    accepted = {name: value for name, value in offered.items() if takes(function, name)}
+    return function(*arguments, **accepted)

@@ -12,12 +12,18 @@ import jax
 
 from gossip_jax.runner.util import plugins
 
-_M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = 1, -1, -3, -8  # from malloc.h
+# Parameters of `mallopt`, from malloc.h.
+_M_MXFAST = 1
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
+
 LARGEST_KEPT = 2**30  # bytes of a block: the temporary memory of the thesis's ResNet fits
 _LARGEST_KEPT_BEFORE_GLIBC_2_35 = 2**25
 _CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
-# With their controllers. Above memory.high, the kernel throttles a process almost to a standstill.
+# The files that hold a cgroup's limits, each after its controller. memory.high counts as a limit, since
+# the kernel throttles a process above it almost to a standstill.
 _LIMIT_FILES = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
 
 
@@ -33,11 +39,17 @@ def reuse_freed_blocks(largest: int = LARGEST_KEPT) -> None:
 
     Beside an accelerator it does nothing: no step would gain, and all threads would share one lock.
     """
-    if not (jax.config.values["jax_platforms"] or "").startswith("cpu") and plugins.installed():
+    platforms = jax.config.values["jax_platforms"] or ""
+    if not platforms.startswith("cpu") and plugins.installed():
         return
-    settings = [(_M_ARENA_MAX, 1), (_M_TRIM_THRESHOLD, -1), (_M_MXFAST, 0)]
-    # glibc ignores a threshold that it does not support.
-    settings += [(_M_MMAP_THRESHOLD, size) for size in (_LARGEST_KEPT_BEFORE_GLIBC_2_35, largest)]
+    settings = [
+        (_M_ARENA_MAX, 1),
+        (_M_TRIM_THRESHOLD, -1),
+        (_M_MXFAST, 0),
+        # glibc ignores a threshold that it does not support, so the first of these two is a fallback.
+        (_M_MMAP_THRESHOLD, _LARGEST_KEPT_BEFORE_GLIBC_2_35),
+        (_M_MMAP_THRESHOLD, largest),
+    ]
     with contextlib.suppress(AttributeError, OSError):
         for setting, value in settings:
             ctypes.CDLL(None).mallopt(setting, value)
@@ -60,13 +72,14 @@ def cgroup_folders(controller: str) -> list[Path]:
     Args:
       controller: its name in version 1 of cgroups, or "" for version 2.
     """
-    own = dict[str, str]()
+    cgroup_of: dict[str, str] = {}  # the path of this process's cgroup, by controller
     with contextlib.suppress(OSError):
         for line in _OWN_CGROUPS.read_text(errors="surrogateescape").splitlines():
             _, controllers, path = line.split(":", 2)
-            own |= dict.fromkeys(controllers.split(","), path.lstrip("/"))
-    innermost = Path(own.get(controller, ""))
-    return [_CGROUPS / controller / group for group in (innermost, *innermost.parents)]
+            for name in controllers.split(","):
+                cgroup_of[name] = path.lstrip("/")
+    innermost = Path(cgroup_of.get(controller, ""))
+    return [_CGROUPS / controller / cgroup for cgroup in (innermost, *innermost.parents)]
 
 
 def cgroup_limits() -> dict[str, int]:
@@ -75,7 +88,7 @@ def cgroup_limits() -> dict[str, int]:
     The processes of a machine that have a key in common share that limit.
     """
     namespace = ""
-    limits = dict[str, int]()
+    limits: dict[str, int] = {}
     with contextlib.suppress(OSError):
         namespace = os.readlink("/proc/self/ns/cgroup")  # each container has another root
     for controller, name in _LIMIT_FILES:
@@ -90,19 +103,19 @@ def cgroup_limits() -> dict[str, int]:
 
 @functools.cache  # the kernel is slow to write the statistics, and a table asks for each run
 def _limit_in(file: Path) -> int:
-    """Reads a cgroup's limit. In version 1, its statistics also show that of parents out of sight."""
-    inherited = list[str]()
+    """Reads a cgroup's limit. In version 1, its statistics also give the limit of invisible parents."""
+    inherited: list[str] = []
     with contextlib.suppress(OSError):
         statistics = file.with_name("memory.stat").read_text()
         inherited = re.findall(r"^hierarchical_memory_limit (\d+)$", statistics, re.MULTILINE)
-    return min(map(int, [file.read_text(), *inherited]))
+    return min(int(limit) for limit in (file.read_text(), *inherited))
 
 
 def host_limit() -> int:
     """Returns the bytes of memory that this process may use: physical, by cgroup and by rlimit."""
     limits = [physical(), *cgroup_limits().values()]
-    for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
-        limit = resource.getrlimit(kind)[0]
-        if limit != resource.RLIM_INFINITY:
-            limits.append(limit)
+    for rlimit in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
+        soft_limit, _ = resource.getrlimit(rlimit)
+        if soft_limit != resource.RLIM_INFINITY:
+            limits.append(soft_limit)
     return min(limits)

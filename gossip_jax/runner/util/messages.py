@@ -17,29 +17,33 @@ Show = Callable[[str], object]
 WARNING = "warning: "
 """Begins the line of each warning."""
 
-_INTERVAL = 5.0  # seconds
-_SHARE_OF_TIME = 0.1  # of the time since the start, if that is longer: keeps long logs short
+# Two progress lines are at least so many seconds apart, or this share of the time since the start if
+# that is longer. The share keeps the logs of long jobs short.
+_INTERVAL = 5.0
+_SHARE_OF_TIME = 0.1
 
 
 class _Handler(logging.Handler):
-    """Gives each line to the innermost `redirected` of its thread, or else to the latest of any.
+    """Sends each line to the innermost `redirected` of its thread, or else to the latest of any thread.
 
-    So calls in several threads keep their lines apart, and the threads that they start need no set-up.
+    So calls in several threads do not mix their lines, and the threads that they start need no set-up.
     """
 
     def __init__(self, stream: str):
         super().__init__()
-        self.shows: list[Show] = [functools.partial(announce, stream=stream)]
-        self.own = contextvars.ContextVar[Show | None](stream, default=None)
+        self.destinations: list[Show] = [functools.partial(announce, stream=stream)]
+        self.thread_destination = contextvars.ContextVar[Show | None](stream, default=None)
 
     def emit(self, record: logging.LogRecord) -> None:
-        show = self.own.get() or self.shows[-1]
-        show(WARNING * (record.levelno >= logging.WARNING) + record.getMessage())
+        show = self.thread_destination.get() or self.destinations[-1]
+        prefix = WARNING if record.levelno >= logging.WARNING else ""
+        show(prefix + record.getMessage())
 
 
 def announce(text: str, stream: str = "stdout") -> None:
     """Prints a line at once. Once the reader of the stream is gone, its output is discarded."""
-    with ignoring_broken_pipe(file := getattr(sys, stream)):
+    file = getattr(sys, stream)
+    with ignoring_broken_pipe(file):
         print(text, file=file, flush=True)
 
 
@@ -48,15 +52,15 @@ def ignoring_broken_pipe(stream: IO[str]) -> Iterator[None]:
     """Discards this and all later output of a stream if writing to it fails."""
     try:
         yield
-    except OSError:  # redirect it: Python flushes the buffer again at exit
+    except OSError:  # the stream must be redirected, since Python flushes its buffer again at exit
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 log = logging.getLogger("gossip_jax.run")
-"""For what happens in a run. It goes to standard output, in the first of several processes."""
+"""The logger of what happens in a run. It writes to standard output, in the first process only."""
 
 progress = logging.getLogger("gossip_jax.files")
-"""For reading and writing files. It goes to standard error, in every process."""
+"""The logger of the reading and writing of files. It writes to standard error, in every process."""
 
 _HANDLERS = {log: _Handler("stdout"), progress: _Handler("stderr")}
 for _logger, _handler in _HANDLERS.items():
@@ -70,12 +74,12 @@ def redirected(logger: logging.Logger, to: Show | Console) -> Iterator[None]:
     """Gives the lines of `log` or `progress` to a function, or prints them on a console."""
     show = functools.partial(to.print, soft_wrap=True) if isinstance(to, Console) else to
     handler = _HANDLERS[logger]
-    handler.shows.append(show)
+    handler.destinations.append(show)
     try:
-        with handler.own.set(show):
+        with handler.thread_destination.set(show):
             yield
     finally:
-        handler.shows.remove(show)
+        handler.destinations.remove(show)
 
 
 def counted[T](examples: Iterable[T], total: int) -> Iterator[T]:
@@ -90,10 +94,12 @@ class Reporter:
     """Logs progress, unless the last line, or the start, was only a few seconds ago."""
 
     def __init__(self) -> None:
-        self._began = self._last = time.monotonic()
+        self._started_at = time.monotonic()
+        self._reported_at = self._started_at
 
     def __call__(self, message: str) -> None:
         """Reports progress."""
-        if time.monotonic() - self._last >= max(_INTERVAL, _SHARE_OF_TIME * (self._last - self._began)):
-            self._last = time.monotonic()
+        interval = max(_INTERVAL, _SHARE_OF_TIME * (self._reported_at - self._started_at))
+        if time.monotonic() - self._reported_at >= interval:
+            self._reported_at = time.monotonic()
             progress.info(message)

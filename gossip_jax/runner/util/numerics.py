@@ -16,16 +16,16 @@ STANDARD: dict[str, Any] = {
     "jax_threefry_partitionable": True,
     "jax_default_matmul_precision": None,
 }
-"""Their defaults, which a stored run has unless it names others."""
+"""The defaults of these JAX settings, which a stored run has unless it names other values."""
 
 
 def here() -> dict[str, Any]:
-    """Returns their current values."""
+    """Returns this process's values of the settings in `STANDARD`."""
     return {name: getattr(jax.config, name) for name in STANDARD}
 
 
 def unusual() -> dict[str, Any]:
-    """Returns those that differ from their defaults; records store only these."""
+    """Returns the settings that differ from `STANDARD`. Records store only these."""
     return {name: value for name, value in here().items() if value != STANDARD[name]}
 
 
@@ -37,18 +37,24 @@ def require_same(kept: dict[str, Any], where: str) -> None:
       where: names the run in the message.
     """
     for name, value in here().items():
-        before = kept.get(name, STANDARD[name])
-        if value != before:
-            typed = int(before) if isinstance(before, bool) else before
-            remedy = f"unset {name.upper()}" if before is None else f"set {name.upper()}={typed}"
-            raise ValueError(
-                f"{name} is {value}, but was {before} in {where}, and it changes the result: {remedy} "
-                f"in the environment to resume"
-            )
+        stored = kept.get(name, STANDARD[name])
+        if value == stored:
+            continue
+        variable = name.upper()
+        if stored is None:
+            remedy = f"unset {variable}"
+        elif isinstance(stored, bool):
+            remedy = f"set {variable}={int(stored)}"
+        else:
+            remedy = f"set {variable}={stored}"
+        raise ValueError(
+            f"{name} is {value}, but was {stored} in {where}, and it changes the result: {remedy} "
+            f"in the environment to resume"
+        )
 
 
 def precise_products() -> AbstractContextManager[object]:
-    """The context in which a user's code makes data, so that all devices make nearly the same.
+    """Returns the context in which a user's code makes data, so that all devices get nearly the same.
 
     By default, a GPU or TPU rounds the factors of a float32 product. A precision that the user has set
     stays in effect.
@@ -60,9 +66,8 @@ def compute_type(name: str) -> str:
     """Resolves "auto": bfloat16, but float32 on CPUs and on NVIDIA GPUs older than Ampere."""
     if name != "auto":
         return name
-    # Of all local devices, since they run one program. AMD's have names such as gfx90a.
-    majors = [
-        str(getattr(one, "compute_capability", "")).partition(".")[0] for one in jax.local_devices()
-    ]
-    is_old = any(major.isdigit() and int(major) < 8 for major in majors)
-    return "float32" if is_old or is_on_cpu() else "bfloat16"
+    for device in jax.local_devices():  # they all run one program, so the oldest decides
+        major, _, _ = str(getattr(device, "compute_capability", "")).partition(".")
+        if major.isdigit() and int(major) < 8:  # AMD's capabilities are names, such as gfx90a
+            return "float32"
+    return "float32" if is_on_cpu() else "bfloat16"

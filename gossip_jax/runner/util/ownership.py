@@ -17,6 +17,7 @@ from urllib.parse import quote
 from gossip_jax.runner.util.files import reason, write_atomically
 from gossip_jax.runner.util.messages import progress
 
+# The form of a comment in each format that has one.
 _COMMENTS = {
     ".md": b"\n<!-- %s -->\n",
     ".html": b"<!-- %s -->\n",
@@ -37,14 +38,16 @@ def write(path: Path, content: bytes) -> None:
     """
     if os.path.exists(path) and not path.is_file():
         raise OSError(f"{path} cannot be written: it exists, and is not a regular file")
-    found = _read(path)
-    marked = _marked(path, content)
-    if found not in (content, marked):
+    existing = _read(path)
+    marked = _with_mark(path, content)
+    if existing not in (content, marked):
         if not is_ours(path):
             set_aside(path)
         write_atomically(path, marked)
-    if path.suffix not in _COMMENTS and _read(_beside(path)) != _mark(path, content):
-        write_atomically(_beside(path), _mark(path, content))
+    if path.suffix not in _COMMENTS:
+        mark = _mark(path, content)
+        if _read(_mark_file(path)) != mark:
+            write_atomically(_mark_file(path), mark)
 
 
 def remove(path: Path) -> None:
@@ -57,18 +60,26 @@ def remove(path: Path) -> None:
 
 def is_ours(path: Path) -> bool:
     """Returns whether `write` wrote a file under this name, and it has not been edited since."""
-    if path.is_symlink() or (found := _read(path)) is None:
+    if path.is_symlink():
+        return False
+    existing = _read(path)
+    if existing is None:
         return False
     if path.suffix not in _COMMENTS:
-        return _read(_beside(path)) == _mark(path, found)
-    end = found.rfind(_TRAILERS.get(path.suffix, b""))
+        return _read(_mark_file(path)) == _mark(path, existing)
+    # Cut out the comment, whose length does not depend on the content, and mark the rest again.
+    end = _comment_position(path, existing)
     start = end - len(_comment(path, _mark(path, b"")))
-    return start >= 0 and found == _marked(path, found[:start] + found[end:])
+    if start < 0:
+        return False
+    unmarked = existing[:start] + existing[end:]
+    return existing == _with_mark(path, unmarked)
 
 
 def is_marked(path: Path) -> bool:
     """Returns whether a file was generated under this name. It may have been edited since."""
-    return _heading(path) in (_read(path) or b"")
+    existing = _read(path)
+    return existing is not None and _heading(path) in existing
 
 
 def set_aside(
@@ -80,35 +91,44 @@ def set_aside(
     number = 0
     while os.path.lexists(path):
         number += 1
-        new = path.with_name(f"{path.name}.set-aside{f'-{number}' * (number > 1)}")
+        suffix = ".set-aside" if number == 1 else f".set-aside-{number}"
+        target = path.with_name(path.name + suffix)
         try:
-            new.open("x").close()  # reserves the name, since a rename would replace a file there
-            move(path, new)
+            target.open("x").close()  # reserves the name, since a rename would replace a file there
+            move(path, target)
         except FileExistsError:
             continue
         except OSError as error:
             with contextlib.suppress(OSError):
-                if not new.lstat().st_size:
-                    new.unlink()
+                if target.lstat().st_size == 0:  # only the reservation
+                    target.unlink()
             if not isinstance(error, FileNotFoundError):  # else another process has just moved it
                 raise OSError(f"{path} {why}, and cannot be set aside: {reason(error)}") from error
         else:
-            progress.warning(f"{path} {why}, so it was kept as {new.name}")
+            progress.warning(f"{path} {why}, so it was kept as {target.name}")
         return
 
 
-def _marked(path: Path, content: bytes) -> bytes:
+def _with_mark(path: Path, content: bytes) -> bytes:
+    """Returns the content with its mark in a comment, or unchanged if the format has no comments."""
     if path.suffix not in _COMMENTS:
         return content
-    end = content.rfind(_TRAILERS.get(path.suffix, b""))
-    return content[:end] + _comment(path, _mark(path, content)) + content[end:]
+    position = _comment_position(path, content)
+    return content[:position] + _comment(path, _mark(path, content)) + content[position:]
+
+
+def _comment_position(path: Path, content: bytes) -> int:
+    """Returns the offset of the format's trailer, or the end of the content if the format has none."""
+    if path.suffix in _TRAILERS:
+        return content.rfind(_TRAILERS[path.suffix])
+    return len(content)
 
 
 def _comment(path: Path, text: bytes) -> bytes:
     comment = _COMMENTS[path.suffix] % text
     if path.suffix != ".png":
         return comment
-    # A chunk has the length of its data, its type of four letters, the data, and a CRC.
+    # A PNG chunk has the length of its data, its type of four letters, the data, and a CRC.
     return struct.pack(">I", len(comment) - 4) + comment + struct.pack(">I", zlib.crc32(comment))
 
 
@@ -120,7 +140,8 @@ def _heading(path: Path) -> bytes:
     return f"Generated by gossip_jax as {quote(os.fsencode(path.name))}".encode()
 
 
-def _beside(path: Path) -> Path:
+def _mark_file(path: Path) -> Path:
+    """Returns the hidden file that holds the mark of a file without comments."""
     return path.with_name(f".{path.name}.generated")
 
 

@@ -25,9 +25,10 @@ def size(layout: Layout) -> int:
 
 def pieces(arrays: Mapping[str, np.ndarray], length: int) -> Iterator[np.ndarray]:
     """Yields the bytes of all arrays, in order, in pieces of this length and a shorter last one."""
-    parts = list[np.ndarray]()
-    room = length
-    for rest in map(as_bytes, arrays.values()):
+    parts: list[np.ndarray] = []  # the beginning of the next piece
+    room = length  # the bytes that this piece still lacks
+    for array in arrays.values():
+        rest = as_bytes(array)
         while len(rest) >= room:
             yield np.concatenate([*parts, rest[:room]])
             rest = rest[room:]
@@ -56,7 +57,7 @@ def as_bytes(array: np.ndarray) -> np.ndarray:
 
 def digest(arrays: Any) -> str:
     """Returns a checksum of the values in a tree of NumPy arrays."""
-    found = xxhash.xxh128()
+    hasher = xxhash.xxh128()
     for leaf in jax.tree.leaves(arrays):
-        found.update(as_bytes(leaf).data)
-    return found.hexdigest()
+        hasher.update(as_bytes(leaf).data)
+    return hasher.hexdigest()

@@ -22,9 +22,12 @@ def installed() -> list[str]:
 
 
 def fallback() -> str | None:
-    """Says that JAX uses the CPU despite a plugin; None if it does not, or the user asked for it."""
+    """Returns a warning if JAX uses the CPU despite a plugin, and the user has not asked for that."""
     platforms = jax.config.values["jax_platforms"] or ""
-    if jax.default_backend() != "cpu" or platforms.startswith("cpu") or not (names := installed()):
+    if jax.default_backend() != "cpu" or platforms.startswith("cpu"):
+        return None
+    names = installed()
+    if not names:
         return None
     return (
         f"JAX runs on the CPU: its accelerator plugin {', '.join(names)} is installed, but has no "

@@ -12,7 +12,7 @@ class Position(NamedTuple):
     """
 
     epoch: int = 0  # the number of complete epochs
-    offset: int = 0  # the steps trained since
+    offset: int = 0  # the number of steps since the last complete epoch
 
     def __bool__(self) -> bool:
         return any(self)

@@ -39,5 +39,9 @@ def anew() -> Iterator[None]:
 
 def once_per_call[T](function: Callable[[], T]) -> Callable[[], T]:
     """Caches the result of a function without arguments until the next call begins."""
-    of_call = functools.lru_cache(1)(lambda _: function())
-    return lambda: of_call(_calls)
+
+    @functools.lru_cache(maxsize=1)
+    def result_of_call(call_number: int) -> T:
+        return function()
+
+    return lambda: result_of_call(_calls)

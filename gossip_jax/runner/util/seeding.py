@@ -20,14 +20,14 @@ _BLOCK = 128  # seeds that are hashed together
 
 def generator(seed: int, worker: int, number: int) -> np.random.Generator:
     """Returns `np.random.default_rng([seed, worker, number])`. All three must be below 2^32."""
-    block, place = divmod(number, _BLOCK)
-    state = _states(seed, worker, block)[place]
+    block, offset = divmod(number, _BLOCK)
+    state = _states(seed, worker, block)[offset]
     return np.random.Generator(np.random.PCG64(_Hashed(state)))  # pyright: ignore[reportArgumentType]
 
 
 @ISeedSequence.register
 class _Hashed(NamedTuple):
-    """A seed sequence whose only result is known."""
+    """A seed sequence that returns a state which was computed beforehand."""
 
     state: np.ndarray  # uint64 [4]
 
@@ -51,7 +51,7 @@ def _states(seed: int, worker: int, block: int) -> np.ndarray:
 
     hash_pool = _hasher(0x8B51F9DD, 0x58F38DED)
     words = np.stack([hash_pool(word) for word in pool + pool], axis=1).astype(np.uint64)
-    return words[:, 0::2] | (words[:, 1::2] << 32)
+    return words[:, 0::2] | (words[:, 1::2] << 32)  # two 32-bit words make one of 64 bits
 
 
 def _hasher(constant: int, multiplier: int) -> Callable[[np.ndarray], np.ndarray]:

@@ -1,7 +1,7 @@
 """The in-memory snapshot of a process's training state, which outlives its trainer.
 
-There is one, and it is overwritten after `BARRIER`, at which all trainers hold the new state. A
-supervisor lets its trainer finish that copy, so after a loss all survivors have the same position.
+A process has one snapshot, and overwrites it after `BARRIER`, at which all trainers hold the new state.
+A supervisor lets its trainer finish that copy, so after a loss all survivors have the same position.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ class SnapshotStore:
 
     @property
     def position(self) -> Position | None:
-        """That of the snapshot; None if there is none, or while it is being written."""
+        """The position of the snapshot; None if there is none, or while it is being written."""
         _, length, *position = self._header()
         return Position(*position) if length else None
 
@@ -57,20 +57,21 @@ class SnapshotStore:
         Args:
           position: how far the run has trained.
           metadata: anything that JSON can hold.
-          arrays: with their names. Only one is held at a time.
+          arrays: pairs of a name and an array. Only one array is held at a time.
         """
         self.clear()
-        layout = packing.Layout()
+        layout: packing.Layout = {}
         end = _HEADER.size
         for name, array in arrays:
-            layout |= packing.layout({name: array})
+            layout.update(packing.layout({name: array}))
             end = self._write_at(end, packing.as_bytes(array).data)
         self._commit(end, position, {"layout": layout, "metadata": metadata})
 
     def replace_metadata(self, metadata: dict[str, Any]) -> None:
         """Changes the metadata. The snapshot is complete at all times."""
         start, length, *position = self._header()
-        self._commit(start + length, Position(*position), self._description() | {"metadata": metadata})
+        description = self._description() | {"metadata": metadata}
+        self._commit(start + length, Position(*position), description)  # after the old description
 
     def clear(self) -> None:
         """Discards the snapshot."""
@@ -81,14 +82,17 @@ class SnapshotStore:
         os.close(self._file)
 
     def _commit(self, start: int, position: Position, description: dict[str, Any]) -> None:
+        """Writes the description at an offset, and then the header that makes the snapshot valid."""
         end = self._write_at(start, memoryview(json.dumps(description).encode()))
         os.pwrite(self._file, _HEADER.pack(start, end - start, *position), 0)
 
     def _write_at(self, start: int, content: memoryview) -> int:
-        done = 0
-        while done < len(content):  # macOS refuses 2 GiB at once
-            done += os.pwrite(self._file, content[done : done + 2**30], start + done)
-        return start + done
+        """Writes bytes at an offset, and returns the offset after them."""
+        written = 0
+        while written < len(content):
+            chunk = content[written : written + 2**30]  # macOS refuses 2 GiB at once
+            written += os.pwrite(self._file, chunk, start + written)
+        return start + written
 
     def _header(self) -> tuple[int, ...]:
         return _HEADER.unpack(os.pread(self._file, _HEADER.size, 0))
@@ -107,15 +111,15 @@ def surviving_aborts() -> Iterator[None]:
     """
     libc = ctypes.CDLL(None)
     libc.signal.restype = ctypes.c_void_p
-    handler = libc.signal(signal.SIGABRT, libc.pause)
+    old_handler = libc.signal(signal.SIGABRT, libc.pause)
     try:
         yield
     finally:
-        libc.signal(signal.SIGABRT, ctypes.c_void_p(handler))
+        libc.signal(signal.SIGABRT, ctypes.c_void_p(old_handler))
 
 
 def _memory_file() -> int:
-    """Returns an anonymous file, in RAM if the system allows. It ends with its last process."""
+    """Opens an anonymous file, in RAM if the system allows. It exists while a process holds it open."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("gossip_jax")
     with tempfile.TemporaryFile() as file:

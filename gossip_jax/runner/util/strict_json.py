@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-# A run has held what it wrote, as text and as values. Only a file that memory cannot hold is refused.
+# A run has held each file that it wrote in memory, as text and as values. So the limits refuse only
+# files that this machine's memory cannot hold.
 _MEMORY = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 MAX_BYTES = _MEMORY // 4
 MAX_VALUES = _MEMORY // 100  # a parsed value takes up to 100 bytes
@@ -15,7 +16,8 @@ MAX_DEPTH = 32
 
 def dumps(content: Any, indent: int | None = None) -> str:
     """Like `json.dumps`, but writes paths as strings, and NaN and infinity as null."""
-    finite = json.loads(json.dumps(content, default=os.fspath), parse_constant=lambda _: None)
+    text_with_nan = json.dumps(content, default=os.fspath)
+    finite = json.loads(text_with_nan, parse_constant=lambda _: None)
     return json.dumps(finite, indent=indent)
 
 
@@ -34,7 +36,9 @@ def loads(text: bytes) -> Any:
     Raises:
       ValueError: the text is not JSON, or exceeds a limit of size or nesting.
     """
-    if sum(map(text.count, (b",", b"[", b"{"))) > MAX_VALUES:
+    # Every value within a list or an object follows one of these characters.
+    num_values = text.count(b",") + text.count(b"[") + text.count(b"{")
+    if num_values > MAX_VALUES:
         raise ValueError(
             f"it has more values than the limit of {MAX_VALUES:,} for this machine's memory"
         )
@@ -60,10 +64,12 @@ def differences(found: Mapping[str, Any], expected: Mapping[str, Any], where: st
 def depth(content: Any) -> int:
     """Returns the levels of lists and dicts in a JSON value."""
     levels = 0
-    level = [content]
-    while containers := [value for value in level if isinstance(value, dict | list)]:
+    values = [content]
+    while True:
+        containers = [value for value in values if isinstance(value, dict | list)]
+        if not containers:
+            return levels
         levels += 1
-        level = [
-            item for one in containers for item in (one if isinstance(one, list) else one.values())
-        ]
-    return levels
+        values = []
+        for container in containers:
+            values.extend(container if isinstance(container, list) else container.values())

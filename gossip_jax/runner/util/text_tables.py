@@ -41,43 +41,50 @@ class Grid:
 
     def without_empty_columns(self) -> Grid:
         """Returns the table without the columns in which no line has a text."""
-        kept = [any(cells) for cells in zip(*self.lines, strict=True)]
-        header, *lines = (tuple(itertools.compress(line, kept)) for line in (self.header, *self.lines))
-        return dataclasses.replace(self, header=header, lines=tuple(lines))
+        has_text = [any(column) for column in zip(*self.lines, strict=True)]
+        header = tuple(itertools.compress(self.header, has_text))
+        lines = tuple(tuple(itertools.compress(line, has_text)) for line in self.lines)
+        return dataclasses.replace(self, header=header, lines=lines)
 
     def markdown(self) -> str:
         """Returns a GitHub-flavoured table, followed by the note."""
-        header, *lines = (list(map(escaping.markdown, line)) for line in (self.header, *self.lines))
+        header = [escaping.markdown(cell) for cell in self.header]
+        lines = [[escaping.markdown(cell) for cell in line] for line in self.lines]
         for number, column in self.bold:
             lines[number][column] = f"**{lines[number][column]}**"
         for line, target in zip(lines, self.links, strict=False):
             line[0] = f"[{line[0]}]({target})"
         rule = ["---"] + ["---:"] * (len(header) - 1)
         text = "\n".join(f"| {' | '.join(line)} |" for line in (header, rule, *lines))
-        return text + (f"\n\n{escaping.markdown(self.note)}" if self.note else "")
+        if self.note:
+            text += f"\n\n{escaping.markdown(self.note)}"
+        return text
 
     def html(self) -> str:
         """Returns the table for a notebook, which styles it, with the title and the note."""
 
-        def text(plain: str) -> str:  # notebooks would set what is between two $ as a formula
-            return html.escape(escaping.one_line(plain)).replace("$", "<span>$</span>")
+        def escape(text: str) -> str:
+            # Notebooks would set what is between two $ as a formula.
+            return html.escape(escaping.one_line(text)).replace("$", "<span>$</span>")
 
         def row(tag: str, cells: tuple[str, ...], number: int | None = None) -> str:
             styled = []
             for column, cell in enumerate(cells):
-                content = f"<b>{text(cell)}</b>" if (number, column) in self.bold else text(cell)
+                content = escape(cell)
+                if (number, column) in self.bold:
+                    content = f"<b>{content}</b>"
                 align = "right" if column else "left"
                 styled.append(f'<{tag} style="text-align: {align}">{content}</{tag}>')
             return f"<tr>{''.join(styled)}</tr>"
 
         body = "".join(row("td", line, number) for number, line in enumerate(self.lines))
         return (
-            f"<p><b>{text(self.title)}</b></p><table><thead>{row('th', self.header)}</thead>"
-            f"<tbody>{body}</tbody></table><p><small>{text(self.note)}</small></p>"
+            f"<p><b>{escape(self.title)}</b></p><table><thead>{row('th', self.header)}</thead>"
+            f"<tbody>{body}</tbody></table><p><small>{escape(self.note)}</small></p>"
         )
 
     def latex(self) -> str:
-        """Returns a float with the rules of booktabs. A wide one spans both columns of a page."""
+        """Returns a LaTeX table in the style of booktabs. A wide one spans both columns of a page."""
         header = " & ".join(map(escaping.latex, self.header)) + r" \\"
         lines = []
         for number, (label, *values) in enumerate(self.lines):
@@ -87,7 +94,8 @@ class Grid:
                     cells[column] = rf"{{\bfseries\boldmath {cells[column]}}}"
             lines.append(" & ".join(cells) + r" \\")
         widths = [self._full_width(column) for column in range(len(self.header))]
-        first = "p{18em}" if widths and widths[0] > _LONG_LABEL else "l"
+        label_format = "p{18em}" if widths and widths[0] > _LONG_LABEL else "l"
+        column_formats = label_format + "r" * (len(self.header) - 1)
         environment = "table*" if sum(widths) + _GAP * len(widths) > _COLUMN else "table"
         return "\n".join(
             [
@@ -98,7 +106,7 @@ class Grid:
                 r"\smallskip",
                 r"\providecommand{\resizebox}[3]{#3}",
                 r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
-                rf"\begin{{tabular}}{{{first}{'r' * (len(self.header) - 1)}}}",
+                rf"\begin{{tabular}}{{{column_formats}}}",
                 r"\toprule",
                 header,
                 r"\midrule",
@@ -115,21 +123,28 @@ class Grid:
 
         Labels and headings are wrapped, so that no value is cut.
         """
-        pages = [[0]]
-        free = 0
-        for column in range(1, len(self.header)):
-            needed = self._min_width(column) + _GAP
-            if (free < needed and len(pages[-1]) > 1) or column == 1:
-                pages += [[0]] if len(pages[-1]) > 1 else []
-                free = width - min(self._full_width(0), width // 4)
-            pages[-1].append(column)
-            free -= needed
-        tables = [self._page(columns, width) for columns in pages]
+        tables = [self._page(columns, width) for columns in self._split_columns(width)]
         tables[0].title = _text(self.title, "table.title")
         tables[0].title_justify = "left"
         tables[-1].caption = _text(self.note, "table.caption")
         tables[-1].caption_justify = "left"
         return Group(*tables)
+
+    def _split_columns(self, width: int) -> list[list[int]]:
+        """Divides the columns among tables of this width. Each table repeats the labels."""
+        if len(self.header) <= 1:
+            return [[0]]
+        label_width = min(self._full_width(0), width // 4)
+        pages: list[list[int]] = []
+        free = 0
+        for column in range(1, len(self.header)):
+            needed = self._min_width(column) + _GAP
+            if not pages or free < needed:
+                pages.append([0])
+                free = width - label_width
+            pages[-1].append(column)
+            free -= needed
+        return pages
 
     def _full_width(self, column: int) -> int:
         """Returns the width of a column in which nothing is wrapped."""
@@ -138,16 +153,20 @@ class Grid:
     def _min_width(self, column: int) -> int:
         """Returns the width of a column's widest cell, or of the longest word of its heading."""
         words = self.header[column].split()
-        return max(map(cell_len, [*words, *(line[column] for line in self.lines)]), default=0)
+        cells = [line[column] for line in self.lines]
+        return max((cell_len(text) for text in words + cells), default=0)
 
     def _page(self, columns: list[int], width: int) -> RichTable:
+        """Returns a terminal table of these columns."""
         # Widths are explicit because rich would also shrink cells to make room for long headings.
         room = width - _GAP * (len(columns) - 1)
         widths = [self._full_width(column) for column in columns]
         if sum(widths) > room:
-            # Only a text can be so wide that it leaves no room for the labels. It is wrapped too.
-            values = [min(self._min_width(column), room * 3 // 4) for column in columns[1:]]
-            widths = [min(widths[0], max(room - sum(values), 1)), *values]
+            # A column of long texts, unlike one of numbers, could leave no room for the labels. So its
+            # width is capped, and its cells are wrapped too.
+            value_widths = [min(self._min_width(column), room * 3 // 4) for column in columns[1:]]
+            room_for_labels = max(room - sum(value_widths), 1)
+            widths = [min(widths[0], room_for_labels), *value_widths]
         table = RichTable(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
         for column, characters in zip(columns, widths, strict=True):
             justify = "right" if column else "left"
@@ -155,8 +174,11 @@ class Grid:
                 _text(self.header[column]), justify=justify, width=characters, overflow="fold"
             )
         for number, line in enumerate(self.lines):
-            styles = ("bold" if (number, column) in self.bold else "" for column in columns)
-            table.add_row(*map(_text, (line[column] for column in columns), styles))
+            cells = []
+            for column in columns:
+                style = "bold" if (number, column) in self.bold else ""
+                cells.append(_text(line[column], style))
+            table.add_row(*cells)
         return table
 
 
@@ -184,7 +206,8 @@ def percent(share: float) -> str:
         return UNKNOWN
     if share >= 0.9995:
         return f"{100 * share:,.0f}%"
-    return f"{100 * share:.{3 if share >= 0.1 else 2}g}%"
+    digits = 3 if share >= 0.1 else 2
+    return f"{100 * share:.{digits}g}%"
 
 
 def megabytes(count: float) -> str:
@@ -197,5 +220,5 @@ def megabytes(count: float) -> str:
 
 def fraction(p: float) -> str:
     """Formats a probability as 1/32 if it is exactly such a fraction, else as 0.03159."""
-    short = fractions.Fraction(p).limit_denominator(10_000)
-    return str(short) if float(short) == p else f"{p:.4g}"
+    nearest = fractions.Fraction(p).limit_denominator(10_000)
+    return str(nearest) if float(nearest) == p else f"{p:.4g}"

@@ -21,7 +21,7 @@ Options = dict[str, Any]  # JAX declares no integer values, but XLA takes them
 
 _OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
 _SCHEDULER = "xla_cpu_scheduler_type"
-_KNOWS_ALL_FLAGS = (0, 12, 2)  # the latest jaxlib with which they were tested
+_KNOWS_ALL_FLAGS = (0, 12, 2)  # the latest jaxlib with which the flags that we add were tested
 
 _STATUS = re.compile(
     # JAX wraps the status if a peer is lost while the processes exchange their devices.
@@ -45,13 +45,14 @@ def cpu_threads(spare: int) -> int:
       spare: threads for collectives that wait for the network while steps run. They are left out if
         the user has set `PJRT_NPROC`.
     """
-    counts = re.findall(r"--xla_force_host_platform_device_count=(\d+)", flags())
-    devices = max([jax.config.values["jax_num_cpu_devices"], *map(int, counts)])
-    given = os.environ.get("PJRT_NPROC", "")
-    if given.isdecimal():
-        return max(int(given), devices)
-    given = os.environ.get("NPROC", "")  # which XLA would read next
-    return max(int(given) if given.isdecimal() else cores() or 1, devices) + spare
+    forced_counts = re.findall(r"--xla_force_host_platform_device_count=(\d+)", flags())
+    num_devices = max([jax.config.values["jax_num_cpu_devices"], *map(int, forced_counts)])
+    pjrt_nproc = os.environ.get("PJRT_NPROC", "")
+    if pjrt_nproc.isdecimal():
+        return max(int(pjrt_nproc), num_devices)
+    nproc = os.environ.get("NPROC", "")  # which XLA would read next
+    num_cores = int(nproc) if nproc.isdecimal() else (cores() or 1)
+    return max(num_cores, num_devices) + spare
 
 
 def set_cpu_threads(count: int) -> None:
@@ -64,16 +65,17 @@ def add_flag(name: str, value: str | int) -> None:
 
     Call it before JAX creates devices.
     """
-    if name not in flags() and _is_flag(flag := f"--{name}={value}"):
+    flag = f"--{name}={value}"
+    if name not in flags() and _is_known_flag(flag):
         os.environ["XLA_FLAGS"] = f"{flag} {flags()}".strip()
 
 
 def flags() -> str:
     """Returns the flags that `XLA_FLAGS` holds, or that are in the file that it names."""
-    given = os.environ.get("XLA_FLAGS", "").strip()
-    if not given.startswith("-") and os.path.isfile(given):
-        return Path(given).read_text(encoding="utf-8").strip()
-    return given
+    value = os.environ.get("XLA_FLAGS", "").strip()
+    if not value.startswith("-") and os.path.isfile(value):
+        return Path(value).read_text(encoding="utf-8").strip()
+    return value
 
 
 def compiler_options(platform: str) -> Options:
@@ -101,25 +103,29 @@ def for_small_program() -> Options:
 class Jits:
     """Jitted functions whose programs are freed with this object.
 
-    Those of a module-level `jax.jit` stay, one for each shape, as long as the process lives.
+    The programs of a module-level `jax.jit` stay, one for each shape, as long as the process lives.
     """
 
     def __init__(self) -> None:
         self._jitted: dict[object, Any] = {}
 
     def __call__(self, function: Callable[..., Any], *first: object, **options: Any) -> Any:
-        """Returns `jax.jit(function, **options)`, with its `first` arguments. The first call's hold."""
+        """Returns `jax.jit(function, **options)`, with its leading arguments bound to `first`.
+
+        Later calls for the same function return the same result, and ignore `first` and `options`.
+        """
         if function not in self._jitted:  # JAX keeps programs for as long as the function lives
             self._jitted[function] = jax.jit(functools.partial(function, *first), **options)
         return self._jitted[function]
 
 
 def _option(name: str, value: str | int) -> Options:
-    return {name: value} if _is_option(name, value) else {}
+    """Returns one compiler option, or none if XLA does not know it."""
+    return {name: value} if _is_known_option(name, value) else {}
 
 
 @functools.cache
-def _is_option(name: str, value: str | int) -> bool:
+def _is_known_option(name: str, value: str | int) -> bool:
     options: Options = {name: value}
     try:
         jax.jit(lambda: None).lower().compile(options)
@@ -128,13 +134,16 @@ def _is_option(name: str, value: str | int) -> bool:
     return True
 
 
-def _is_flag(flag: str) -> bool:
-    """XLA aborts the process at an unknown flag, so a later version is asked in another process."""
+def _is_known_flag(flag: str) -> bool:
+    """Returns whether XLA knows a flag.
+
+    XLA aborts the process at an unknown flag, so an untested version is asked in another process.
+    """
     if jaxlib.version.__version_info__ <= _KNOWS_ALL_FLAGS:
         return True
     command = [sys.executable, "-c", "from jaxlib import xla_client; xla_client.CompileOptions()"]
-    asked = subprocess.run(command, env=os.environ | {"XLA_FLAGS": flag}, capture_output=True)
-    return flag.encode() not in asked.stderr
+    probe = subprocess.run(command, env=os.environ | {"XLA_FLAGS": flag}, capture_output=True)
+    return flag.encode() not in probe.stderr
 
 
 def is_runtime_failure(error: BaseException) -> bool:
@@ -157,7 +166,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def as_here[Result](function: Callable[..., Result]) -> Callable[..., Result]:
-    """Gives a function this thread's values of the settings that JAX reads at run time."""
+    """Wraps a function to run, in any thread, with this thread's values of JAX's run-time settings."""
     for setting in (jax.enable_x64, jax.debug_nans, jax.debug_infs):
         function = setting(setting.value)(function)
     return function
