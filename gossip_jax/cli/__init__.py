@@ -5,7 +5,6 @@ import atexit
 import gc
 import importlib
 import importlib.util
-import itertools
 import os
 import signal
 import sys
@@ -30,20 +29,25 @@ COMMANDS = {
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs a subcommand. `arguments` default to those of the process."""
     arguments = sys.argv[1:] if arguments is None else list(arguments)
-    command = _parser().parse_args(arguments[:1] or ["--help"]).command
-    start_up()
+    if not arguments:
+        arguments = ["--help"]
+    command = _parser().parse_args(arguments[:1]).command
     flags = arguments[1:]
+    start_up()
+
     gc.disable()  # collections would take much of the imports' time, and find nothing
     module = importlib.import_module(f"{__name__}.{command}")
     gc.freeze()
     gc.enable()
     atexit.register(gc.freeze)  # which skips the collection at exit
-    own = set(itertools.takewhile("--".__ne__, flags))  # `launch` passes the others on
+
+    # `launch` passes the flags after -- on to another command.
+    command_flags = flags[: flags.index("--")] if "--" in flags else flags
     try:
-        if own & {"-h", "--help"}:
+        if "-h" in command_flags or "--help" in command_flags:
             from gossip_jax.cli import _help
 
-            _help.show(command, module.Options, "--help" not in own)
+            _help.show(command, module.Options, is_short="--help" not in command_flags)
             raise SystemExit(0)
         module.main(flags)
     except BrokenPipeError:  # as after `--help | head`; the output of a run survives that by itself
@@ -61,7 +65,7 @@ def start_up() -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    """Parses the subcommand's name alone, so that no other subcommand is imported."""
+    """Returns a parser of the subcommand's name alone, so that no other subcommand is imported."""
     parser = argparse.ArgumentParser(
         "gossip-jax",
         description="Decentralised and low-communication training in JAX.",

@@ -19,8 +19,8 @@ from typing import Annotated, Literal, NamedTuple, Union, get_args, get_origin, 
 import tyro
 
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner.util import flag_names
 from gossip_jax.runner.util.cli import make_console
-from gossip_jax.runner.util.flag_names import flag
 
 _STATES_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
 
@@ -43,12 +43,12 @@ _EXAMPLES = {
   # Continue after an interrupt
   gossip-jax finetune --resume runs/chat""",
 }
-_OF_BOTH = "workers epochs steps batch_size learning_rate seed out resume export"
+_COMMON_TO_BOTH = "workers epochs steps batch_size learning_rate seed out resume export"
 _COMMON = {
-    "train": f"dataset download data_dir task protocol p period optimizer {_OF_BOTH}",
-    "finetune": f"model text_file dry_run lora_rank context protocol {_OF_BOTH}",
+    "train": f"dataset download data_dir task protocol p period optimizer {_COMMON_TO_BOTH}",
+    "finetune": f"model text_file dry_run lora_rank context protocol {_COMMON_TO_BOTH}",
 }
-"""Of the commands that have too many flags for one screen: what `-h` shows, and `--help` first."""
+"""For commands with too many flags for a screen: the flags that `-h` shows, and `--help` puts first."""
 
 
 class Flag(NamedTuple):
@@ -56,116 +56,141 @@ class Flag(NamedTuple):
 
     name: str  # such as "batch_size"
     spelling: str  # such as "--seed" or "--cache, --no-cache"; empty if it is positional
-    takes: str  # such as "INT"; empty for a switch
+    metavar: str  # such as "INT"; empty for a switch
     text: str  # one paragraph, which states the default once
 
 
-class Group(NamedTuple):
+class Section(NamedTuple):
     """The flags of one dataclass."""
 
-    text: str  # its docstring
+    text: str  # the docstring of the dataclass, whose first sentence becomes the heading
     flags: list[Flag]
 
 
 def show(command: str, options: type, is_short: bool) -> None:
     """Prints the help of a command whose flags are the fields of the dataclass `options`."""
-    own, *groups = groups_of(options)
     program = f"gossip-jax {command}"
-    end = None
-    flags = {one.name: one for group in (own, *groups) for one in group.flags}
-    own.flags.append(Flag("help", "-h, --help", "", "Show this help."))
-    common = [flags[name] for name in _COMMON.get(command, "").split()]
-    groups = [Group("Common options", common)] + [
-        group._replace(flags=[one for one in group.flags if one not in common])
-        for group in (own._replace(text="Options"), *groups)
-    ]
+    top_level, *nested = groups_of(options)
+    flags_by_name = {flag.name: flag for section in (top_level, *nested) for flag in section.flags}
+    common = [flags_by_name[name] for name in _COMMON.get(command, "").split()]
+
+    epilog = None
     if is_short and common:
-        groups = [Group("Common options", list(map(_brief, common)))]
-        end = f"{program} --help lists all flags and explains the protocols."
-    elif "protocol" in flags:
-        end = "Protocols:" + "".join(f"\n  {one.name:<24}{one.summary}" for one in SPECS.values())
-    paragraphs = [*map(textwrap.fill, own.text.split("\n\n")), _EXAMPLES.get(command, "")]
+        sections = [Section("Common options", [_shortened(flag) for flag in common])]
+        epilog = f"{program} --help lists all flags and explains the protocols."
+    else:
+        help_flag = Flag("help", "-h, --help", "", "Show this help.")
+        sections = [Section("Common options", common)]
+        for section in (Section("Options", [*top_level.flags, help_flag]), *nested):
+            other_flags = [flag for flag in section.flags if flag not in common]
+            sections.append(Section(section.text, other_flags))
+        if "protocol" in flags_by_name:
+            summaries = [f"  {spec.name:<24}{spec.summary}" for spec in SPECS.values()]
+            epilog = "\n".join(["Protocols:", *summaries])
+
+    positionals = [flag.metavar for flag in top_level.flags if not flag.spelling]
+    paragraphs = [textwrap.fill(paragraph) for paragraph in top_level.text.split("\n\n")]
+    paragraphs.append(_EXAMPLES.get(command, ""))
     parser = argparse.ArgumentParser(
-        usage=" ".join([program, *(one.takes for one in own.flags if not one.spelling), "[OPTIONS]"]),
+        usage=" ".join([program, *positionals, "[OPTIONS]"]),
         description="\n\n".join(paragraphs),
-        epilog=end,
+        epilog=epilog,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         add_help=False,
     )
-    for group in groups:
-        section = parser.add_argument_group(group.text.partition(".")[0])
-        for one in group.flags:
-            names = (one.spelling or one.name).split(", ")
-            text = one.text.replace("%", "%%")
-            if one.takes:
-                section.add_argument(*names, metavar=one.takes, help=text)
-            else:
-                section.add_argument(*names, action="store_true", help=text)
+    for section in sections:
+        _add_section(parser, section)
     make_console()  # which escapes α where the encoding lacks it
     print(parser.format_help(), end="", flush=True)
 
 
-def _brief(flag: Flag) -> Flag:
-    """Keeps the first sentence and a short default, and leaves out a long list of choices."""
-    first, *rest = re.split(r"(?<=\.) ", flag.text)
-    text = " ".join([first, *(one for one in rest if one.startswith("Default") and len(one) < 80)])
-    return flag._replace(takes="NAME" if len(flag.takes) > 40 else flag.takes, text=text)
+def _add_section(parser: argparse.ArgumentParser, section: Section) -> None:
+    heading, _, _ = section.text.partition(".")
+    argument_group = parser.add_argument_group(heading)
+    for flag in section.flags:
+        names = (flag.spelling or flag.name).split(", ")
+        text = flag.text.replace("%", "%%")  # argparse treats it as a format string
+        if flag.metavar:
+            argument_group.add_argument(*names, metavar=flag.metavar, help=text)
+        else:
+            argument_group.add_argument(*names, action="store_true", help=text)
 
 
-def groups_of(options: type) -> Iterator[Group]:
+def _shortened(flag: Flag) -> Flag:
+    """Returns a flag with only its first sentence and a short default, and no long list of choices."""
+    first, *others = re.split(r"(?<=\.) ", flag.text)
+    defaults = [
+        sentence for sentence in others if sentence.startswith("Default") and len(sentence) < 80
+    ]
+    metavar = "NAME" if len(flag.metavar) > 40 else flag.metavar
+    return flag._replace(metavar=metavar, text=" ".join([first, *defaults]))
+
+
+def groups_of(options: type) -> Iterator[Section]:
     """Yields the flags of a dataclass, and then those of each dataclass within it."""
     hints = get_type_hints(options, include_extras=True)
-    flags = list[Flag]()
-    inner = list[Group]()
+    flags: list[Flag] = []
+    nested: list[Section] = []
     for field in dataclasses.fields(options):
         hint = hints[field.name]
-        kind, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-        if tyro.conf.Suppress in marks:
+        markers: list[object] = []
+        if get_origin(hint) is Annotated:
+            hint, *markers = get_args(hint)
+        if tyro.conf.Suppress in markers:
             continue
-        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
-            inner += groups_of(kind)
+        if isinstance(hint, type) and dataclasses.is_dataclass(hint):
+            nested.extend(groups_of(hint))
         else:
-            text = _marked(marks, "help") or _docstrings(options).get(field.name, "")
-            flags.append(_flag(field, kind, marks, " ".join(text.split())))
-    flags.sort(key=lambda one: bool(one.spelling))  # positional arguments first
-    yield Group(inspect.getdoc(options) or "", flags)
-    yield from (group for group in inner if group.flags)
+            text = _from_markers(markers, "help") or _docstrings(options).get(field.name, "")
+            flags.append(_describe_field(field, hint, markers, " ".join(text.split())))
+    flags.sort(key=lambda flag: bool(flag.spelling))  # positional arguments first
+    yield Section(inspect.getdoc(options) or "", flags)
+    yield from (section for section in nested if section.flags)
 
 
-def _flag(field: dataclasses.Field[object], kind: object, marks: list[object], text: str) -> Flag:
-    if tyro.conf.DisallowNone in marks:
-        (kind,) = (one for one in get_args(kind) if one is not NoneType)
-    default = _shown(field.default)
+def _describe_field(
+    field: dataclasses.Field[object], hint: object, markers: list[object], text: str
+) -> Flag:
+    """Returns the flag of a field with this type, these markers of tyro, and this help."""
+    if tyro.conf.DisallowNone in markers:
+        (hint,) = (alternative for alternative in get_args(hint) if alternative is not NoneType)
+    default = _format_default(field.default)
     if default and not _STATES_DEFAULT.search(text):
         text += f" Default: {default}."
-    name = _marked(marks, "name") or field.name
-    if kind is bool:
-        return Flag(name, f"{flag(name)}, {flag('no_' + name)}", "", text)
-    spelling = "" if tyro.conf.Positional in marks else flag(name)
-    return Flag(name, spelling, _marked(marks, "metavar") or _placeholder(kind), text)
+    name = _from_markers(markers, "name") or field.name
+    if hint is bool:
+        return Flag(name, f"{flag_names.flag(name)}, {flag_names.flag('no_' + name)}", "", text)
+    spelling = "" if tyro.conf.Positional in markers else flag_names.flag(name)
+    metavar = _from_markers(markers, "metavar") or _metavar_of(hint)
+    return Flag(name, spelling, metavar, text)
 
 
-def _marked(marks: list[object], attribute: str) -> str:
-    """Returns what a field's `tyro.conf.arg` or constructor says, if it has one."""
-    return next(filter(None, (getattr(mark, attribute, None) for mark in marks)), "")
+def _from_markers(markers: list[object], attribute: str) -> str:
+    """Returns an attribute of a field's `tyro.conf.arg` or constructor, or "" if none sets it."""
+    for marker in markers:
+        value = getattr(marker, attribute, None)
+        if value:
+            return value
+    return ""
 
 
-def _placeholder(kind: object) -> str:
-    origin = get_origin(kind)
-    parts = get_args(kind)
+def _metavar_of(hint: object) -> str:
+    """Returns the placeholder for a value of this type, such as "INT" or "{stop,continue}"."""
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if origin in (Union, UnionType):
-        return "|".join(_placeholder(one) for one in parts if one is not NoneType)
+        return "|".join(_metavar_of(part) for part in parts if part is not NoneType)
     if origin is tuple:
-        return f"[{_placeholder(parts[0])} ...]"
+        return f"[{_metavar_of(parts[0])} ...]"
     if origin is Literal:
         words = ",".join(map(str, parts))
         return f"{{{words}}}" if len(parts) > 1 else words
-    if kind is bool:
+    if hint is bool:
         return "{True,False}"
-    return getattr(kind, "__name__", "value").upper()
+    return getattr(hint, "__name__", "value").upper()
 
 
-def _shown(default: object) -> str:
+def _format_default(default: object) -> str:
     """Returns a default as it would be typed; nothing if the flag is off or unset by default."""
     if default is None or default is False or default is dataclasses.MISSING:
         return ""
@@ -177,13 +202,13 @@ def _shown(default: object) -> str:
 @functools.cache
 def _docstrings(options: type) -> dict[str, str]:
     """Returns the string below each field of a class and its bases."""
-    found = dict[str, str]()
+    docstrings: dict[str, str] = {}
     for base in reversed(options.__mro__[:-1]):  # without object
         (definition,) = ast.parse(inspect.getsource(base)).body
         for pair in itertools.pairwise(ast.iter_child_nodes(definition)):
             match pair:
                 case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
-                    found[name] = text
+                    docstrings[name] = text
                 case _:
                     pass
-    return found
+    return docstrings

@@ -29,7 +29,8 @@ from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.xla import is_runtime_failure
 
 _CPU_DEVICES = 4  # on a single machine, unless the environment gives a number
-_VARIABLES = ("JAX_", "XLA_", "NCCL_", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS")  # that are shown
+# The environment variables that are shown, by the beginnings of their names.
+_VARIABLES = ("JAX_", "XLA_", "NCCL_", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS")
 _RANGES = {
     "parameters": (1, 1e15),
     "step_seconds": (1e-6, 1e6),
@@ -88,30 +89,31 @@ class Options(ProcessOptions):
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. It exits with 1 if a check fails, 2 on bad input, and 3 if a peer failed."""
     make_console()
-    given = tyro.cli(Options, prog="gossip-jax doctor", args=arguments)
+    options = tyro.cli(Options, prog="gossip-jax doctor", args=arguments)
     with reported(ValueError, OSError):
-        _check(given)
-        if given.link_mbit is not None:
-            link = timing.Timing.of_link(given.link_mbit, given.latency_ms / 1000)
-            print(advice.flags(given.workload, link, [1] * given.workers))
+        _check(options)
+        if options.link_mbit is not None:
+            link = timing.Timing.of_link(options.link_mbit, options.latency_ms / 1000)
+            print(advice.flags(options.workload, link, [1] * options.workers))
             return
-        processes = given.checked()
+        processes = options.checked()
         _show_software()
         processes = discovery.resolve(processes)
     if processes.is_distributed:
         make_cpu_devices(1, exactly=True)
         settings = {"command": "doctor", "versions": provenance.versions(), **numerics.here()}
-        supervise(
-            lambda group, _: _examine(given, group, lambda one: group.barrier(f"the start of {one}")),
-            processes,
-            settings,
-            exchanges_on_cpu=True,
-        )
+
+        def examine_together(process_group: ProcessGroup, proposal: str) -> None:
+            _examine(
+                options, process_group, lambda stage: process_group.barrier(f"the start of {stage}")
+            )
+
+        supervise(examine_together, processes, settings, exchanges_on_cpu=True)
         return
     with reported(ValueError):
         try:
-            examine = functools.partial(_examine_alone, given)
-            children.ask_in_stages(examine, "the search for devices", given.progress_timeout)
+            examine = functools.partial(_examine_alone, options)
+            children.ask_in_stages(examine, "the search for devices", options.progress_timeout)
         except TimeoutError as error:
             _fail(f"{error}: it hangs, or needs a longer --progress-timeout")
         except children.ChildEndedError as error:
@@ -125,19 +127,24 @@ def _check(options: Options) -> None:
         value = getattr(options, name)
         if value is not None and not least <= value <= most:
             raise ValueError(f"{flag(name)} must be {least:g} to {most:g}; got {value}")
-    for name in ("coordinator", "num_processes", "process_id") if options.link_mbit else ():
-        if getattr(options, name) is not None:
-            raise ValueError(
-                f"--link-mbit describes a link between --workers machines, and {flag(name)} is for "
-                f"measuring one: give only one of them"
-            )
-    for name in ("latency_ms", "workers") if options.link_mbit is None else ():
-        if getattr(options, name) != getattr(Options, name):
-            raise ValueError(f"{flag(name)} needs --link-mbit")
+    if options.link_mbit is None:
+        for name in ("latency_ms", "workers"):
+            if getattr(options, name) != getattr(Options, name):
+                raise ValueError(f"{flag(name)} needs --link-mbit")
+    else:
+        for name in ("coordinator", "num_processes", "process_id"):
+            if getattr(options, name) is not None:
+                raise ValueError(
+                    f"--link-mbit describes a link between --workers machines, and {flag(name)} is for "
+                    f"measuring one: give only one of them"
+                )
 
 
 def _examine_alone(options: Options, begin: children.OnStage) -> None:
-    """Runs in a child, so that a hang or a crash in native code ends with a message."""
+    """Runs all checks on this machine.
+
+    It is called in a child process, so that a hang or a crash in native code ends with a message.
+    """
     try:
         with reported(ValueError):
             make_cpu_devices(_CPU_DEVICES)
@@ -149,31 +156,57 @@ def _examine_alone(options: Options, begin: children.OnStage) -> None:
         _fail(f"JAX's runtime failed: {brief(error)}")
 
 
-def _examine(options: Options, group: ProcessGroup, begin: children.OnStage) -> None:
+def _examine(options: Options, processes: ProcessGroup, begin: children.OnStage) -> None:
     """Runs all checks. Every process prints the results; the first one reports a failure."""
-    devices = group.sort_devices(jax.devices())
-    _show_devices(devices, group)
-    faults = []
-    if any(group.all_gather(plugins.fallback() is not None, "the check of the plugins")):
+    devices = processes.sort_devices(jax.devices())
+    _show_devices(devices, processes)
+    faults: list[str] = []
+    if any(processes.all_gather(plugins.fallback() is not None, "the check of the plugins")):
         faults.append("an accelerator plugin is installed, but JAX runs on the CPU")
-    if group.size > 1:
-        group.division = [len(own) for own in layout.devices_by_rank(group)]
+    if processes.size > 1:
+        processes.division = [len(held) for held in layout.devices_by_rank(processes)]
     num_workers = max(len(devices), 2)
+    faults += _check_protocols(num_workers, processes, begin)
+    faults += _check_kernels(processes, begin)
+    begin("the timing")
+    if processes.size == 1:
+        _show_launches(num_workers)
+    _show_timing(options, processes, devices)
+    begin("the summary")
+    if not faults:
+        announce("all checks passed")
+    elif processes.is_first:
+        _fail("; ".join(faults))
+
+
+def _check_protocols(num_workers: int, processes: ProcessGroup, begin: children.OnStage) -> list[str]:
+    """Compares each protocol with NumPy, prints the differences, and returns the faults."""
+    faults: list[str] = []
     for protocol in agreement.PROTOCOLS:
         errors = {}
         for steps in agreement.Steps:
             begin(f"the check of {protocol} with {steps.value}")
-            own = agreement.difference(protocol, num_workers, steps, group)
-            errors[steps] = np.max(group.all_gather(own, f"the result of {protocol}"))
-        wrong = [steps for steps, error in errors.items() if not error <= agreement.TOLERANCE]
-        found = ", ".join(f"by {error:.1e} with {steps.value}" for steps, error in errors.items())
-        announce(f"{protocol}: {'MISMATCH' if wrong else 'ok'}; differs from NumPy {found}")
-        if wrong:
-            remedy = " with many steps a launch, so train with --steps-per-launch 1"
-            faults.append(f"{protocol} gives wrong results{remedy * (wrong == [agreement.Steps.MANY])}")
+            local_error = agreement.difference(protocol, num_workers, steps, processes)
+            errors[steps] = np.max(processes.all_gather(local_error, f"the result of {protocol}"))
+        # Written with `not`, so that NaN counts as a mismatch.
+        mismatches = [steps for steps, error in errors.items() if not error <= agreement.TOLERANCE]
+        details = ", ".join(f"by {error:.1e} with {steps.value}" for steps, error in errors.items())
+        announce(f"{protocol}: {'MISMATCH' if mismatches else 'ok'}; differs from NumPy {details}")
+        if mismatches:
+            fault = f"{protocol} gives wrong results"
+            if mismatches == [agreement.Steps.MANY]:
+                fault += " with many steps a launch, so train with --steps-per-launch 1"
+            faults.append(fault)
+    return faults
+
+
+def _check_kernels(processes: ProcessGroup, begin: children.OnStage) -> list[str]:
+    """Compares each kernel with NumPy, prints the differences, and returns the faults."""
+    faults: list[str] = []
     for kernel in agreement.KERNELS:
         begin(f"the check of a {kernel}")
-        error = np.max(group.all_gather(agreement.kernel_error(kernel), f"the result of a {kernel}"))
+        local_error = agreement.kernel_error(kernel)
+        error = np.max(processes.all_gather(local_error, f"the result of a {kernel}"))
         is_right = error <= agreement.KERNEL_TOLERANCE
         announce(
             f"{kernel} in float32 and bfloat16: {'ok' if is_right else 'MISMATCH'}; differs from "
@@ -181,15 +214,7 @@ def _examine(options: Options, group: ProcessGroup, begin: children.OnStage) -> 
         )
         if not is_right:
             faults.append(f"a {kernel} gives wrong results")
-    begin("the timing")
-    if group.size == 1:
-        _show_launches(num_workers)
-    _show_timing(options, group, devices)
-    begin("the summary")
-    if not faults:
-        announce("all checks passed")
-    elif group.is_first:
-        _fail("; ".join(faults))
+    return faults
 
 
 def _show_software() -> None:
@@ -205,60 +230,67 @@ def _show_software() -> None:
     announce(f"environment: {'; '.join(shown) or 'nothing for JAX'}")
 
 
-def _show_devices(devices: Sequence[Any], group: ProcessGroup) -> None:
-    announce(f"devices: {layout.name_devices(devices, group)}")
+def _show_devices(devices: Sequence[Any], processes: ProcessGroup) -> None:
+    announce(f"devices: {layout.name_devices(devices, processes)}")
     if jax.default_backend() == "cpu":
         return
-    own = jax.local_devices()
-    announce(f"runtime: {' '.join(own[0].client.platform_version.split())}")
-    for device in own:
-        limit = (device.memory_stats() or {}).get("bytes_limit")
+    local_devices = jax.local_devices()
+    announce(f"runtime: {' '.join(local_devices[0].client.platform_version.split())}")
+    for device in local_devices:
+        facts = [device.device_kind]
+        memory_limit = (device.memory_stats() or {}).get("bytes_limit")
+        if memory_limit:
+            facts.append(f"{decimal(memory_limit)} usable")
         capability = getattr(device, "compute_capability", None)
-        facts = [
-            limit and f"{decimal(limit)} usable",
-            capability and f"compute capability {capability}",
-        ]
-        announce(f"  {device}: {', '.join([device.device_kind, *filter(None, facts)])}")
+        if capability:
+            facts.append(f"compute capability {capability}")
+        announce(f"  {device}: {', '.join(facts)}")
 
 
 def _show_launches(num_workers: int) -> None:
-    kinds = agreement.Steps.SINGLE, agreement.Steps.MANY
-    times = (
-        f"{_duration(agreement.seconds_per_step(num_workers, one))} with {one.value}" for one in kinds
-    )
+    """Times a step of the trainer, with one step in a launch and with many."""
+    times = []
+    for steps in (agreement.Steps.SINGLE, agreement.Steps.MANY):
+        seconds = agreement.seconds_per_step(num_workers, steps)
+        times.append(f"{_duration(seconds)} with {steps.value}")
     announce(f"a step of the trainer: {', '.join(times)}")
 
 
-def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) -> None:
+def _show_timing(options: Options, processes: ProcessGroup, devices: Sequence[Any]) -> None:
     """Times each machine, and an exchange between its devices or between one of each process."""
-    speeds = timing.speeds(group)
-    by_rank = layout.devices_by_rank(group)
-    for process, (own, speed) in enumerate(zip(by_rank, speeds, strict=True)):
+    speeds = timing.speeds(processes)
+    devices_by_rank = layout.devices_by_rank(processes)
+    for rank, (held, speed) in enumerate(zip(devices_by_rank, speeds, strict=True)):
         announce(
-            f"process {process}: {layout.name_devices(own, group)}, {speed / 1e9:,.1f} GFLOP/s a "
+            f"process {rank}: {layout.name_devices(held, processes)}, {speed / 1e9:,.1f} GFLOP/s a "
             f"device in matrix products"
         )
     num_processes = jax.process_count()
     if num_processes > 1:
-        devices = [own[0] for own in by_rank]
-    measured = timing.measure(devices, group)
+        devices = [held[0] for held in devices_by_rank]
+    device_link = timing.measure(devices, processes)
     announce(
-        f"a step with a replica of {decimal(measured.num_bytes)}: {_duration(measured.silent)} if it "
-        f"is silent, {_duration(measured.exchange)} with an exchange"
+        f"a step with a replica of {decimal(device_link.num_bytes)}: {_duration(device_link.silent)} "
+        f"if it is silent, {_duration(device_link.exchange)} with an exchange"
     )
     if num_processes == 1:
         return
-    _show_link("link", measured, options.parameters)
-    direct = None
-    cpus = [own[0] for own in layout.devices_by_rank(group, "cpu")]
-    if cpus != devices:
-        direct = measured
-        measured = timing.measure_beside(cpus, group)
-        _show_link("link of --overlap, through the hosts", measured, options.parameters)
-    line = advice.flags(options.workload, measured, [len(own) for own in by_rank], speeds, direct)
+    _show_link("link", device_link, options.parameters)
+
+    # With accelerators, --overlap sends through the hosts' CPUs, which is another link.
+    cpus = [held[0] for held in layout.devices_by_rank(processes, "cpu")]
+    if cpus == devices:
+        host_link = device_link
+        direct_link = None
+    else:
+        host_link = timing.measure_beside(cpus, processes)
+        direct_link = device_link
+        _show_link("link of --overlap, through the hosts", host_link, options.parameters)
+    device_counts = [len(held) for held in devices_by_rank]
+    flags = advice.flags(options.workload, host_link, device_counts, speeds, direct_link)
     data = "IID" if options.iid else "non-IID"
     announce(
-        f"with --step-seconds {options.step_seconds:g} and {data} data, give every machine:\n  {line}"
+        f"with --step-seconds {options.step_seconds:g} and {data} data, give every machine:\n  {flags}"
     )
 
 

@@ -39,4 +39,5 @@ def main(arguments: Sequence[str] | None = None) -> None:
         require_devices()
         scores = rescoring.scores(options.run, options.task, options.split, options.data_dir)
     for name, values in scores.items():
-        announce(f"{name}: {' '.join(f'{one:.7g}' for one in np.ravel(values))}")
+        numbers = " ".join(f"{value:.7g}" for value in np.ravel(values))
+        announce(f"{name}: {numbers}")

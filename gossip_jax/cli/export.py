@@ -80,10 +80,15 @@ def _export(options: Options) -> None:
         options.accept_changes,
     )
     scores = model.test_scores  # first, since it may add a warning
-    out = options.out or options.run / f"model{export.SUFFIX * export.is_file(model.task, None)}"
-    written = export.write(model, out, options.frozen, options.merge, options.dtype, options.merge_into)
-    announce(written)
-    whose = " on the weights that the run trained with" * bool(options.merge_into)
+    if options.out is not None:
+        out = options.out
+    elif export.is_file(model.task, None):
+        out = options.run / f"model{export.SUFFIX}"
+    else:
+        out = options.run / "model"
+    summary = export.write(model, out, options.frozen, options.merge, options.dtype, options.merge_into)
+    announce(summary)
+    caveat = " on the weights that the run trained with" if options.merge_into else ""
     for metric in model.config.task.metrics:
         if metric.name in scores:
-            announce(f"test {metric.label}{whose}: {metric.on_terminal(scores[metric.name])}")
+            announce(f"test {metric.label}{caveat}: {metric.on_terminal(scores[metric.name])}")

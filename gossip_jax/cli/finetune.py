@@ -18,7 +18,8 @@ from gossip_jax.runner.run import frontend
 from gossip_jax.runner.util import extras, memory
 from gossip_jax.runner.util.cli import make_console, reported
 
-_LARGEST_KEPT = 2**27  # bytes of a freed block: for a large model, memory matters more than speed
+# The bytes of the largest freed block to reuse. For a large model, memory matters more than speed.
+_LARGEST_KEPT = 2**27
 _PROGRAM = "gossip-jax finetune"
 
 
@@ -30,7 +31,7 @@ class Options(Request):
 
 
 class _Cluster:
-    """The processes of a run, as `passes.Machines`."""
+    """Implements `stream_sizes.Machines` for the processes of a run."""
 
     def __init__(self, processes: ProcessOptions):
         self.processes = processes
@@ -52,14 +53,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     with reported(ValueError, OSError):
         for module in ("huggingface_hub", "jinja2", "tokenizers"):
             extras.require(module, "finetune", _PROGRAM)
-        from gossip_jax.finetune import prepare  # which needs those
+        from gossip_jax.finetune import prepare  # it imports those packages
 
-        path = options.output.resume
-        if path is None:
+        resumed = options.output.resume
+        if resumed is None:
             config = prepare.new_run(options, cluster if options.processes.is_distributed else None)
-        else:  # parsed again, so that flags that were not given keep their stored values
-            stored = prepare.stored_run(path)
-            config = prepare.resumed_run(path, stored, _parse(arguments, Options.of_run(stored)))
+        else:
+            # Parse again, with the stored values as the defaults of the flags that were not given.
+            stored = prepare.stored_run(resumed)
+            resumed_options = _parse(arguments, Options.of_run(stored))
+            config = prepare.resumed_run(resumed, stored, resumed_options)
     if not options.text.dry_run:
         config = config.as_typed(sys.argv[1:] if arguments is None else arguments)
         is_scheduled = options.processes.process_id is None
@@ -67,14 +70,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
+    """Parses the flags, and replaces `--workers auto` by a number."""
     markers = (tyro.conf.OmitArgPrefixes,)
-    given = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
-    if given.training.workers != AUTO:
-        return given
-    with reported(ValueError, OSError):  # the batch size and the steps depend on the number
-        found = discovery.resolve(given.processes.checked())
-        count = functools.partial(train.count_workers, found, may_wait=not given.text.dry_run)
-        config = Config(training=given.training, asynchrony=given.asynchronous, output=given.output)
-        training = dataclasses.replace(given.training, **frontend.auto_workers(config, count))
-    processes = found if given.processes.coordinator == AUTO else given.processes
-    return dataclasses.replace(given, training=training, processes=processes)
+    options = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
+    if options.training.workers != AUTO:
+        return options
+    # The workers must be counted this early, since the batch size and the steps depend on them.
+    with reported(ValueError, OSError):
+        discovered = discovery.resolve(options.processes.checked())
+        count = functools.partial(train.count_workers, discovered, may_wait=not options.text.dry_run)
+        config = Config(
+            training=options.training, asynchrony=options.asynchronous, output=options.output
+        )
+        training = dataclasses.replace(options.training, **frontend.auto_workers(config, count))
+    processes = discovered if options.processes.coordinator == AUTO else options.processes
+    return dataclasses.replace(options, training=training, processes=processes)

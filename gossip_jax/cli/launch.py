@@ -59,51 +59,60 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. Exits with the code of the first process that failed, or 2 on bad input."""
     make_console()  # messages may hold any path
     words = sys.argv[1:] if arguments is None else list(arguments)
-    at = words.index("--") if "--" in words else len(words)
-    own = words[:at]
-    train_arguments = words[at + 1 :]
-    options = tyro.cli(Options, prog="gossip-jax launch", args=own)
+    separator = words.index("--") if "--" in words else len(words)
+    launch_arguments = words[:separator]
+    train_arguments = words[separator + 1 :]
+    options = tyro.cli(Options, prog="gossip-jax launch", args=launch_arguments)
     with reported(ValueError, OSError):
         if options.coordinator_only is not None:
             if options.processes is not None or train_arguments:
                 raise ValueError(
                     "launch: --coordinator-only starts no training and takes no other flags"
                 )
-            for number in WARNING_SIGNALS:  # the processes still need it to save their run
+            # After a scheduler's warning, the processes still need the coordinator to save their run.
+            for number in WARNING_SIGNALS:
                 signal.signal(number, signal.SIG_IGN)
             addresses = _standalone_addresses(options.coordinator_only, options.trust_network)
-            serve(list(map(listen, addresses)), shared_secret(), trust_network=options.trust_network)
+            listeners = [listen(address) for address in addresses]
+            serve(listeners, shared_secret(), trust_network=options.trust_network)
             return
         check_slowdown("launch", options.straggler)
         commands = _commands(options.processes, train_arguments)
     raise SystemExit(launcher.run(commands, _environment(len(commands)), options.straggler))
 
 
-def _standalone_addresses(given: str, trust_network: bool) -> list[Address]:
-    if ":" not in given:
-        return [Address(ALL_INTERFACES, Address.parse(f"localhost:{given}").port)]
-    with os_errors_prefixed(f"launch: --coordinator-only {given}"):
-        return listening_addresses(Address.parse(given), trust_network)
+def _standalone_addresses(text: str, trust_network: bool) -> list[Address]:
+    """Returns where to listen for the [HOST:]PORT of --coordinator-only."""
+    if ":" not in text:
+        port = Address.parse(f"localhost:{text}").port  # which checks the port
+        return [Address(ALL_INTERFACES, port)]
+    with os_errors_prefixed(f"launch: --coordinator-only {text}"):
+        return listening_addresses(Address.parse(text), trust_network)
 
 
 def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[list[str]]:
+    """Returns the command line of each process, or raises ValueError."""
     count = checks.at_least_one("launch", "--processes", processes)
     if count > _MAX_PROCESSES:
         raise ValueError(f"launch: --processes must be at most {_MAX_PROCESSES}; got {count}")
     for name in ("--coordinator", "--num-processes", "--process-id"):
         if any(argument.split("=")[0] == name for argument in train_arguments):
             raise ValueError(f"launch: {name} is set for each process; leave it out after --")
-    subcommand = [] if {"train", "finetune"} & set(train_arguments[:1]) else ["train"]
-    train = launcher.module_command("gossip_jax", *subcommand, *train_arguments)
-    train += ["--coordinator", f"localhost:{free_port()}", "--num-processes", str(count)]
-    return [[*train, "--process-id", str(process)] for process in range(count)]
+    if not train_arguments or train_arguments[0] not in ("train", "finetune"):
+        train_arguments = ["train", *train_arguments]
+    command = launcher.module_command("gossip_jax", *train_arguments)
+    command += ["--coordinator", f"localhost:{free_port()}", "--num-processes", str(count)]
+    return [[*command, "--process-id", str(process)] for process in range(count)]
 
 
 def _environment(count: int) -> dict[str, str]:
-    """Lets the processes divide the GPUs, as on any host. With too few of them, all use the CPU."""
+    """Returns the environment of `count` processes.
+
+    They divide the GPUs among themselves, as on any host. With too few GPUs, all use the CPU.
+    """
     environment = dict(os.environ)
     num_gpus = hardware.visible_pool().size
-    if count > 1:  # they would all take the same ones
+    if count > 1:  # with this variable, all processes would take the same devices
         environment.pop(hardware.LOCAL_DEVICES_VARIABLE, None)
     if 0 < num_gpus < count and "JAX_PLATFORMS" not in environment:  # NCCL cannot share a GPU
         announce(f"warning: {count} processes, but only {num_gpus} GPU(s): all use the CPU")

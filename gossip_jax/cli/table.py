@@ -41,6 +41,7 @@ def run(
     console = make_console()
     memory.reuse_freed_blocks()
     with reported(ValueError, OSError, kept=options.out):
-        _, outlook = table_api.train_table(Source.read(find(options.table)), options, console)
+        table = Source.read(find(options.table))
+        _, outlook = table_api.train_table(table, options, console)
         outlook.require_success()
     console.print(f"next: {report_command} --results {shlex.quote(str(options.out))}", soft_wrap=True)

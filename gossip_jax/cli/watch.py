@@ -1,9 +1,7 @@
 """`gossip-jax watch`: shows the progress of runs from their files."""
 
-import contextlib
 import dataclasses
 import datetime
-import itertools
 import math
 import os
 import statistics
@@ -95,11 +93,11 @@ def watch(options: Options, console: Console) -> None:
       ValueError: there is no readable run, or `every` is not a positive number.
       OSError: a directory does not exist.
     """
-    if not 0 < options.every < float("inf"):
+    if not 0 < options.every < math.inf:
         raise ValueError(f"--every must be a positive number of seconds; got {options.every}")
     with Live(console=console, auto_refresh=False, transient=True) as live:
         while True:
-            statuses = list(map(_status, _find_runs(options.directories)))
+            statuses = [_status(path) for path in _find_runs(options.directories)]
             # The newest come first, because a terminal may be too short for all.
             running = [status for status in reversed(statuses) if not status.is_over]
             if not running or not console.is_interactive:
@@ -122,22 +120,33 @@ def _find_runs(directories: Sequence[Path]) -> list[Path]:
             raise OSError(
                 f"{directory} is not a directory; name one that holds runs of gossip-jax train"
             )
-    # Unlike Path.rglob, os.walk tolerates a run deleting a checkpoint meanwhile.
-    walked = itertools.chain.from_iterable(map(os.walk, directories))
-    found = {Path(folder) for folder, _, files in walked if _is_run(Path(folder), files)}
-    found -= {one for one in found if one.name.startswith(SET_ASIDE) and one.parent in found}
-    if not found:
+    candidates: set[Path] = set()
+    for directory in directories:
+        # Unlike Path.rglob, os.walk tolerates a run deleting a checkpoint meanwhile.
+        for folder, _, files in os.walk(directory):
+            if _is_run(Path(folder), files):
+                candidates.add(Path(folder))
+    # Work that a run has set aside looks like another run within it.
+    set_aside = {
+        path for path in candidates if path.name.startswith(SET_ASIDE) and path.parent in candidates
+    }
+    runs = candidates - set_aside
+    if not runs:
         places = ", ".join(map(str, directories))
         raise ValueError(f"there is no run in {places}: a run's directory has a config.json")
-    return sorted(found, key=lambda path: (path.stat().st_ctime, path))
+    return sorted(runs, key=lambda path: (path.stat().st_ctime, path))
 
 
 def _is_run(folder: Path, files: Sequence[str]) -> bool:
     """Tells runs, even damaged ones, from other folders with a config.json, such as exported models."""
-    if "config.json" in files and "metrics.jsonl" not in files:
-        with contextlib.suppress(ValueError, OSError, TypeError):
-            return "protocol" in strict_json.read(folder / "config.json")
-    return "config.json" in files
+    if "config.json" not in files:
+        return False
+    if "metrics.jsonl" in files:
+        return True
+    try:
+        return "protocol" in strict_json.read(folder / "config.json")
+    except ValueError, OSError, TypeError:
+        return True  # it may be a damaged run
 
 
 def _status(path: Path) -> Status:
@@ -145,47 +154,53 @@ def _status(path: Path) -> Status:
     try:
         return _read_status(RunDirectory(path, writes=False))
     except (ValueError, OSError) as error:
-        return Status(_sparse_row(path, "", "unreadable"), True, str(error))
+        return Status(_sparse_row(path, "", "unreadable"), is_over=True, error=str(error))
 
 
 def _read_status(run: RunDirectory) -> Status:
-    config, lines = run.read_config(), run.last_metrics(_RECENT)  # a resumed run may be longer now
-    written = run.path / ("metrics.jsonl" if lines else "config.json")
-    idle = max(time.time() - written.stat().st_mtime, 0.0)
+    config = run.read_config()  # read at each refresh, since a resumed run may be longer now
+    lines = run.last_metrics(_RECENT)
+    latest_file = run.path / ("metrics.jsonl" if lines else "config.json")
+    idle = max(time.time() - latest_file.stat().st_mtime, 0.0)
     if not lines:
-        state = _stalled(idle, _STARTING_SECONDS) or "not validated yet"
+        state = _stall_notice(idle, _STARTING_SECONDS) or "not validated yet"
         return Status(_sparse_row(run.path, _progress(config, 0, 0), state))
-    last = lines[-1] or lines[-2:][0]  # the last line may be incomplete
+    last = lines[-1]
+    if last is None and len(lines) > 1:  # the last line may be incomplete
+        last = lines[-2]
     if last is None or not (last.epoch >= 1 and 0 < last.seconds < 1e9):
-        raise ValueError(f"{written} is damaged")
+        raise ValueError(f"{latest_file} is damaged")
     metric = config.task.metric
     name = one_line(str(run.path))
-    recent = list(filter(None, lines))
-    extremes = ("min", "max") if metric.is_higher_better else ("max", "min")
+    recent = [line for line in lines if line is not None]
     try:
-        mean, worst, best = (
+        mean, lowest, highest = (
             metric.on_terminal(last.scores[f"validation_{metric.name}_{statistic}"])
-            for statistic in ("mean", *extremes)
+            for statistic in ("mean", "min", "max")
         )
+        worst_to_best = f"{lowest}-{highest}" if metric.is_higher_better else f"{highest}-{lowest}"
         is_finished = run.has_result
         cells = (
             name,
             _progress(config, last.epoch, last.updates),
             "diverged" if last.diverged else mean,
-            f"{worst}-{best}",
+            worst_to_best,
             # Across hosts, not every validation measures the distance.
             "not measured" if last.mean_age else f"{last.consensus_distance:.3g}",
             megabytes(last.bytes_sent_per_worker),
             f"{_steps_per_second(recent):.1f}",
             "finished" if is_finished else _running_state(config, recent, idle),
         )
-        training = tuple((name, *row) for row in _training(recent))
-        processes = tuple((name, *row) for row in _processes(config, last))
+        training_cells = _training_cells(recent)
+        training = ((name, *training_cells),) if training_cells else ()
+        processes = tuple((name, *row) for row in _process_rows(config, last))
     except KeyError:
-        raise ValueError(f"{written} has no score of {metric.name}, its task's main metric") from None
+        raise ValueError(
+            f"{latest_file} has no score of {metric.name}, its task's main metric"
+        ) from None
     except OverflowError, ZeroDivisionError:
-        raise ValueError(f"{written} is damaged") from None
-    return Status(cells, is_finished, "", training, processes)
+        raise ValueError(f"{latest_file} is damaged") from None
+    return Status(cells, is_over=is_finished, training=training, processes=processes)
 
 
 def _steps_per_second(recent: Sequence[EpochMetrics]) -> float:
@@ -196,44 +211,68 @@ def _steps_per_second(recent: Sequence[EpochMetrics]) -> float:
     return last.updates / last.seconds
 
 
-def _training(recent: Sequence[EpochMetrics]) -> Iterator[tuple[str, ...]]:
-    """Yields the cells of a run's throughput and losses, if it has recorded them."""
+def _training_cells(recent: Sequence[EpochMetrics]) -> list[str]:
+    """Returns the cells of a run's throughput and losses, or none if it has not recorded them."""
     last = recent[-1]
-    speed = recent[-1].speed or {}
     if last.worker_training_loss is None:
-        return
-    rates = (speed.get(f"{name}_per_second") for name in ("examples", "units"))
-    means = list(filter(math.isfinite, last.worker_training_loss)) or [math.nan]
-    peak = max(filter(None, map(_peak, recent)), default=None)
-    yield (
-        *("" if rate is None else f"{rate:,.{int(rate < 100)}f}" for rate in rates),
-        f"{min(means):.4g} to {max(means):.4g}",
-        *(peak[1] if peak else [""] * 4),
-    )
+        return []
+    speed = last.speed or {}
+    cells = [
+        _format_rate(speed.get("examples_per_second")),
+        _format_rate(speed.get("units_per_second")),
+    ]
+
+    mean_losses = [loss for loss in last.worker_training_loss if math.isfinite(loss)]
+    lowest = min(mean_losses, default=math.nan)
+    highest = max(mean_losses, default=math.nan)
+    cells.append(f"{lowest:.4g} to {highest:.4g}")
+
+    spikes = [_loss_spike(metrics) for metrics in recent]
+    largest_spike = max((spike for spike in spikes if spike is not None), default=None)
+    cells.extend(("", "", "", "") if largest_spike is None else largest_spike.cells)
+    return cells
 
 
-def _peak(metrics: EpochMetrics) -> tuple[float, tuple[str, ...]] | None:
-    """Returns by how much a validation's largest loss exceeds the other workers', and its cells."""
-    losses = enumerate(metrics.worker_largest_loss or ())
-    ranked = sorted((loss, worker) for worker, loss in losses if math.isfinite(loss))
+def _format_rate(rate: float | None) -> str:
+    if rate is None:
+        return ""
+    return f"{rate:,.1f}" if rate < 100 else f"{rate:,.0f}"
+
+
+class _Spike(NamedTuple):
+    """The largest loss of a step between two validations. Spikes are ordered by their `excess`."""
+
+    excess: float  # over the largest loss of the other workers, or else over the mean loss
+    cells: tuple[str, ...]  # the loss, its worker, the step of the validation, and the others' loss
+
+
+def _loss_spike(metrics: EpochMetrics) -> _Spike | None:
+    """Returns a validation's largest loss, or None if it has recorded no finite one."""
+    losses = metrics.worker_largest_loss or ()
+    ranked = sorted((loss, worker) for worker, loss in enumerate(losses) if math.isfinite(loss))
     if not ranked:
         return None
-    (largest, worker) = ranked[-1]
-    others = [loss for loss, _ in ranked[-2:-1]]
-    cells = f"{largest:.4g}", str(worker), str(metrics.updates), f"{others[0]:.4g}" if others else ""
-    return largest - (others[0] if others else metrics.training_loss), cells
+    largest, worker = ranked[-1]
+    cells = (f"{largest:.4g}", str(worker), str(metrics.updates))
+    if len(ranked) == 1:
+        return _Spike(largest - metrics.training_loss, (*cells, ""))
+    second_largest, _ = ranked[-2]
+    return _Spike(largest - second_largest, (*cells, f"{second_largest:.4g}"))
 
 
-def _processes(config: Resolved, last: EpochMetrics) -> Iterator[tuple[str, ...]]:
+def _process_rows(config: Resolved, last: EpochMetrics) -> Iterator[tuple[str, ...]]:
     """Yields the cells of each process's time, if the run has recorded it."""
-    columns = ((last.speed or {}).get(OF_PROCESSES + activity, ()) for activity in ACTIVITIES)
-    for number, seconds in enumerate(zip(*columns, strict=False)):
+    speed = last.speed or {}
+    seconds_by_activity = [speed.get(OF_PROCESSES + activity, ()) for activity in ACTIVITIES]
+    for number, seconds in enumerate(zip(*seconds_by_activity, strict=False)):
         name = f"worker {number}" if config.asynchrony.asynchronous else str(number)
         total = sum(seconds)
         if total > 0:
-            yield name, f"{total:,.1f}", *(f"{one / total:.0%}" for one in seconds)
+            shares = [f"{spent / total:.0%}" for spent in seconds]
+            yield name, f"{total:,.1f}", *shares
         else:
-            yield name, "absent", *[""] * len(seconds)
+            blanks = [""] * len(seconds)
+            yield name, "absent", *blanks
 
 
 def _progress(config: Resolved, epoch: int, step: int) -> str:
@@ -244,22 +283,29 @@ def _progress(config: Resolved, epoch: int, step: int) -> str:
 
 
 def _running_state(config: Resolved, recent: Sequence[EpochMetrics], idle: float) -> str:
+    """Returns the estimated time left of an unfinished run, or says that it may have stopped."""
     training = config.training
     last = recent[-1]
     # The later half follows a change of speed, and leaves out the first validation, which compiles.
-    speeds = [one.speed or {} for one in recent[len(recent) // 2 :]]
-    paces = [one["wall_seconds_per_update"] for one in speeds if "wall_seconds_per_update" in one]
-    pace = statistics.fmean(paces) if paces else last.seconds / last.updates
-    per_epoch = last.updates / last.epoch
-    remaining = pace * ((training.steps or per_epoch * training.epochs) - last.updates)
+    speeds = [metrics.speed or {} for metrics in recent[len(recent) // 2 :]]
+    step_times = [
+        speed["wall_seconds_per_update"] for speed in speeds if "wall_seconds_per_update" in speed
+    ]
+    seconds_per_step = statistics.fmean(step_times) if step_times else last.seconds / last.updates
+    steps_per_epoch = last.updates / last.epoch
+    total_steps = training.steps or steps_per_epoch * training.epochs
+    remaining = seconds_per_step * (total_steps - last.updates)
     # Scoring the test set takes about as long as a validation.
-    remaining += max(filter(math.isfinite, speeds[-1].get(f"{OF_PROCESSES}scoring", ())), default=0)
-    interval = pace * per_epoch * training.validate_every
-    stalled = _stalled(idle, max(_STALLED_SECONDS, _STALLED_INTERVALS * interval))
-    return stalled or f"{_duration(max(remaining - idle, 0.0))} left"
+    scoring_times = speeds[-1].get(f"{OF_PROCESSES}scoring", ())
+    remaining += max((seconds for seconds in scoring_times if math.isfinite(seconds)), default=0)
+
+    validation_interval = seconds_per_step * steps_per_epoch * training.validate_every
+    patience = max(_STALLED_SECONDS, _STALLED_INTERVALS * validation_interval)
+    return _stall_notice(idle, patience) or f"{_duration(max(remaining - idle, 0.0))} left"
 
 
-def _stalled(idle: float, patience: float) -> str:
+def _stall_notice(idle: float, patience: float) -> str:
+    """Returns a notice if a run has been idle for more than `patience` seconds; otherwise nothing."""
     return f"no output for {_duration(idle)}" if idle > patience else ""
 
 
@@ -268,17 +314,20 @@ def _duration(seconds: float) -> str:
 
 
 def _sparse_row(path: Path, progress: str, state: str) -> tuple[str, ...]:
-    return one_line(str(path)), progress, *[""] * (len(_RUNS.header) - 3), state
+    """Returns the cells of a run that has no metrics to show."""
+    blanks = [""] * (len(_RUNS.header) - 3)
+    return one_line(str(path)), progress, *blanks, state
 
 
 def _table(shown: Sequence[Status], statuses: Sequence[Status], console: Console) -> Group:
+    """Returns the tables of the runs in `shown`, followed by the errors of all `statuses`."""
     runs = dataclasses.replace(_RUNS, lines=tuple(status.cells for status in shown))
     parts: list[Group | Text] = [runs.rich(console.width)]
-    for grid, rows in (
-        (_TRAINING, tuple(row for status in shown for row in status.training)),
-        (_PROCESSES, tuple(row for status in shown for row in status.processes)),
-    ):
+    training_rows = tuple(row for status in shown for row in status.training)
+    process_rows = tuple(row for status in shown for row in status.processes)
+    for template, rows in ((_TRAINING, training_rows), (_PROCESSES, process_rows)):
         if rows:
-            filled = dataclasses.replace(grid, lines=rows).without_empty_columns()
-            parts += [Text(), filled.rich(console.width)]
-    return Group(*parts, *(Text(one_line(status.error)) for status in statuses if status.error))
+            grid = dataclasses.replace(template, lines=rows).without_empty_columns()
+            parts += [Text(), grid.rich(console.width)]
+    parts.extend(Text(one_line(status.error)) for status in statuses if status.error)
+    return Group(*parts)

@@ -192,9 +192,9 @@ def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.Gradi
         clipped_grads, _ = optax.clip_by_global_norm(clip).update(wide_grads, ())
         return inner.update(optax.tree.cast_like(clipped_grads, grads), state, params, **extra)
 
-    outer_update: Any = update
-    if is_multi_steps:
-        outer_update = _accumulation.with_inner_update(wrapper, update).update
+    outer_update: Any = (
+        _accumulation.with_inner_update(wrapper, update).update if is_multi_steps else update
+    )
     # Checkpoints hold the state of a chain whose first link is empty.
     return optax.chain(optax.identity(), optax.GradientTransformationExtraArgs(init, outer_update))
 
