@@ -12,7 +12,8 @@ from gossip_jax.graphs._graph import Graph
 def mixing_matrices(graph: Graph, in_turn: bool = False) -> list[Float64[np.ndarray, "W W"]]:
     """The mixing matrices of one cycle, in order: float64 [W, W] each.
 
-    There is one matrix if all routes are used at once, and otherwise one for each turn.
+    There is one matrix if all routes are used at once, and otherwise one for each turn. A graph without
+    routes, such as that of a single worker, has one matrix: the identity.
 
     Args:
       graph: the graph.
@@ -22,7 +23,8 @@ def mixing_matrices(graph: Graph, in_turn: bool = False) -> list[Float64[np.ndar
     Raises:
       ValueError: the matrices would have more than `limits.MAX_MIXING_ENTRIES` entries.
     """
-    if in_turn or not supports_all_routes(graph):
+    is_by_turn = in_turn or not supports_all_routes(graph)
+    if is_by_turn and graph.num_turns > 0:
         entries = graph.num_turns * graph.num_workers**2
         limits.check(graph.name, "turns times workers squared", entries, limits.MAX_MIXING_ENTRIES)
         turns = (graph.turn(number) for number in range(graph.num_turns))

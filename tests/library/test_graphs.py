@@ -259,6 +259,18 @@ def test_rounds_to_consensus_and_messages_match_known_cases():
             gj.graphs.rounds_to_consensus(gj.graphs.ring(3), share)
 
 
+@pytest.mark.parametrize("in_turn", [False, True])
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_single_worker_is_at_consensus_from_the_start(family, in_turn):
+    graph = FAMILIES[family](1)
+    assert gj.graphs.rounds_to_consensus(graph, in_turn=in_turn) == 0
+    assert gj.graphs.spectral_gap(graph, in_turn) == 1
+    assert gj.graphs.messages_per_worker(graph, in_turn) == 0
+    np.testing.assert_array_equal(measures.mixing_matrices(graph, in_turn), [[[1.0]]])
+    for may_miss in (False, True):
+        assert measures.keeps_sum(graph, is_whole=not in_turn, may_miss=may_miss)
+
+
 def test_a_time_varying_graph_is_measured_over_its_turns():
     """One-peer graphs: the exact mean after log2 W rounds where W is a power of two, and else never."""
     of_eight, of_five = gj.graphs.exponential(8), gj.graphs.exponential(5)
