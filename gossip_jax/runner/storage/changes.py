@@ -1,4 +1,8 @@
-"""Compares a run's stored identity with the present one. What cannot be compared is never equal."""
+"""Detects changes of code or data, by comparing a run's stored identity with the present one.
+
+An identity consists of named parts, such as "loss" or "training data", each with a digest. A part that
+cannot be compared is reported as unknown, and never counts as equal.
+"""
 
 import contextlib
 import dataclasses
@@ -32,12 +36,13 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
 Start = Mapping[str, Any]
-"""An entry of a run's provenance."""
+"""An entry of a run's provenance, which describes its start or one resumption."""
 
 _SOFTWARE = ("gossip_jax", "jax", "jaxlib", "optax", "flax", "python")
-_WORDS = {"stream": "training data", "revision": "built-in task or protocol"} | IN_MEMORY
-_LATER = "accepted_later"  # in the last start of a finished run: what replaces its identity
-_ROUNDING = 1e-6  # of a controller's p and α, relative
+_DISPLAY_NAMES = {"stream": "training data", "revision": "built-in task or protocol"} | IN_MEMORY
+# The key, in the last start of a finished run, of the entries that replace its identity.
+_ACCEPTED_LATER = "accepted_later"
+_DECISION_RTOL = 1e-6  # the relative tolerance for a controller's p and α
 _NAME_A_VERSION = "name a version with Dataset(about={'version': ...})"
 _IS_RANDOM = f"it differs between two readings ({_NAME_A_VERSION})"
 _CALLS_PYTHON = f"it uses a callback's result, or cannot be lowered ({_NAME_A_VERSION})"
@@ -48,7 +53,12 @@ _IN_ANY_ORDER = (
 
 
 class Changes(NamedTuple):
-    """The parts of a run that differ from before, and those that cannot be compared, with why."""
+    """The parts of a run that differ from before, and those that cannot be compared.
+
+    Attributes:
+      changed: the names of the parts that differ.
+      unknown: the name of each part that cannot be compared, and the reason.
+    """
 
     changed: tuple[str, ...] = ()
     unknown: tuple[tuple[str, str], ...] = ()
@@ -57,79 +67,95 @@ class Changes(NamedTuple):
         return bool(self.changed or self.unknown)
 
     def __str__(self) -> str:
-        is_plural = len(self.changed) > 1 or "".join(self.changed).endswith(("ers", "rds", "lts"))
-        verb = "have" if is_plural else "has"
-        found = [f"{_listed(self.changed)} {verb} changed"] if self.changed else []
-        for reason in dict.fromkeys(reason for _, reason in self.unknown):
-            names = _listed([name for name, why in self.unknown if why == reason])
-            found.append(f"{names} cannot be compared, since {reason}")
-        return "; ".join(found)
+        clauses = []
+        if self.changed:
+            # Part names with these endings are plural nouns, such as "frozen parameters".
+            is_plural = len(self.changed) > 1 or self.changed[0].endswith(("ers", "rds", "lts"))
+            verb = "have" if is_plural else "has"
+            clauses.append(f"{_listed(self.changed)} {verb} changed")
+        names_by_reason: dict[str, list[str]] = {}
+        for name, reason in self.unknown:
+            names_by_reason.setdefault(reason, []).append(name)
+        for reason, names in names_by_reason.items():
+            clauses.append(f"{_listed(names)} cannot be compared, since {reason}")
+        return "; ".join(clauses)
 
     @classmethod
     def of_all(cls, several: Iterable[Changes]) -> Changes:
-        """Returns their union."""
-        changed, unknown = zip(cls(), *several, strict=True)
-        return cls(
-            *(tuple(dict.fromkeys(one for some in kind for one in some)) for kind in (changed, unknown))
-        )
+        """Returns the union of several results, in order and without duplicates."""
+        changed = list[str]()
+        unknown = list[tuple[str, str]]()
+        for changes in several:
+            changed.extend(changes.changed)
+            unknown.extend(changes.unknown)
+        return cls(tuple(dict.fromkeys(changed)), tuple(dict.fromkeys(unknown)))
 
     def refusal(self, subject: str, otherwise: str) -> str:
-        """Returns the message by which a command declines to go on."""
+        """Returns the error message about these changes. `otherwise` is an alternative to accepting."""
         return (
             f"{subject}: {self}. Give {flag('accept_changes', True)} to go on regardless; or "
             f"{otherwise}{self.hint}"
         )
 
     def concerns(self, part: str) -> bool:
-        """Returns whether a part whose name ends like this has changed, or cannot be compared."""
-        return any(name.endswith(part) for name in (*self.changed, *dict(self.unknown)))
+        """Returns whether a part whose name ends with `part` has changed, or cannot be compared."""
+        unknown_names = [name for name, _ in self.unknown]
+        return any(name.endswith(part) for name in (*self.changed, *unknown_names))
 
     @property
     def hint(self) -> str:
-        """A further sentence that names how code can change without an edit; empty if none changed."""
-        is_code = {"initial model", "loss", "score", "optimizer"}.intersection(self.changed)
-        return f". {_IN_ANY_ORDER}" if is_code else ""
+        """A sentence on how code can change without an edit. It is empty if no code has changed."""
+        changed_code = {"initial model", "loss", "score", "optimizer"}.intersection(self.changed)
+        return f". {_IN_ANY_ORDER}" if changed_code else ""
 
 
 def described(identity: Identity) -> dict[str, Any]:
-    """Returns an identity as it stands in a provenance entry's list of them."""
-    size = identity.config.training.micro_batch
-    parts = identity.parts(size)
-    found = {"batch_size": size, "parts": {name: str(digest) for name, digest in parts.items()}}
+    """Returns an identity as JSON values, in the form in which a provenance entry lists it."""
+    batch_size = identity.config.training.micro_batch
+    parts = identity.parts(batch_size)
+    digests = {name: str(digest) for name, digest in parts.items()}
+    entry: dict[str, Any] = {"batch_size": batch_size, "parts": digests}
     if identity.is_own:
-        found["about"] = identity.data.description
-    every = {name: floats_of(digest) for name, digest in parts.items()}
-    rounded = {name: floats for name, floats in every.items() if floats is not None}
-    if identity.is_own or rounded:
-        found["device"] = provenance.device()
-        found["sketches"] = {name: floats.sketch for name, floats in rounded.items()}
-        found["outlines"] = {name: list(floats.outline) for name, floats in rounded.items()}
+        entry["about"] = identity.data.description
+    floats_by_part = dict[str, Floats]()
+    for name, digest in parts.items():
+        floats = floats_of(digest)
+        if floats is not None:
+            floats_by_part[name] = floats
+    if identity.is_own or floats_by_part:
+        entry["device"] = provenance.device()
+        entry["sketches"] = {name: floats.sketch for name, floats in floats_by_part.items()}
+        entry["outlines"] = {name: list(floats.outline) for name, floats in floats_by_part.items()}
     if identity.scored_within:
-        found["scored_within"] = identity.scored_within
-    return found
+        entry["scored_within"] = identity.scored_within
+    return entry
 
 
 def warning(identity: Identity) -> str | None:
-    """Says before a run what will keep it from resuming unattended, if anything does."""
+    """Returns a warning if a new run has parts that a resumption could not compare, or else None."""
     if identity.data.has_version and identity.is_own:
         return None
     parts = identity.parts(identity.config.training.micro_batch)
-    found = differences({}, parts, parts)
-    if not found:
+    incomparable = differences({}, parts, parts)
+    if not incomparable:
         return None
-    return f"{found}. Otherwise resuming, or a table's next start, needs {flag('accept_changes', True)}"
+    accept = flag("accept_changes", True)
+    return f"{incomparable}. Otherwise resuming, or a table's next start, needs {accept}"
 
 
 def starts_in(notes: Mapping[str, Any]) -> list[Start]:
-    """Returns the provenance in a checkpoint's notes, as a record has it, and with the faults."""
-    *earlier, last = notes["provenance"]
+    """Returns the provenance in a checkpoint's notes, in the form that a record has.
+
+    The last entry receives the controller's decisions, the readings of the data and the faults so far.
+    """
+    *previous, last = notes["provenance"]
     so_far = {name: notes[name] for name in ("decisions", "readings", "faults") if name in notes}
-    return [*earlier, last | so_far]
+    return [*previous, last | so_far]
 
 
 def since(
     starts: Sequence[Start],
-    now: Identity,
+    present: Identity,
     workers: Iterable[int],
     any_order: bool = False,
     replays: bool = True,
@@ -138,165 +164,203 @@ def since(
 
     Args:
       starts: the run's provenance.
-      now: the present identity of those workers, with the run's seed and length.
-      workers: those to compare.
+      present: the present identity of those workers, with the run's seed and length.
+      workers: the workers to compare.
       any_order: whether a built-in dataset's examples may come in another order.
       replays: whether to read the data again, and to ask the controller and `finish` again.
     """
-    starts = [{**start, **start.get(_LATER, {})} for start in starts]
+    starts = [_with_accepted(start) for start in starts]
     workers = set(workers)
-    found = list[Changes]()
-    left = set(workers)
-    by_checksum = set(workers)
-    is_described = True
+    results = list[Changes]()
+
+    # Each worker is compared with the latest stored identity that includes it.
+    unmatched = set(workers)
+    known_by_checksum = set(workers)  # the workers whose data has no stored description
+    has_same_description = True
     for start in reversed(starts):
         for stored in start.get("identity", ()):
-            own = left & set(stored.get("workers", workers))
-            if own:
-                left -= own
-                found.append(_of_identity(start, stored, now))
-                if stored.get("about") is not None:
-                    by_checksum -= own
-                    is_described &= stored["about"] == now.data.description
-    if left:
-        found.append(Changes(*earlier.changes(starts, now.config, now.frozen)))
-    is_named = any(name.endswith("data") for one in found for name in one.changed)
-    if not is_named and (not is_described or _has_other_data(starts, now, by_checksum, any_order)):
-        found.append(Changes(("data",)))
+            matched = unmatched & set(stored.get("workers", workers))
+            if not matched:
+                continue
+            unmatched -= matched
+            results.append(_compare_identity(start, stored, present))
+            if stored.get("about") is not None:
+                known_by_checksum -= matched
+                if stored["about"] != present.data.description:
+                    has_same_description = False
+    if unmatched:  # early releases stored no identity
+        changed, unknown = earlier.changes(starts, present.config, present.frozen)
+        results.append(Changes(changed, unknown))
+
+    reports_data = any(name.endswith("data") for name in Changes.of_all(results).changed)
+    if not reports_data and (
+        not has_same_description or _has_other_data(starts, present, known_by_checksum, any_order)
+    ):
+        results.append(Changes(("data",)))
+
     if replays:
         # A part that is in doubt already would only fail to replay, or be named twice.
-        known = Changes.of_all(found)
-        left_to_ask = (name for name in _REPLAYS if not known.concerns(name))
-        found += (_replayed(name, starts, now, workers) for name in left_to_ask)
-    return Changes.of_all(found)
+        so_far = Changes.of_all(results)
+        for name in _REPLAYS:
+            if not so_far.concerns(name):
+                results.append(_replay(name, starts, present, workers))
+    return Changes.of_all(results)
 
 
-def has_same_training_data(starts: Sequence[Start], now: Identity, worker: int) -> bool:
+def _with_accepted(start: Start) -> Start:
+    """Returns a provenance entry, updated with the changes that were accepted after the run ended."""
+    return {**start, **start.get(_ACCEPTED_LATER, {})}
+
+
+def _first_identity(start: Start) -> Mapping[str, Any]:
+    """Returns the first identity in a provenance entry, or an empty one if the entry has none."""
+    identities = start.get("identity")
+    return identities[0] if identities else {}
+
+
+def has_same_training_data(starts: Sequence[Start], present: Identity, worker: int) -> bool:
     """Returns whether a worker has the training data that it last had in a run, as far as is known.
 
-    `now` must have that run's settings of the order. Its code and its held-out data may be others.
+    `present` must have that run's settings for the order of the examples. Its code and its held-out
+    data may differ.
     """
-    last = {**starts[-1], **starts[-1].get(_LATER, {})}
-    stored = next(iter(last.get("identity", ())), {})
+    last = _with_accepted(starts[-1])
+    stored = _first_identity(last)
     if stored.get("about") is None:
-        before = earlier.with_checksum(last.get("data", {}), now.about)
-        checksums = provenance.identities_by_worker(before, 1).values()
-        return provenance.identity(now.about) in checksums
-    if not now.is_own or stored["about"] != now.data.description:
+        stored_data = earlier.with_checksum(last.get("data", {}), present.about)
+        checksums = provenance.identities_by_worker(stored_data, 1).values()
+        return provenance.identity(present.about) in checksums
+    if not present.is_own or stored["about"] != present.data.description:
         return False
-    parts = {name: part for name, part in now.data.parts().items() if name.startswith("training")}
+    parts = {name: part for name, part in present.data.parts().items() if name.startswith("training")}
     if "training data" not in parts and "training data" in stored["parts"]:  # it is now a stream
         return False
-    if of_parts(last, stored, parts, now).changed:
+    if of_parts(last, stored, parts, present).changed:
         return False
     try:
-        return _reads_the_same([last], now, {worker}) is not False
+        return _reads_the_same([last], present, {worker}) is not False
     except _RoundingError:
         return True
     except ValueError:  # another stream need not serve that run's batches
         return False
 
 
-def of_split(start: Start, now: Identity, num_held_out: int) -> Changes:
+def of_split(start: Start, present: Identity, num_held_out: int) -> Changes:
     """Returns what has changed in the data from which a run has held out its validation set."""
     if start.get("validated_on_test") or start.get("validation_examples", num_held_out) != num_held_out:
         return Changes(("number of held-out examples",))
-    stored = next(iter(start.get("identity", ())), {})
-    if stored.get("about") is None or now.data.description is None:  # a checksum stands for the data
-        has_other = _has_other_data([start], now, {0}, any_order=False)
+    stored = _first_identity(start)
+    if (
+        stored.get("about") is None or present.data.description is None
+    ):  # a checksum stands for the data
+        has_other = _has_other_data([start], present, {0}, any_order=False)
         return Changes(("data",) if has_other else ())
-    if now.data.has_version and stored["about"] != now.data.description:
+    if present.data.has_version and stored["about"] != present.data.description:
         return Changes(("data",))
-    return of_parts(start, stored, now.data.of_split(), now)
+    return of_parts(start, stored, present.data.of_split(), present)
 
 
 def differences(
-    start: Start, stored: Mapping[str, str | None], now: Parts, has_version: bool = False
+    start: Start, stored: Mapping[str, str | None], present: Parts, has_version: bool = False
 ) -> Changes:
-    """Compares the parts of a provenance entry with the present ones. A version completes a digest."""
+    """Compares the parts of a provenance entry with the present ones, digest by digest.
+
+    An incomplete digest makes a part unknown, unless `has_version` says that the user has named a
+    version of the dataset, which then stands for what the digest lacks.
+    """
     changed = list[str]()
     unknown = list[tuple[str, str]]()
-    for name in {**stored, **now}:
+    for name in {**stored, **present}:
         before = stored.get(name, "")
-        after = now.get(name, "")
-        words = _WORDS.get(name, name)
+        after = present.get(name, "")
+        display_name = _DISPLAY_NAMES.get(name, name)
         is_missing = before is None or INCOMPLETE in (before, after)
         if before == after and (has_version or not after.startswith(INCOMPLETE)):
             continue
         if before == after or (is_missing and not has_version):
-            unknown.append((words, _IS_RANDOM if words.endswith("data") else _CALLS_PYTHON))
-        elif name not in EXACT and (other := _other_software(start)):
-            unknown.append((words, other))
+            reason = _IS_RANDOM if display_name.endswith("data") else _CALLS_PYTHON
+            unknown.append((display_name, reason))
+            continue
+        # The digest of a lowered program also depends on the software that lowered it.
+        other_software = "" if name in EXACT else _software_difference(start)
+        if other_software:
+            unknown.append((display_name, other_software))
         else:
-            changed.append(words)
+            changed.append(display_name)
     return Changes.of_all([Changes(tuple(changed), tuple(unknown))])  # two parts may have one name
 
 
-def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, now: Identity) -> Changes:
+def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, present: Identity) -> Changes:
     """Compares some of the present parts with one of a start's identities. Rounding is no change."""
     before = dict[str, str | None]()
     after = Parts()
     doubts = list[tuple[str, str]]()
     for name, digest in parts.items():
-        old = stored["parts"].get(name, "")
-        if name in IN_MEMORY and not old:  # those columns were in a file, or were not yet compared
+        old_digest = stored["parts"].get(name, "")
+        if (
+            name in IN_MEMORY and not old_digest
+        ):  # those columns were in a file, or were not yet compared
             continue
-        if old != digest and INCOMPLETE not in (old, digest):
-            then = Computed.stored(start, stored, name)
-            here = Computed(floats_of(digest), provenance.device())
-            doubt = rounding.doubt(then, here)
-            if rounding.explains(then, here):
-                old = digest
-            elif now.is_own and now.data.varies(name):
-                old = INCOMPLETE
+        if old_digest != digest and INCOMPLETE not in (old_digest, digest):
+            stored_floats = Computed.stored(start, stored, name)
+            present_floats = Computed(floats_of(digest), provenance.device())
+            doubt = rounding.doubt(stored_floats, present_floats)
+            if rounding.explains(stored_floats, present_floats):
+                old_digest = digest
+            elif present.is_own and present.data.varies(name):
+                old_digest = INCOMPLETE
             elif doubt:
                 doubts.append((name, doubt))
                 continue
-        before[name] = old
+        before[name] = old_digest
         after[name] = digest
-    found = differences(start, before, after, now.is_own and now.data.has_version)
-    return Changes.of_all([found, Changes((), tuple(doubts))])
+    changes = differences(start, before, after, present.is_own and present.data.has_version)
+    return Changes.of_all([changes, Changes(unknown=tuple(doubts))])
 
 
-def _of_identity(start: Start, stored: Mapping[str, Any], now: Identity) -> Changes:
-    """Compares all parts, also those that the task no longer has."""
-    before = earlier.upgrade_parts(stored["parts"], now.config["protocol"])
-    parts = now.parts(stored["batch_size"], before)
-    if now.scored_within and stored.get("scored_within") not in (None, now.scored_within):
-        before["score"] = "of other batches"
-    gone = {name: "" for name in before if name not in parts and name not in IN_MEMORY}
-    return of_parts(start, {**stored, "parts": before}, parts | gone, now)
+def _compare_identity(start: Start, stored: Mapping[str, Any], present: Identity) -> Changes:
+    """Compares all parts of a stored identity, including those that the task no longer has."""
+    before = earlier.upgrade_parts(stored["parts"], present.config["protocol"])
+    parts = present.parts(stored["batch_size"], before)
+    if present.scored_within and stored.get("scored_within") not in (None, present.scored_within):
+        before["score"] = "of other batches"  # equal to no digest, so the score counts as changed
+    removed = {name: "" for name in before if name not in parts and name not in IN_MEMORY}
+    return of_parts(start, {**stored, "parts": before}, parts | removed, present)
 
 
 _Replay = Callable[[Sequence[Start], Identity, Set[int]], bool | None]
 """Returns whether a part behaves as it did in a run, or None if it does not behave the same twice."""
 
 
-def _replayed(name: str, starts: Sequence[Start], now: Identity, workers: Set[int]) -> Changes:
+def _replay(name: str, starts: Sequence[Start], present: Identity, workers: Set[int]) -> Changes:
+    """Runs a part again on what the run has recorded, and compares the results."""
     try:
-        is_same = _REPLAYS[name](starts, now, workers)
+        is_same = _REPLAYS[name](starts, present, workers)
     except ValueError as error:
-        return Changes((), ((name, str(error)),))
-    if is_same is None and not (now.is_own and now.data.has_version):
+        return Changes(unknown=((name, str(error)),))
+    if is_same is None and not (present.is_own and present.data.has_version):
         reason = _IS_RANDOM if name.endswith("data") else f"its answers vary ({_NAME_A_VERSION})"
-        return Changes((), ((name, reason),))
-    return Changes((name,) * (is_same is False))
+        return Changes(unknown=((name, reason),))
+    if is_same is False:
+        return Changes((name,))
+    return Changes()
 
 
-def _reads_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
+def _reads_the_same(starts: Sequence[Start], present: Identity, workers: Set[int]) -> bool | None:
+    """Replays the training data: the workers' batches must match the stored readings."""
     stored = msgspec.convert(starts[-1].get("readings", {}), dict[int, Reading], str_keys=True)
-    own = {worker: stored[worker] for worker in sorted(workers & stored.keys())}
-    if not (own and now.data.needs_readings):
+    readings = {worker: stored[worker] for worker in sorted(workers & stored.keys())}
+    if not (readings and present.data.needs_readings):
         return True
-    level = max(reading.level for reading in own.values())
+    level = max(reading.level for reading in readings.values())
     if level:
         log.info(f"comparing an even sample of the training data: one step in {2**level}")
-    for worker, reading in own.items():
-        verdict = now.data.has_read(worker, reading)
-        if verdict is False:
-            _require_same_rounding(starts, reading.sketch, now.data.read_again(worker, reading))
-        if not verdict:
-            return verdict
+    for worker, reading in readings.items():
+        is_same = present.data.has_read(worker, reading)
+        if is_same is False:
+            _require_same_rounding(starts, reading.sketch, present.data.read_again(worker, reading))
+        if not is_same:
+            return is_same
     return True
 
 
@@ -304,33 +368,41 @@ class _RoundingError(ValueError):
     """The floats of a stream or a source differ, and another device's rounding may be the cause."""
 
 
-def _require_same_rounding(starts: Sequence[Start], read: Sketch, again: Sketch) -> None:
-    now = Computed(Floats(sketches.to_text(again)), provenance.device())
+def _require_same_rounding(starts: Sequence[Start], recorded: Sketch, replayed: Sketch) -> None:
+    """Raises _RoundingError if a device of the run may have rounded the data unlike the present one."""
+    after = Computed(Floats(sketches.to_text(replayed)), provenance.device())
     for start in starts:
         for stored in start.get("identity", ()):
-            before = Computed(Floats(sketches.to_text(read)), rounding.device_of(start, stored))
-            reason = rounding.doubt(before, now)
+            before = Computed(Floats(sketches.to_text(recorded)), rounding.device_of(start, stored))
+            reason = rounding.doubt(before, after)
             if reason:
                 raise _RoundingError(reason)
 
 
-def _decides_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
-    found = answers(starts, now)
-    if not found:
+def _decides_the_same(starts: Sequence[Start], present: Identity, workers: Set[int]) -> bool | None:
+    """Replays a user's controller: it must answer the run's measurements with the same p and α."""
+    replayed = answers(starts, present)
+    if not replayed:
         return True
+    # The answers that were accepted with a change replace the decisions up to that point.
     accepted = _latest(starts, "answers")
-    decided = [[one["p"], one["alpha"]] for one in starts[-1]["decisions"][len(accepted) :]]
-    if np.allclose(found, [*accepted, *decided][: len(found)], _ROUNDING, 0):
+    later_decisions = starts[-1]["decisions"][len(accepted) :]
+    recorded = [*accepted, *([decision["p"], decision["alpha"]] for decision in later_decisions)]
+    if np.allclose(replayed, recorded[: len(replayed)], rtol=_DECISION_RTOL, atol=0):
         return True
-    return False if found == answers(starts, now) else None
+    is_repeatable = replayed == answers(starts, present)
+    return False if is_repeatable else None
 
 
-def _finishes_the_same(starts: Sequence[Start], now: Identity, workers: Set[int]) -> bool | None:
+def _finishes_the_same(starts: Sequence[Start], present: Identity, workers: Set[int]) -> bool | None:
+    """Replays the task's `finish`: it must turn the recorded totals into the same scores."""
     recorded = _latest(starts, "totals")
-    if finish_samples.are_close(recorded, found := finish_samples.asked_again(recorded, now.finish)):
+    replayed = finish_samples.asked_again(recorded, present.finish)
+    if finish_samples.are_close(recorded, replayed):
         return True
-    again = finish_samples.asked_again(recorded, now.finish)
-    return False if finish_samples.are_close(found, again) else None
+    replayed_again = finish_samples.asked_again(recorded, present.finish)
+    is_repeatable = finish_samples.are_close(replayed, replayed_again)
+    return False if is_repeatable else None
 
 
 _REPLAYS: dict[str, _Replay] = {
@@ -340,33 +412,47 @@ _REPLAYS: dict[str, _Replay] = {
 }
 
 
-def answers(starts: Sequence[Start], now: Identity) -> list[list[float]]:
+def answers(starts: Sequence[Start], present: Identity) -> list[list[float]]:
     """Returns what a user's controller now answers to a run's measurements. Raises ValueError."""
-    if not (
-        user_objects.is_own(now.config["controller"]) and (decisions := starts[-1].get("decisions"))
-    ):
+    if not user_objects.is_own(present.config["controller"]):
         return []
-    control = Control(now.config, now.data.batches.num_steps)
+    decisions = starts[-1].get("decisions")
+    if not decisions:
+        return []
+    control = Control(present.config, present.data.batches.num_steps)
     control.restore(decisions)
     return control.answers()
 
 
-def baseline(starts: Sequence[Start], now: Identity) -> dict[str, Any]:
-    """Returns the present answers, which replace the recorded ones once changes are accepted."""
-    found: dict[str, Any] = {"totals": []} if _latest(starts, "totals") else {}
-    with contextlib.suppress(ValueError):  # an edited score has other totals
-        found |= {name: finish_samples.asked_again(_latest(starts, name), now.finish) for name in found}
+def baseline(starts: Sequence[Start], present: Identity) -> dict[str, Any]:
+    """Returns the present results of `finish` and of the controller.
+
+    They replace the recorded ones once changes are accepted.
+    """
+    replacements: dict[str, Any] = {}
+    totals = _latest(starts, "totals")
+    if totals:
+        try:
+            replacements["totals"] = finish_samples.asked_again(totals, present.finish)
+        except ValueError:  # an edited score has other totals
+            replacements["totals"] = []
     with contextlib.suppress(ValueError):
-        found |= {"answers": given} if (given := answers(starts, now)) else {}
-    return found
+        controller_answers = answers(starts, present)
+        if controller_answers:
+            replacements["answers"] = controller_answers
+    return replacements
 
 
 def _latest(starts: Sequence[Start], key: str) -> list[Any]:
-    return next((start[key] for start in reversed(starts) if key in start), [])
+    """Returns the list under `key` in the last entry that has one, or else an empty list."""
+    for start in reversed(starts):
+        if key in start:
+            return start[key]
+    return []
 
 
 def load(config: Resolved) -> Dataset | None:
-    """Loads the data of a finished run. None for a published dataset that is not on this machine."""
+    """Returns a finished run's data, or None for a published dataset that is not on this machine."""
     try:
         return config.load(may_download=False)
     except ValueError:
@@ -376,75 +462,86 @@ def load(config: Resolved) -> Dataset | None:
 
 
 def unreadable(error: Exception) -> Changes:
-    """Returns the result of a comparison that has failed."""
-    return Changes((), (("task", f"it cannot be loaded: {error}"),))
+    """Returns the result of a comparison that failed because the task cannot be loaded."""
+    return Changes(unknown=(("task", f"it cannot be loaded: {error}"),))
 
 
-def accepted_later(record: Record, changes: Changes, now: Identity) -> Record:
+def accepted_later(record: Record, changes: Changes, present: Identity) -> Record:
     """Returns a finished run's record with a note that it stands for the present identity."""
-    note = {
+    note: dict[str, Any] = {
         "accepted_changes": str(changes),
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-        "identity": [described(now)],
+        "identity": [described(present)],
         "versions": provenance.versions(),
         "processor": provenance.processor(),
         "devices": [f"{jax.default_backend()}:"],
     }
-    note |= baseline(record.provenance, now)
-    if now.data.needs_readings:
-        workers = range(now.config.training.workers)
+    note |= baseline(record.provenance, present)
+    if present.data.needs_readings:
+        workers = range(present.config.training.workers)
         note["readings"] = {
-            str(one): read_digests.of_whole_run(now.data.batches, one) for one in workers
+            str(worker): read_digests.of_whole_run(present.data.batches, worker) for worker in workers
         }
-    last = record.provenance[-1] | {_LATER: note | ({"data": now.about} if now.about else {})}
+    if present.about:
+        note["data"] = present.about
+    last = record.provenance[-1] | {_ACCEPTED_LATER: note}
     return dataclasses.replace(record, provenance=[*record.provenance[:-1], last])
 
 
 def has_new_data(start: Start) -> bool:
-    """Returns whether a run was resumed on data that is known to have changed. See `Changes`."""
+    """Returns whether a run was resumed on data that is known to have changed."""
+    # The entry holds the text of a `Changes`, whose first clause lists the changed parts.
     accepted = start.get("accepted_changes", "")
     return re.match(r"[^;]*\bdata\b[^;]* ha(s|ve) changed", accepted) is not None
 
 
 def are_mixed(starts: Sequence[Start]) -> bool:
     """Returns whether runs of one task and batch size are known to have trained different models."""
-    if any("accepted_changes" in start or _LATER in start for start in starts):
+    if any("accepted_changes" in start or _ACCEPTED_LATER in start for start in starts):
         return True
-    firsts = dict[object, Start]()
+    first_by_setup = dict[object, Start]()  # digests are comparable only within one setup
     for start in starts:
-        for stored in start.get("identity", ())[:1]:
-            key = stored["batch_size"], *map(start["versions"].get, _SOFTWARE)
-            first = firsts.setdefault(key, start)
-            if not rounding.are_alike(first, start, ("initial model", "loss", "score")):
-                return True
+        identities = start.get("identity")
+        if not identities:
+            continue
+        versions = tuple(start["versions"].get(name) for name in _SOFTWARE)
+        first = first_by_setup.setdefault((identities[0]["batch_size"], versions), start)
+        if not rounding.are_alike(first, start, ("initial model", "loss", "score")):
+            return True
     return False
 
 
-def _other_software(start: Start) -> str:
-    """Names the first difference in what lowered the programs; empty if there is none."""
-    there = start["versions"] | {"the platform": start["devices"][0].partition(":")[0]}
-    here = provenance.versions() | {"the platform": jax.default_backend()}
-    there["the processor"] = start.get("processor") or provenance.processor()  # it rounds constants
-    here["the processor"] = provenance.processor()
-    names = (*_SOFTWARE, "the platform", "the processor")
-    name = next((name for name in names if there.get(name) != here.get(name)), "")
-    return name and f"{name} was {there.get(name)} and is now {here.get(name)}"
+def _software_difference(start: Start) -> str:
+    """Describes the first difference in software or hardware since a start; empty if there is none."""
+    before = start["versions"] | {"the platform": start["devices"][0].partition(":")[0]}
+    after = provenance.versions() | {"the platform": jax.default_backend()}
+    before["the processor"] = start.get("processor") or provenance.processor()  # it rounds constants
+    after["the processor"] = provenance.processor()
+    for name in (*_SOFTWARE, "the platform", "the processor"):
+        if before.get(name) != after.get(name):
+            return f"{name} was {before.get(name)} and is now {after.get(name)}"
+    return ""
 
 
-def _has_other_data(starts: Sequence[Start], now: Identity, workers: set[int], any_order: bool) -> bool:
-    """Compares the checksums of `Dataset.about`."""
-    count = now.config.training.workers
-    before = dict[str, str]()
+def _has_other_data(
+    starts: Sequence[Start], present: Identity, workers: set[int], any_order: bool
+) -> bool:
+    """Returns whether a worker last trained on data with another checksum in `Dataset.about`."""
+    num_workers = present.config.training.workers
+    stored_by_worker = dict[str, str]()
     for start in starts:
-        if "data" in start:
-            data = earlier.with_checksum(start["data"], now.about)
-            unordered = data.get("unordered_sha256", 0)
-            is_reordered = any_order and unordered == now.about.get("unordered_sha256")
-            before |= provenance.identities_by_worker(now.about if is_reordered else data, count)
-    own = provenance.identity(now.about)
-    return any(before.get(str(worker), own) != own for worker in workers)
+        if "data" not in start:
+            continue
+        data = earlier.with_checksum(start["data"], present.about)
+        unordered = data.get("unordered_sha256", 0)  # 0, so that two absent checksums are unequal
+        if any_order and unordered == present.about.get("unordered_sha256"):
+            data = present.about
+        stored_by_worker |= provenance.identities_by_worker(data, num_workers)
+    checksum = provenance.identity(present.about)
+    return any(stored_by_worker.get(str(worker), checksum) != checksum for worker in workers)
 
 
 def _listed(names: Sequence[str]) -> str:
-    *others, last = [f"the {name}" for name in names] or [""]
+    """Joins one or more names, as in "the loss, the score and the optimizer"."""
+    *others, last = [f"the {name}" for name in names]
     return f"{', '.join(others)} and {last}" if others else last

@@ -40,9 +40,9 @@ _LAYOUT_FILE = "arrays.json"
 _ARRAYS_FILE = "arrays.bin"
 CONFIRMED = "confirmed"  # an empty file
 _FILES = (_FORMAT_FILE, _NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE, CONFIRMED)
-_OF_THE_SYSTEM = (".DS_Store", "._", ".nfs")  # prefixes of files that macOS and NFS add
-_CHUNK = 2**19  # bytes that are written while their checksum has left them in the cache
-_BLOCK = 16  # validations
+_SYSTEM_FILE_PREFIXES = (".DS_Store", "._", ".nfs")  # of the files that macOS and NFS add
+_CHUNK_BYTES = 2**19  # small enough to stay in the CPU's cache between hashing and writing
+_BLOCK = 16  # the number of validations in a file of `MetricBlocks`
 _BLOCK_NAME = re.compile(r"[0-9a-f]{16}\.json")
 
 
@@ -55,31 +55,35 @@ class MetricBlocks:
 
     def __init__(self, checkpoints: Path):
         self.path = checkpoints / "metrics"
-        self._written: dict[int, tuple[str, list[Any]]] = {}  # name and entries, by the first's index
+        # The name and the entries of each written file, by the index of its first entry.
+        self._written: dict[int, tuple[str, list[Any]]] = {}
 
     def without_earlier(self, notes: dict[str, Any]) -> tuple[dict[str, Any], Callable[[], None]]:
         """Returns the notes to store, and a function that writes the files that they newly need."""
         metrics = notes.get("metrics", [])
         names = list[str]()
-        new = list[Any]()
+        unwritten = list[tuple[int, str, list[Any], bytes]]()
         for start in range(0, len(metrics) - _BLOCK, _BLOCK):  # the last entry may yet be replaced
             entries = metrics[start : start + _BLOCK]
             name, written = self._written.get(start, ("", []))
             if written != entries:
                 text = strict_json.dumps(entries).encode()
                 name = _block_name(text)
-                new.append((start, name, entries, text))
+                unwritten.append((start, name, entries, text))
             names.append(name)
 
         def write_new() -> None:
-            for start, name, entries, text in new:
+            for start, name, entries, text in unwritten:
                 write_atomically(self.path / name, text)
                 self._written[start] = name, entries
-            if new:
+            if unwritten:
                 sync(self.path, is_deep=False)
 
-        shortened = {"metrics": metrics[len(names) * _BLOCK :], "metric_blocks": names} if names else {}
-        return notes | shortened, write_new
+        stored = dict(notes)
+        if names:
+            stored["metrics"] = metrics[len(names) * _BLOCK :]
+            stored["metric_blocks"] = names
+        return stored, write_new
 
     def with_earlier(self, notes: dict[str, Any]) -> dict[str, Any]:
         """Inverts `without_earlier`. The note `gaps` names the files that are missing or damaged."""
@@ -88,25 +92,30 @@ class MetricBlocks:
             return notes
         metrics = list[Any]()
         gaps = list[str]()
-        for name in filter(_BLOCK_NAME.fullmatch, names):
-            text = path.read_bytes() if (path := self.path / name).is_file() else b""
+        for name in names:
+            if not _BLOCK_NAME.fullmatch(name):
+                continue
+            path = self.path / name
+            text = path.read_bytes() if path.is_file() else b""
             if _block_name(text) == name:
                 metrics += strict_json.loads(text)
-            else:  # no reason to give up the state
+            else:  # the training state is still usable
                 gaps.append(f"{path} is missing or damaged, so some earlier scores are lost")
         return notes | {"metrics": metrics + notes["metrics"], "gaps": gaps}
 
     def copy_to(self, checkpoints: Path) -> None:
-        """Copies the files for a checkpoint that moves there. Raises OSError."""
-        if self.path.is_dir() and not (copy := MetricBlocks(checkpoints).path).exists():
-            copy_contents(self.path, copy)
+        """Copies the files into the directory to which a checkpoint moves. Raises OSError."""
+        destination = MetricBlocks(checkpoints).path
+        if self.path.is_dir() and not destination.exists():
+            copy_contents(self.path, destination)
 
     def delete(self) -> None:
-        """Deletes the files, and the folder unless it holds others."""
+        """Deletes the files, and the folder unless it holds other files."""
         self._written.clear()
         with contextlib.suppress(OSError):
-            for name in filter(_BLOCK_NAME.fullmatch, os.listdir(self.path)):
-                (self.path / name).unlink(missing_ok=True)
+            for name in os.listdir(self.path):
+                if _BLOCK_NAME.fullmatch(name):
+                    (self.path / name).unlink(missing_ok=True)
             self.path.rmdir()
 
 
@@ -140,8 +149,9 @@ def _write_file(path: Path, contents: Iterable[bytes | memoryview]) -> str:
     digest = xxhash.xxh128()
     with path.open("wb") as file:
         for content in contents:
-            for start in range(0, len(content), _CHUNK):
-                digest.update(chunk := content[start : start + _CHUNK])
+            for start in range(0, len(content), _CHUNK_BYTES):
+                chunk = content[start : start + _CHUNK_BYTES]
+                digest.update(chunk)
                 file.write(chunk)
     return digest.hexdigest()
 
@@ -158,26 +168,28 @@ def verify(path: Path, with_arrays: bool = True) -> int:
     """
     skipped = () if with_arrays else (_ARRAYS_FILE,)
     files = files_below(path)
-    number = _declared_format(path)
-    listing = _checksums_file(path, number)
-    kind = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
-    found = {
-        file.relative_to(path).as_posix(): checksum(file, kind)
+    version = _declared_format(path)
+    listing = _checksums_file(path, version)
+    algorithm = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
+    actual = {
+        file.relative_to(path).as_posix(): checksum(file, algorithm)
         for file in files
         if file.name not in (listing.name, *skipped) and stat.S_ISREG(file.stat().st_mode)
     }
+    is_newer = version > FORMAT
     try:
-        written = _written_checksums(listing)
+        expected = _written_checksums(listing)
     except ValueError:
-        if number > FORMAT:
-            return number
+        if is_newer:
+            return version
         raise
-    for name, digest in sorted(written.items()):
-        if name in skipped:
+    for name, digest in sorted(expected.items()):
+        # A format that seems newer may itself be the damage, so its file is always checked.
+        if name in skipped or (is_newer and name != _FORMAT_FILE):
             continue
-        if found.get(name) != digest and (number <= FORMAT or name == _FORMAT_FILE):
-            raise ValueError(f"its file {name} is {'damaged' if name in found else 'missing'}")
-    return number
+        if actual.get(name) != digest:
+            raise ValueError(f"its file {name} is {'damaged' if name in actual else 'missing'}")
+    return version
 
 
 def foreign_files(path: Path) -> list[Path]:
@@ -186,7 +198,7 @@ def foreign_files(path: Path) -> list[Path]:
     names = {*_FILES, _CHECKSUMS_FILE, earlier.SHA256_FILE}
     with contextlib.suppress(ValueError):
         names |= _written_checksums(listing).keys()
-    files = (file for file in files_below(path) if not file.name.startswith(_OF_THE_SYSTEM))
+    files = (file for file in files_below(path) if not file.name.startswith(_SYSTEM_FILE_PREFIXES))
     return [file for file in files if file.relative_to(path).as_posix() not in names]
 
 
@@ -211,18 +223,23 @@ def read_leaves(path: Path, prefixes: tuple[str, ...], row: int | None = None) -
         stored = earlier.orbax_leaves(path, prefixes)
         return stored if row is None else {name: leaf[row, ...] for name, leaf in stored.items()}
     layout = strict_json.read(path / _LAYOUT_FILE)
-    found = dict[str, np.ndarray]()
     if packing.size(layout) != (path / _ARRAYS_FILE).stat().st_size:
         raise ValueError(f"{_LAYOUT_FILE} does not describe {_ARRAYS_FILE}")
+    arrays = dict[str, np.ndarray]()
     with (path / _ARRAYS_FILE).open("rb") as file:
-        start = 0
+        offset = 0
         for name, (dtype, shape) in layout.items():
             if name.startswith(prefixes):
-                found[name] = np.empty(shape if row is None else shape[1:], jnp.dtype(dtype))
-                file.seek(start + (row or 0) * found[name].nbytes)
-                file.readinto(packing.as_bytes(found[name]).data)
-            start += packing.size({name: (dtype, shape)})
-    return found
+                if row is None:
+                    array = np.empty(shape, jnp.dtype(dtype))
+                    file.seek(offset)
+                else:
+                    array = np.empty(shape[1:], jnp.dtype(dtype))
+                    file.seek(offset + row * array.nbytes)
+                file.readinto(packing.as_bytes(array).data)
+                arrays[name] = array
+            offset += packing.size({name: (dtype, shape)})
+    return arrays
 
 
 def _declared_format(path: Path) -> int:
@@ -233,10 +250,15 @@ def _declared_format(path: Path) -> int:
         return earlier.UNDECLARED
 
 
-def _checksums_file(path: Path, number: int) -> Path:
-    """Returns the one that exists, since the format may be damaged, or else that of the format."""
-    files = [path / _CHECKSUMS_FILE, path / earlier.SHA256_FILE]
-    return next(filter(os.path.lexists, files), files[number in earlier.WITH_SHA256])
+def _checksums_file(path: Path, version: int) -> Path:
+    """Returns the file that lists a checkpoint's checksums.
+
+    A file that exists comes first, since the declared format may be damaged.
+    """
+    for name in (_CHECKSUMS_FILE, earlier.SHA256_FILE):
+        if os.path.lexists(path / name):
+            return path / name
+    return path / (earlier.SHA256_FILE if version in earlier.WITH_SHA256 else _CHECKSUMS_FILE)
 
 
 def _written_checksums(listing: Path) -> dict[str, str]:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from jaxtyping import PyTree
 
 from gossip_jax.runner.storage import checkpoint_files, leaves
 from gossip_jax.runner.storage.checkpoint_files import CONFIRMED, FORMAT, MetricBlocks
@@ -39,8 +40,9 @@ from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.position import Position
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
-BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training
+BEFORE_END = ".before_end"  # the prefix of a leaf's name that marks its value for further training
 _REPLACED = ".replaced"
+# The three groups are the epoch, the steps since its end, and the part.
 _NAME = re.compile(
     r"(0|[1-9][0-9]*)(?:\.plus-([1-9][0-9]*))?(?:\.(mean|worker-[0-9]+|replica-[0-9]+))?"
     f"(?:{re.escape(_REPLACED)})?"
@@ -86,7 +88,7 @@ class Checkpoint:
         with _reading(self.path):
             return checkpoint_files.read_leaves(self.path, prefixes, row)
 
-    def state(self, like: Any) -> Any:
+    def state(self, like: PyTree) -> PyTree:
         """Returns the state to resume from as NumPy arrays.
 
         Args:
@@ -99,8 +101,9 @@ class Checkpoint:
         stored = self.arrays("")
         with _reading(self.path):
             stored = upgrade_leaves(stored, self.format, self.notes.get("settings", {}), like)
-            for name in [name for name in stored if name.startswith(BEFORE_END)]:
-                stored[name.removeprefix(BEFORE_END)] = stored.pop(name)
+            for name in list(stored):
+                if name.startswith(BEFORE_END):
+                    stored[name.removeprefix(BEFORE_END)] = stored.pop(name)
             return leaves.to_tree(stored, like)
 
 
@@ -123,7 +126,7 @@ class Checkpoints:
         self._blocks = MetricBlocks(self.path)
         self._thread = ThreadPoolExecutor(1)
         self._writing: Future[None] | None = None
-        self._has_read = threading.Event()  # the arrays of that save
+        self._has_read = threading.Event()  # set once the save in progress no longer needs its arrays
 
     @property
     def is_writing(self) -> bool:
@@ -151,7 +154,7 @@ class Checkpoints:
             self._has_read.wait()
 
     def when_saved(self, action: Callable[[], object]) -> None:
-        """Makes an action the last step of the save in progress. It is left out if that fails."""
+        """Makes an action the last step of the save in progress. It is skipped if the save fails."""
         writing = self._writing
 
         def act() -> None:
@@ -175,7 +178,7 @@ class Checkpoints:
 
     def parts(self, position: At) -> list[str]:
         """Returns the parts of a checkpoint that are here. Raises like `positions`."""
-        return [part for at, part in self.contents() if at == _position(position)]
+        return [part for saved, part in self.contents() if saved == _position(position)]
 
     def contents(self) -> list[tuple[Position, str]]:
         """Returns the position and the name of every part, in order. Raises like `positions`."""
@@ -191,8 +194,8 @@ class Checkpoints:
     ) -> None:
         """Starts to write parts of a checkpoint atomically, in the background.
 
-        It then deletes all earlier checkpoints but the previous one. Those that failed verification are
-        renamed instead of deleted. The arrays must not change before `wait_until_read`.
+        The save then deletes all earlier checkpoints but the previous one. Those that failed
+        verification are renamed instead. The arrays must not change before `wait_until_read`.
 
         Args:
           position: how far the run has trained.
@@ -208,16 +211,19 @@ class Checkpoints:
         notes, write_blocks = self._blocks.without_earlier(notes)
         text = strict_json.dumps(notes).encode()
         is_whole = WHOLE in parts
-        left = {folder_name(position, part): arrays for part, arrays in parts.items()}
-        has_read = self._has_read = threading.Event()
+        arrays_by_folder = {folder_name(position, part): arrays for part, arrays in parts.items()}
+        has_read = threading.Event()
+        self._has_read = has_read
 
         def write() -> None:
             began = time.monotonic()
             prunes = self.is_owner and spared is not None
-            if prunes:  # other processes may be writing their parts of this position
-                self._remove_unfinished(but=None if is_whole else f"{folder_name(position)}.")
+            if prunes:
+                # Other processes may be writing their parts of this position.
+                in_progress = None if is_whole else f"{folder_name(position)}."
+                self._remove_unfinished(spared_prefix=in_progress)
             write_blocks()
-            self._write(left, text)
+            self._write(arrays_by_folder, text)
             self._set_damaged_aside()
             if prunes:
                 self._prune(position, is_whole, spared or ())
@@ -237,47 +243,48 @@ class Checkpoints:
         self.finish()
         checkpoint = self._open(_position(position), part, with_arrays)
         with _reading(checkpoint.path):
-            checkpoint = dataclasses.replace(
-                checkpoint, notes=self._blocks.with_earlier(checkpoint.notes)
-            )
+            notes = self._blocks.with_earlier(checkpoint.notes)
+            checkpoint = dataclasses.replace(checkpoint, notes=notes)
         if checkpoint.notes.get("gaps"):
             # Without its score, a checkpoint would not rank, and the next save would delete it.
-            metrics = [*self._own_metrics(checkpoint.position), *checkpoint.notes["metrics"]]
-            by_epoch = {one["epoch"]: one for one in metrics}
+            metrics = [*self._last_validations(checkpoint.position), *checkpoint.notes["metrics"]]
+            by_epoch = {validation["epoch"]: validation for validation in metrics}
             checkpoint.notes["metrics"] = [by_epoch[epoch] for epoch in sorted(by_epoch)]
         return checkpoint
 
-    def _own_metrics(self, before: Position) -> list[dict[str, Any]]:
-        """Returns the last validation of each earlier checkpoint, which is in its own notes."""
-        found = list[dict[str, Any]]()
+    def _last_validations(self, before: Position) -> list[dict[str, Any]]:
+        """Returns the last validation in the notes of each earlier checkpoint."""
+        validations = list[dict[str, Any]]()
         for position, part in self.contents():
             if position < before:
                 with contextlib.suppress(DamagedCheckpointError):
-                    found += self.own_notes(position, part)["metrics"][-1:]
-        return found
+                    validations += self.own_notes(position, part)["metrics"][-1:]
+        return validations
 
     def _open(self, position: Position, part: str, with_arrays: bool) -> Checkpoint:
+        """Like `open`, but it neither waits for a save nor adds the earlier metrics to the notes."""
         path = self._locate(folder_name(position, part))
         try:
-            number = checkpoint_files.verify(path, with_arrays)
+            version = checkpoint_files.verify(path, with_arrays)
         except OSError as error:
             raise _unreadable(path, error) from error
         except ValueError as error:
             self._damaged[path.name] = _inode(path)
             message = f"the checkpoint {path} is damaged: {brief(error)}"
             raise DamagedCheckpointError(message, position) from error
-        if number > FORMAT:
+        if version > FORMAT:
             raise ValueError(
-                f"the checkpoint {path} has format {number}, and this version reads formats up to "
+                f"the checkpoint {path} has format {version}, and this version reads formats up to "
                 f"{FORMAT}: upgrade gossip_jax. Nothing was changed"
             )
 
         def previous() -> Position:
-            return max((at for at in self.positions() if at < position), default=Position())
+            earlier = [saved for saved in self.positions() if saved < position]
+            return max(earlier, default=Position())
 
         with _reading(path):
-            notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), number, previous)
-            return Checkpoint(path, position, number, notes)
+            notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), version, previous)
+            return Checkpoint(path, position, version, notes)
 
     def notes(self, position: Position, part: str) -> dict[str, Any]:
         """Returns the notes alone, which is quick for a model of any size. Raises like `open`."""
@@ -288,11 +295,11 @@ class Checkpoints:
         return self._open(position, part, with_arrays=False).notes
 
     def link(self, position: Position, part: str, other: Checkpoints) -> None:
-        """Gives another directory a part, by hard links or else as a copy. Raises OSError."""
+        """Copies a part into another directory, by hard links if possible. Raises OSError."""
         name = folder_name(position, part)
-        source = self._locate(name)
-        for file in files_below(source):
-            copy = other.path / name / file.relative_to(source)
+        folder = self._locate(name)
+        for file in files_below(folder):
+            copy = other.path / name / file.relative_to(folder)
             copy.parent.mkdir(parents=True, exist_ok=True)
             try:
                 os.link(file, copy)
@@ -300,9 +307,11 @@ class Checkpoints:
                 shutil.copyfile(file, copy)
 
     def confirm(self, position: Position) -> None:
-        """Marks a checkpoint's parts: all processes have saved theirs."""
-        for part in self.parts(position) if self.is_owner else ():
-            with contextlib.suppress(OSError):  # the checkpoint is as good without it
+        """Marks a checkpoint's parts as confirmed, which means that all processes have saved theirs."""
+        if not self.is_owner:
+            return
+        for part in self.parts(position):
+            with contextlib.suppress(OSError):  # the checkpoint is valid without the mark
                 (self._locate(folder_name(position, part)) / CONFIRMED).touch(exist_ok=False)
 
     def is_confirmed(self, position: Position, part: str) -> bool:
@@ -311,23 +320,23 @@ class Checkpoints:
 
     def move(self, name: str, directory: Path) -> None:
         """Moves a folder into a directory, on any disk. It stays here if that raises OSError."""
-        source = self._locate(name)
+        folder = self._locate(name)
         unfinished = directory / f"{name}.unfinished"
         self._delete_replaced(name)
         self._blocks.copy_to(directory)
         try:
-            source.rename(directory / name)
+            folder.rename(directory / name)
         except OSError as error:
-            if error.errno != errno.EXDEV:
+            if error.errno != errno.EXDEV:  # EXDEV says that the directory is on another disk
                 raise
             try:
-                copy_contents(source, unfinished)
+                copy_contents(folder, unfinished)
                 sync(unfinished)
                 unfinished.rename(directory / name)
             finally:
                 shutil.rmtree(unfinished, ignore_errors=True)
             sync(directory, is_deep=False)
-            self._delete(source)
+            self._delete(folder)
 
     def delete(self) -> None:
         """Deletes all checkpoints, except those that failed verification."""
@@ -345,23 +354,25 @@ class Checkpoints:
     def _folders(self) -> dict[str, tuple[Position, str]]:
         """Returns the position and the part in each folder, by its name."""
 
-        def listed() -> list[str]:
+        def list_folders() -> list[str]:
             with os.scandir(self.path) as entries:  # a link could lead outside the run
                 return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
 
         try:
-            names = past_stale_handles(listed)
+            names = past_stale_handles(list_folders)
         except OSError as error:
             if isinstance(error, FileNotFoundError) and not os.path.islink(self.path):
                 return {}  # even if another process has made it since
             raise OSError(
                 f"the checkpoints in {self.path} cannot be read: {reason(error)}; nothing was changed"
             ) from error
-        matches = filter(None, map(_NAME.fullmatch, names))
-        return {
-            match[0]: (Position(int(match[1]), int(match[2] or 0)), match[3] or WHOLE)
-            for match in matches
-        }
+        folders = dict[str, tuple[Position, str]]()
+        for name in names:
+            match = _NAME.fullmatch(name)
+            if match:
+                epoch, offset, part = match.groups()
+                folders[name] = (Position(int(epoch), int(offset or 0)), part or WHOLE)
+        return folders
 
     def _locate(self, name: str) -> Path:
         """Returns the folder to read, which has another name if a kill interrupted its replacement."""
@@ -376,7 +387,9 @@ class Checkpoints:
 
     def _write(self, folders: dict[str, leaves.Arrays], notes: bytes) -> None:
         """Writes all folders, emptying the argument as it goes, and then commits them."""
-        names, name = list(reversed(folders)), ""  # whoever finds a worker's part then finds the mean
+        # The order is reversed so that a reader that finds a worker's part also finds the mean.
+        names = list(reversed(folders))
+        name = ""  # after an error, the folder that has failed
         try:
             for name in names:
                 self._remove_unfinished(f"{name}.unfinished")
@@ -386,13 +399,13 @@ class Checkpoints:
             for name in names:
                 self._commit(name)
         except OSError as error:
-            for one in names:
-                self._remove_unfinished(f"{one}.unfinished")
+            for abandoned in names:
+                self._remove_unfinished(f"{abandoned}.unfinished")
             path = self.path / name
             raise OSError(f"the checkpoint {path} cannot be written: {brief(error)}") from error
 
     def _commit(self, name: str) -> None:
-        """Flushes a folder, and only then gives it its name, and flushes that."""
+        """Flushes a written folder, then renames it to its final name, and flushes the renaming."""
         path = self.path / name
         unfinished = self.path / f"{name}.unfinished"
         sync(unfinished)  # some file systems report a full disk only now
@@ -400,7 +413,7 @@ class Checkpoints:
         replaced = self._set_aside(name, "damaged" if name in self._damaged else "replaced")
         try:
             os.replace(unfinished, path)
-            for directory in (self.path, self.path.parent):  # the first save has created the former
+            for directory in (self.path, self.path.parent):  # the first save has created self.path
                 sync(directory, is_deep=False)
         except OSError:
             if replaced is not None and not path.exists():
@@ -412,48 +425,64 @@ class Checkpoints:
     def _prune(self, position: Position, is_whole: bool, spared: Collection[Position]) -> None:
         """Deletes the checkpoints before `position`, except the previous one and the spared ones."""
         folders = self._folders()
-        valid = sorted({other for other, _ in folders.values() if other <= position})
-        kept = {*valid[-_KEEP_LATEST:], *spared} & set(valid)
-        for name, (other, part) in folders.items():
-            if (other < position and other not in kept) or (
-                other == position and is_whole != (part == WHOLE)
-            ):
+        so_far = sorted({saved for saved, _ in folders.values() if saved <= position})
+        retained = {*so_far[-_KEEP_LATEST:], *spared}
+        for name, (saved, part) in folders.items():
+            is_outdated = saved < position and saved not in retained
+            # A checkpoint that was whole is now saved in parts, or the other way round.
+            has_other_layout = saved == position and is_whole != (part == WHOLE)
+            if is_outdated or has_other_layout:
                 self._delete(self.path / name)
 
     def _set_damaged_aside(self) -> None:
+        """Renames the folders that failed verification, so that they are not read or deleted."""
         for name, inode in sorted(self._damaged.items()):
             if _inode(self.path / name) == inode:  # else another process has written it anew
                 self._set_aside(name, "damaged")
         self._damaged.clear()
 
     def _set_aside(self, name: str, suffix: str) -> Path | None:
-        """Renames a folder, if it exists, and returns its new path."""
+        """Renames a folder to `NAME.SUFFIX`, with a number if that is taken, and returns its new path.
+
+        Returns None if the folder does not exist.
+        """
         path = self.path / name
+        new_path = self.path / f"{name}.{suffix}"
         number = 1
-        while os.path.lexists(new := self.path / f"{name}.{suffix}{f'-{number}' * (number > 1)}"):
+        while os.path.lexists(new_path):
             number += 1
+            new_path = self.path / f"{name}.{suffix}-{number}"
         with contextlib.suppress(FileNotFoundError):  # another process has just renamed it
-            return path.rename(new) if path.is_dir() else None
+            if path.is_dir():
+                return path.rename(new_path)
+        return None
 
     def _delete(self, path: Path) -> None:
         """Deletes a checkpoint. If a reader prevents that, the next save removes the rest.
 
-        One that holds other files too is set aside.
+        A folder that also holds other files is renamed instead.
         """
         try:
             foreign = checkpoint_files.foreign_files(path)
         except OSError:  # it is gone, or nothing is known of it
             return
-        if foreign and (kept := self._set_aside(path.name, "set-aside")):
-            progress.warning(f"{foreign[0]} may be yours, so its folder was kept as {kept.name}")
-        elif renamed := self._set_aside(path.name, "old.unfinished"):
+        if foreign:
+            kept = self._set_aside(path.name, "set-aside")
+            if kept:
+                progress.warning(f"{foreign[0]} may be yours, so its folder was kept as {kept.name}")
+                return
+        renamed = self._set_aside(path.name, "old.unfinished")
+        if renamed:
             shutil.rmtree(renamed, ignore_errors=True)
 
-    def _remove_unfinished(self, prefix: str = "*.unfinished", but: str | None = None) -> None:
-        """Deletes the remains of interrupted saves and deletions. Names that start with `but` stay."""
+    def _remove_unfinished(
+        self, prefix: str = "*.unfinished", spared_prefix: str | None = None
+    ) -> None:
+        """Deletes the remains of interrupted saves and deletions, except those with `spared_prefix`."""
         # `Path.glob` can raise if another process deletes the directory.
         for name in glob.glob(f"{prefix}*", root_dir=self.path):
-            if _UNFINISHED.fullmatch(name) and (but is None or not name.startswith(but)):
+            is_spared = spared_prefix is not None and name.startswith(spared_prefix)
+            if _UNFINISHED.fullmatch(name) and not is_spared:
                 shutil.rmtree(self.path / name, ignore_errors=True)
 
 
@@ -467,11 +496,16 @@ def _inode(path: Path) -> int:
 def folder_name(position: At, part: str = WHOLE) -> str:
     """Returns the name of the folder with a checkpoint, or with a part of it."""
     epoch, offset = _position(position)
-    return str(epoch) + f".plus-{offset}" * bool(offset) + f".{part}" * bool(part)
+    name = str(epoch)
+    if offset:
+        name += f".plus-{offset}"
+    if part:
+        name += f".{part}"
+    return name
 
 
-def _position(at: At) -> Position:
-    return at if isinstance(at, Position) else Position(at)
+def _position(position: At) -> Position:
+    return position if isinstance(position, Position) else Position(position)
 
 
 @contextlib.contextmanager

@@ -1,26 +1,26 @@
-"""Says how a run that an earlier release began trains otherwise from here on."""
+"""Describes the corrections that change how a run of an earlier release trains when it resumes."""
 
 import re
 from collections.abc import Mapping, Sequence
-
-from jaxtyping import PyTree
+from typing import Any
 
 from gossip_jax.runner.trainer.update.step import Step
 
-_CORRECTED_IN = (0, 12)
+_CORRECTED_IN = (0, 12)  # the major and minor version of the release
 
 
-def since(starts: Sequence[Mapping[str, PyTree]], step: Step) -> list[str]:
+def since(starts: Sequence[Mapping[str, Any]], step: Step) -> list[str]:
     """Returns a sentence for each correction that changes a run's steps since its last start.
 
     Args:
       starts: the run's provenance.
-      step: the step with which it continues.
+      step: the step with which the run continues.
     """
     if not starts:
         return []
-    release = re.findall(r"\d+", str(starts[-1]["versions"].get("gossip_jax")))
-    if tuple(int(number) for number in release[:2]) >= _CORRECTED_IN:
+    version = str(starts[-1]["versions"].get("gossip_jax"))
+    release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
+    if release >= _CORRECTED_IN:
         return []
     sentences = []
     if step.usage.has_own_pace:

@@ -11,7 +11,7 @@ import threading
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import numpy as np
 import safetensors
@@ -43,11 +43,13 @@ from gossip_jax.runner.util.messages import progress
 
 SUFFIX = ".safetensors"
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
-_CHECKSUM = "gossip_jax_xxh128"  # the key by which it is known to be unedited
+_CHECKSUM = "gossip_jax_xxh128"  # the key in the metadata by which an edit is detected
 _BLANK = "?" * 32  # stands for the checksum until the file has been written
 _LENGTH_BYTES = 8  # a file begins with the length of its JSON header
 
-_PREFIX, _PARTIAL = ".export-", ".partial"  # of the hidden folder
+# An export is written into a hidden folder whose name begins and ends like this.
+_STAGING_PREFIX = ".export-"
+_STAGING_SUFFIX = ".partial"
 
 
 def is_file(task: Task | None, path: Path | None) -> bool:
@@ -60,47 +62,58 @@ def require_free(config: Resolved) -> None:
     data = config.data
     path = config.output.export
     assert path is not None
-    source = data.task and Source(data.task, data.task_args, data.task_dir, data.task_object)
-    is_folder = not is_file(source.load() if source else None, path)
-    _require_free(path, not is_folder, flag("export"))
+    task = None
+    if data.task:
+        task = Source(data.task, data.task_args, data.task_dir, data.task_object).load()
+    as_file = is_file(task, path)
+    _require_free(path, flag("export"), as_file=as_file)
     run = config.output.resume or config.output.out
     if run and run.resolve().is_relative_to(path.resolve()):
         raise ValueError(
             f"{flag('export', path)} would replace the run's directory; name a path in or beside it"
         )
-    nearest = next(place for place in path.absolute().parents if exists(place))
+    nearest = next(parent for parent in path.absolute().parents if exists(parent))
     if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
         raise ValueError(
             f"{flag('export', path)} cannot be used: {nearest} is not a writable directory"
         )
-    if is_folder:
+    if not as_file:
         require_renames(path.resolve().parent, flag("export", path))
 
 
 def is_missing(config: Resolved) -> bool:
-    """Returns whether the `--export` of a finished run has yet to be written. A file is replaced."""
+    """Returns whether the `--export` of a finished run has yet to be written.
+
+    Only a folder with content counts as written. A file is always written again.
+    """
     path = config.output.export
-    return path is not None and not (path.is_dir() and any(path.iterdir()))
+    if path is None:
+        return False
+    return not (path.is_dir() and any(path.iterdir()))
 
 
 def is_writer(path: Path | None, group: ProcessGroup) -> bool:
-    """Returns whether this process has a path, and none of a lower rank has the same one on its disk.
+    """Returns whether this process is to write the export. All processes must call this function.
 
-    All processes must call it.
+    Of the processes whose paths lead to the same place on a shared disk, the lowest rank writes. Each
+    process puts a marker file with a random token beside its path, and looks for those of the others.
     """
     token = secrets.token_hex(8)
-    target = path and path.resolve()
-    prefix = target and f"{target.parent}/.{target.name}."
-    if target:
+    marker_prefix = None
+    if path is not None:
+        target = path.resolve()
+        marker_prefix = f"{target.parent}/.{target.name}."
         with contextlib.suppress(OSError):  # the export will report it
             target.parent.mkdir(parents=True, exist_ok=True)
-            Path(f"{prefix}{token}").touch()
-    earlier = group.barrier(f"the paths of {flag('export')}", token)[: group.rank]
-    is_first = target is not None and not any(os.path.exists(f"{prefix}{one}") for one in earlier)
+            Path(f"{marker_prefix}{token}").touch()
+    tokens = group.barrier(f"the paths of {flag('export')}", token)
+    is_first = marker_prefix is not None and not any(
+        os.path.exists(f"{marker_prefix}{earlier}") for earlier in tokens[: group.rank]
+    )
     group.barrier(f"the writers of {flag('export')}")
-    if target:
+    if marker_prefix is not None:
         with contextlib.suppress(OSError):
-            os.unlink(f"{prefix}{token}")
+            os.unlink(f"{marker_prefix}{token}")
     return is_first
 
 
@@ -112,22 +125,23 @@ def write(
     dtype: str | None = None,
     merge_into: str | None = None,
 ) -> str:
-    """Calls `write_file` or `write_folder`, and returns lines that say what was written."""
-    content = ""
+    """Exports a model as a file or a folder, and returns its warnings and a summary as text."""
+    size_note = ""
     model.require_same_model()
     if path.suffix == SUFFIX or is_file(model.task, path):  # a file may not need the task
-        if merge or dtype or merge_into:
-            given = flag("merge") if merge else flag("dtype") if dtype else flag("merge_into")
-            raise ValueError(
-                f"{given} needs a task that exports a folder, and a folder as {flag('out')}"
-            )
-        values = sum(tensor.size for tensor in write_file(model, path, frozen).values())
-        content = f" ({values:,} values, {filesize.decimal(path.stat().st_size)})"
+        for name, value in {"merge": merge, "dtype": dtype, "merge_into": merge_into}.items():
+            if value:
+                raise ValueError(
+                    f"{flag(name)} needs a task that exports a folder, and a folder as {flag('out')}"
+                )
+        tensors = write_file(model, path, frozen)
+        num_values = sum(tensor.size for tensor in tensors.values())
+        size_note = f" ({num_values:,} values, {filesize.decimal(path.stat().st_size)})"
     else:
         write_folder(model, path, merge, dtype, merge_into)
     replica = "the mean replica" if model.worker is None else f"worker {model.worker}"
     warnings = "".join(f"warning: {warning}\n" for warning in model.warnings)
-    return f"{warnings}wrote {path}{content}: {replica} at {model.describe(model.position)}"
+    return f"{warnings}wrote {path}{size_note}: {replica} at {model.describe(model.position)}"
 
 
 def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str, np.ndarray]:
@@ -140,26 +154,27 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
       ValueError: `path` exists and is not an earlier export, or a leaf cannot be stored.
       OSError: a file cannot be read or written.
     """
-    _require_free(path, True, flag("out"))
+    _require_free(path, flag("out"), as_file=True)
     tensors: dict[str, np.ndarray] = {}
     for keys, leaf in model.arrays(frozen):
-        name = ".".join(map(str, keys))
+        name = ".".join(str(key) for key in keys)
         if name in tensors:
             raise ValueError(f"two parameters would have the name {name}; use runner.load_model")
         tensors[name] = np.asarray(leaf, order="C")  # safetensors ignores strides
-    described = metadata(model)
+    entries = metadata(model)
     if model.has_frozen:
-        described["frozen"] = (
-            "included" if any(one.partition(".")[0] == "frozen" for one in tensors) else "omitted"
-        )
+        includes_frozen = any(name.partition(".")[0] == "frozen" for name in tensors)
+        entries["frozen"] = "included" if includes_frozen else "omitted"
+    entries[_CHECKSUM] = _BLANK
     with staged_beside(path) as staged:
         try:
-            safetensors.numpy.save_file(tensors, staged, described | {_CHECKSUM: _BLANK})
+            safetensors.numpy.save_file(tensors, staged, entries)
         except safetensors.SafetensorError as error:
             raise OSError(brief(error)) from error
         with staged.open("r+b") as file:
             header, _, checksum = _checksums(file)
-            file.seek(_LENGTH_BYTES + header.index(f'"{_BLANK}"'.encode()) + 1)
+            opening_quote = header.index(f'"{_BLANK}"'.encode())
+            file.seek(_LENGTH_BYTES + opening_quote + 1)
             file.write(checksum.encode())
         _set_usual_mode(staged)
         if exists(path) and not _is_unedited(path):
@@ -183,19 +198,21 @@ def write_folder(
     task = model.task
     assert task is not None
     assert task.export is not None
-    given = {"merge": merge, "dtype": dtype, "merge_into": merge_into}
-    for name, value in given.items():
+    options = {"merge": merge, "dtype": dtype, "merge_into": merge_into}
+    for name, value in options.items():
         if value and not keywords.takes(task.export, name):
             raise ValueError(
                 f"{flag(name)} has no meaning for this task: its export function takes no {name}"
             )
-    _require_free(path, False, flag("out"))
+    _require_free(path, flag("out"), as_file=False)
     variables = model.variables(frozen=keywords.takes(task.export, "frozen"))
-    offered = {"state": variables.get("state", {})}
-    offered |= {name: value for name, value in given.items() if value is not None}
+    arguments = {"state": variables.get("state", {})}
+    arguments |= {name: value for name, value in options.items() if value is not None}
     with staged_beside(path) as staged:
         staged.mkdir()
-        adapter.call_of(task, variables.get("frozen"), "export", variables["params"], staged, **offered)
+        adapter.call_of(
+            task, variables.get("frozen"), "export", variables["params"], staged, **arguments
+        )
         for file in staged.rglob(f"*{SUFFIX}"):
             _set_usual_mode(file)
 
@@ -203,15 +220,15 @@ def write_folder(
 def metadata(model: TrainedModel) -> dict[str, str]:
     """Returns the origin and the scores of a model, as the strings that safetensors stores."""
     settings = public(model.config.settings())
-    unread = model.config.unused | model.config.idle
-    values = {
+    without_effect = model.config.unused | model.config.idle
+    values: dict[str, Any] = {
         _WRITER: gossip_jax.__version__,
         "replica": "mean" if model.worker is None else f"worker {model.worker}",
         "workers": model.workers if model.worker is None else [model.worker],
         "epoch": model.position.epoch,
         "position": model.describe(model.position),
         "protocol": settings["protocol"],
-        "settings": {name: value for name, value in settings.items() if name not in unread},
+        "settings": {name: value for name, value in settings.items() if name not in without_effect},
     }
     if model.accepted:
         values["accepted_changes"] = model.accepted
@@ -219,23 +236,23 @@ def metadata(model: TrainedModel) -> dict[str, str]:
         values["diverged"] = True
     if "preprocessing" in model.provenance:
         values["preprocessing"] = model.provenance["preprocessing"]
-    values |= {f"test_{name}": score for name, score in model.test_scores.items()}
+    for name, score in model.test_scores.items():
+        values[f"test_{name}"] = score
     if model.validation is not None and model.is_scored_mean and not model.validation.mean_age:
-        values |= {
-            name.removesuffix("_aggregate"): score
-            for name, score in model.validation.scores.items()
-            if name.endswith("_aggregate")
-        }
+        for name, score in model.validation.scores.items():
+            if name.endswith("_aggregate"):
+                values[name.removesuffix("_aggregate")] = score
     return {
         name: value if isinstance(value, str) else strict_json.dumps(value)
         for name, value in values.items()
     }
 
 
-def _require_free(path: Path, is_file: bool, option: str) -> None:
-    if exists(path) and is_file and not _is_replaceable(path):
+def _require_free(path: Path, option: str, *, as_file: bool) -> None:
+    """Raises ValueError unless an export may be written to `path`, the value of the flag `option`."""
+    if exists(path) and as_file and not _is_replaceable(path):
         raise ValueError(f"{option} {path} exists and is not an exported model file; name a new file")
-    if exists(path) and not is_file and (not path.is_dir() or any(path.iterdir())):
+    if exists(path) and not as_file and (not path.is_dir() or any(path.iterdir())):
         raise ValueError(f"{option} {path} exists; name a new or an empty folder")
     if os.path.ismount(path.resolve()):
         raise ValueError(
@@ -257,22 +274,24 @@ def _is_replaceable(path: Path) -> bool:
 
 
 def _is_unedited(path: Path) -> bool:
-    """Returns whether a file is empty, or an export that has its checksum."""
-    is_empty = not path.stat().st_size
-    if is_empty or not _is_replaceable(path):
-        return is_empty
+    """Returns whether a file is empty, or an export whose content matches its checksum."""
+    if path.stat().st_size == 0:
+        return True
+    if not _is_replaceable(path):
+        return False
     with path.open("rb") as file:
-        _, stored, found = _checksums(file)
-    return stored == found
+        _, stored, actual = _checksums(file)
+    return stored == actual
 
 
 def _checksums(file: BinaryIO) -> tuple[bytes, str | None, str]:
     """Returns an export's header, the checksum in it, and the checksum of all else in the file."""
-    header = file.read(int.from_bytes(file.read(_LENGTH_BYTES), "little"))
+    header_length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+    header = file.read(header_length)
     entries = json.loads(header)
     stored = entries["__metadata__"].pop(_CHECKSUM, None)
-    start = json.dumps(entries, sort_keys=True).encode()  # safetensors orders the metadata at random
-    digest = xxhash.xxh128(start)
+    # The keys are sorted because safetensors orders the metadata at random.
+    digest = xxhash.xxh128(json.dumps(entries, sort_keys=True).encode())
     while chunk := file.read(2**20):
         digest.update(chunk)
     return header, stored, digest.hexdigest()
@@ -280,7 +299,8 @@ def _checksums(file: BinaryIO) -> tuple[bytes, str | None, str]:
 
 def _set_usual_mode(file: Path) -> None:
     """Applies the umask to a file that safetensors made private. A link's target is left as it is."""
-    os.umask(mask := os.umask(0o077))
+    mask = os.umask(0o077)  # the umask can only be read by setting it
+    os.umask(mask)
     if not file.is_symlink() and file.is_file() and file.stat().st_nlink <= 1:
         with contextlib.suppress(OSError):  # some mounts have no modes
             file.chmod(0o666 & ~mask)
@@ -291,10 +311,11 @@ def staged_beside(path: Path) -> Iterator[Path]:
     """Yields a path in a hidden folder, and moves what was written there to `path` on success."""
     make_directory(path.parent, flag("out"))
     target = path.resolve()
-    prefix = f"{_PREFIX}{zlib.crc32(os.fsencode(target.name)):08x}-"  # the name itself may be too long
+    name_hash = zlib.crc32(os.fsencode(target.name))  # the name itself may be too long
+    prefix = f"{_STAGING_PREFIX}{name_hash:08x}-"
     _clear_leftovers(target.parent, prefix)
     try:
-        staging = Path(tempfile.mkdtemp(_PARTIAL, prefix, target.parent))
+        staging = Path(tempfile.mkdtemp(_STAGING_SUFFIX, prefix, target.parent))
         try:
             with _deleted_on_signal(staging), lock_directory(staging), utf8_path(staging) as writable:
                 yield writable / "model"
@@ -307,11 +328,12 @@ def staged_beside(path: Path) -> Iterator[Path]:
 
 
 def _clear_leftovers(directory: Path, prefix: str) -> None:
-    """Deletes what killed exports to the same path have left, and names what others have left.
+    """Deletes the staging folders of killed exports to the same path, and warns of other unused ones.
 
-    Those stay, because a lock does not reach other machines on every file system.
+    The folders of exports to other paths stay: they may be in use on another machine, which a lock does
+    not reach on every file system.
     """
-    for folder in directory.glob(f"{_PREFIX}*{_PARTIAL}"):
+    for folder in directory.glob(f"{_STAGING_PREFIX}*{_STAGING_SUFFIX}"):
         with contextlib.suppress(OSError):  # it is another user's, or has just been completed
             if folder.is_symlink() or not (folder / "model").exists():
                 continue
@@ -328,10 +350,11 @@ def _clear_leftovers(directory: Path, prefix: str) -> None:
 def _deleted_on_signal(folder: Path) -> contextlib.AbstractContextManager[None]:
     """Deletes a folder before a signal that nothing handles, such as SIGTERM, ends the process."""
 
-    def end(number: int) -> None:
+    def delete_and_exit(number: int) -> None:
         shutil.rmtree(folder, ignore_errors=True)
         os._exit(128 + number)
 
-    is_main = threading.current_thread() is threading.main_thread()  # no other may set a handler
-    numbers = [one for one in stop_signals() if is_main and signal.getsignal(one) == signal.SIG_DFL]
-    return handling(numbers, end)
+    unhandled = []
+    if threading.current_thread() is threading.main_thread():  # no other thread may set a handler
+        unhandled = [number for number in stop_signals() if signal.getsignal(number) == signal.SIG_DFL]
+    return handling(unhandled, delete_and_exit)

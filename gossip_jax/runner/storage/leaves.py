@@ -12,10 +12,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jaxtyping import PyTree
 
 Arrays = dict[str, np.ndarray]
 """Leaves on the host, by name: a state as it is in checkpoints, in snapshots and on the network."""
 
+# A string literal in single or double quotes, and one entry of the path in a leaf's name.
 _STRING = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 _PATH_ENTRY = re.compile(
     rf"\[(?P<literal>{_STRING}|-?\d+)\]|\[<flat index (?P<index>\d+)>\]|\.(?P<field>[^.\[]+)"
@@ -23,7 +25,7 @@ _PATH_ENTRY = re.compile(
 )
 
 
-def by_name(tree: Any) -> dict[str, Any]:
+def by_name(tree: PyTree) -> dict[str, Any]:
     """Returns the leaves of a tree by name, in the tree's order."""
     return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
 
@@ -33,7 +35,7 @@ def host_copy(leaf: Any) -> Any:
     return jnp.copy(leaf) if is_key(leaf) else np.array(leaf)
 
 
-def raw(tree: Any) -> dict[str, Any]:
+def raw(tree: PyTree) -> dict[str, Any]:
     """Returns the leaves that are stored, by name. Random keys become their raw data.
 
     Empty arrays are left out; `to_tree` puts them back.
@@ -42,12 +44,12 @@ def raw(tree: Any) -> dict[str, Any]:
     return {name: jax.random.key_data(leaf) if is_key(leaf) else leaf for name, leaf in stored.items()}
 
 
-def views(tree: Any) -> Arrays:
+def views(tree: PyTree) -> Arrays:
     """Returns the `raw` leaves as NumPy arrays, which may share memory that training overwrites."""
     return {name: np.asarray(leaf) for name, leaf in jax.device_get(raw(tree)).items()}
 
 
-def to_host(tree: Any) -> Arrays:
+def to_host(tree: PyTree) -> Arrays:
     """Like `views`, but each array has its own memory."""
     return {name: owned(leaf) for name, leaf in views(tree).items()}
 
@@ -64,7 +66,7 @@ def is_broadcast(array: np.ndarray) -> bool:
     return array.ndim > 0 and len(array) > 1 and array.strides[0] == 0
 
 
-def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:
+def to_tree(leaves: Mapping[str, np.ndarray], like: PyTree) -> PyTree:
     """Inverts `to_host`.
 
     Args:
@@ -75,25 +77,28 @@ def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:
       ValueError: the names, shapes or dtypes differ from those of `like`.
     """
     expected = by_name(like)
-    empty = {name: np.zeros(one.shape, one.dtype) for name, one in expected.items() if 0 in one.shape}
-    found: dict[str, Any] = empty | dict(leaves)
-    missing = sorted(expected.keys() - found.keys())
+    arrays: dict[str, Any] = dict(leaves)
+    for name, wanted in expected.items():
+        if 0 in wanted.shape:  # empty arrays are not stored
+            arrays.setdefault(name, np.zeros(wanted.shape, wanted.dtype))
+    missing = sorted(expected.keys() - arrays.keys())
     if missing:
         raise ValueError(f"the structures do not match: {missing[0]} is missing")
-    unexpected = sorted(found.keys() - expected.keys())
+    unexpected = sorted(arrays.keys() - expected.keys())
     if unexpected:
         raise ValueError(f"the structures do not match: {unexpected[0]} is unexpected")
     for name, wanted in expected.items():
-        leaf = found[name]
+        leaf = arrays[name]
         if is_key(wanted) and leaf.dtype == np.uint32:
             with contextlib.suppress(TypeError):  # keys of another size are reported below
-                leaf = found[name] = jax.random.wrap_key_data(leaf, dtype=wanted.dtype)
+                leaf = jax.random.wrap_key_data(leaf, dtype=wanted.dtype)
+                arrays[name] = leaf
         if (leaf.shape, leaf.dtype) != (wanted.shape, wanted.dtype):
             raise ValueError(
                 f"{name} is {leaf.dtype}{list(leaf.shape)} there, "
                 f"{wanted.dtype}{list(wanted.shape)} here"
             )
-    return jax.tree.unflatten(jax.tree.structure(like), [found[name] for name in expected])
+    return jax.tree.unflatten(jax.tree.structure(like), [arrays[name] for name in expected])
 
 
 def has_only_string_keys(name: str) -> bool:
@@ -108,12 +113,18 @@ def path_of(name: str) -> tuple[str | int, ...]:
       >>> path_of(".params['block.1'][0].weight")
       ('params', 'block.1', 0, 'weight')
     """
-    convert = {"literal": ast.literal_eval, "index": int}
-    entries = ((match.lastgroup or "", match) for match in _PATH_ENTRY.finditer(name))
-    return tuple(convert.get(kind, str)(match[kind]) for kind, match in entries)
+    path = list[str | int]()
+    for match in _PATH_ENTRY.finditer(name):
+        if match["literal"]:
+            path.append(ast.literal_eval(match["literal"]))
+        elif match["index"]:
+            path.append(int(match["index"]))
+        else:
+            path.append(match["field"] or match["other"] or match["custom"])
+    return tuple(path)
 
 
-def nested(leaves: Mapping[tuple[str | int, ...], Any]) -> Any:
+def nested(leaves: Mapping[tuple[str | int, ...], Any]) -> PyTree:
     """Returns leaves, given by path, as nested dicts; the indices 0 to n - 1 become a list.
 
     Examples:
@@ -124,7 +135,7 @@ def nested(leaves: Mapping[tuple[str | int, ...], Any]) -> Any:
         return leaves[()]
     children: dict[str | int, dict[tuple[str | int, ...], Any]] = {}
     for (key, *rest), leaf in leaves.items():
-        children.setdefault(key, {})[*rest] = leaf
+        children.setdefault(key, {})[tuple(rest)] = leaf
     if children and children.keys() == set(range(len(children))):
         return [nested(children[index]) for index in range(len(children))]
     return {key: nested(child) for key, child in children.items()}

@@ -1,4 +1,4 @@
-"""The plots in a run's directory, and that of how its examples are partitioned among workers."""
+"""Saves the plots of a run, and plots how its examples are partitioned among the workers."""
 
 import io
 from collections.abc import Mapping
@@ -11,8 +11,9 @@ from gossip_jax.runner.util import ownership
 
 
 def save(figure: Figure, path: Path) -> None:
-    """Writes a PNG file, and sets a user's file of that name aside."""
-    figure.savefig(content := io.BytesIO(), format="png", dpi=110)
+    """Writes a PNG file, after renaming a user's file that has the same name."""
+    content = io.BytesIO()
+    figure.savefig(content, format="png", dpi=110)
     ownership.write(path, content.getvalue())
 
 

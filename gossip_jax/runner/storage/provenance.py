@@ -25,7 +25,7 @@ _PACKAGES = ("jax", "jaxlib", "optax", "flax", "numpy", "tensorflow-datasets")
 def describe_environment(placement: Placement, kinds: dict[int, str] | None = None) -> dict[str, Any]:
     """Returns a description of the machine and the software, as JSON values.
 
-    `kinds` are those of `ProcessGroup.device_kinds`.
+    `kinds` gives the model of each device by its id, as `ProcessGroup.device_kinds` does.
     """
     kinds = kinds or {}
     return {
@@ -59,17 +59,18 @@ def device() -> str:
     """Returns the platform and the model of the device on which a user's code computes by default."""
     if axis.is_on_cpu():
         return f"cpu {processor()}"
-    return f"{'gpu' if axis.is_on_gpu() else 'tpu'} {jax.local_devices()[0].device_kind}"
+    accelerator = "gpu" if axis.is_on_gpu() else "tpu"
+    return f"{accelerator} {jax.local_devices()[0].device_kind}"
 
 
 @functools.cache  # an upgrade does not change the code of this process
 def versions() -> dict[str, str]:
     """Returns the versions of Python, this library and those of its dependencies that are installed."""
-    found = {"python": platform.python_version(), "gossip_jax": gossip_jax.__version__}
+    installed = {"python": platform.python_version(), "gossip_jax": gossip_jax.__version__}
     for name in _PACKAGES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            found[name] = importlib.metadata.version(name)
-    return found
+            installed[name] = importlib.metadata.version(name)
+    return installed
 
 
 def identity(data: Mapping[str, Any]) -> str:
@@ -80,7 +81,7 @@ def identity(data: Mapping[str, Any]) -> str:
 def identities_by_worker(data: Mapping[str, Any], num_workers: int) -> dict[str, str]:
     """Returns the `identity` of each worker's data. Processes that stream may have different files."""
     if "by_worker" not in data:
-        return dict.fromkeys(map(str, range(num_workers)), identity(data))
+        return dict.fromkeys([str(worker) for worker in range(num_workers)], identity(data))
     return {worker: identity({"sha256": checksum}) for worker, checksum in data["by_worker"].items()}
 
 
@@ -89,18 +90,22 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
 
     The same examples in another order give another split, as another seed does, and are comparable.
     """
-    known = [start for start in starts if start.get("data")]
-    by_data = {
-        start["data"].get("unordered_sha256") or identity(start["data"]): start for start in known
-    }
-    if all(_has_rounded_data(*pair) for pair in itertools.combinations(by_data.values(), 2)):
+    start_by_data = dict[str, Mapping[str, Any]]()
+    for start in starts:
+        data = start.get("data")
+        if data:
+            key = data.get("unordered_sha256") or identity(data)
+            start_by_data[key] = start
+    pairs = itertools.combinations(start_by_data.values(), 2)
+    if all(_differ_by_rounding(first, second) for first, second in pairs):
         return ""
     return f"runs on {Path(dataset).name} cannot be compared, since their data differ"
 
 
-def _has_rounded_data(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+def _differ_by_rounding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Returns whether two entries have arrays of a user's task that differ only by rounding."""
-    before, after = (start.get("identity", [{}])[0] for start in (first, second))
+    before = first.get("identity", [{}])[0]
+    after = second.get("identity", [{}])[0]
     if before.get("about") is None or before["about"] != after.get("about"):
         return False
     is_in_arrays = not first.get("readings") and "outlines" in before
@@ -131,7 +136,8 @@ def commit_of(root: Path) -> str | None:
         return subprocess.check_output(command, stderr=subprocess.DEVNULL, text=True, env=environment)
 
     with contextlib.suppress(OSError, subprocess.CalledProcessError):
-        git("ls-files", "--error-unmatch", "gossip_jax/__init__.py")
+        git("ls-files", "--error-unmatch", "gossip_jax/__init__.py")  # fails if it is not tracked
         changes = git("status", "--porcelain", "--", "gossip_jax", "experiments")
-        return git("rev-parse", "HEAD").strip() + ("+changes" if changes else "")
+        head = git("rev-parse", "HEAD").strip()
+        return f"{head}+changes" if changes else head
     return None

@@ -46,19 +46,20 @@ class Record:
 
     @property
     def runs_at_once(self) -> int:
-        """The largest group in which the run has trained. Its seconds are a share of the group's."""
+        """The size of the largest group in which the run has trained, and with which it shares time."""
         return max(start.get("runs_at_once", 1) for start in self.provenance)
 
     @property
     def gone(self) -> list[int]:
         """The workers that were lost, or isolated as non-finite, at the end of the run."""
         last = self.provenance[-1]
-        return [int(worker) for worker in last.get("lost", {}) | last.get("isolated", {})]
+        absent = last.get("lost", {}) | last.get("isolated", {})
+        return [int(worker) for worker in absent]
 
 
-def path_of(results: Path, group: str, name: str, seed: int) -> Path:
+def path_of(results: Path, folder: str, name: str, seed: int) -> Path:
     """Returns the path of the record of one seed of a table's row."""
-    return results / "runs" / group / name / f"seed-{seed}.json"
+    return results / "runs" / folder / name / f"seed-{seed}.json"
 
 
 def write(path: Path, record: Record) -> None:
@@ -79,7 +80,7 @@ def write_divergence(record: Path, settings: dict[str, Any]) -> None:
 
 
 def read_divergence(note: Path) -> dict[str, Any]:
-    """Returns the settings in such a note. Raises ValueError if it is damaged, or else OSError."""
+    """Returns the settings in a note of divergence. Raises ValueError if it is damaged, or OSError."""
     try:
         return upgrade(strict_json.read(note))
     except (KeyError, TypeError, ValueError) as error:
@@ -87,14 +88,18 @@ def read_divergence(note: Path) -> dict[str, Any]:
 
 
 def with_checksum(content: dict[str, Any]) -> dict[str, Any]:
-    """Returns the content as JSON values, with the checksum of all others under the key sha256."""
+    """Returns the content as JSON values, with the checksum of those values under the key sha256."""
     content = json.loads(strict_json.dumps(content))
     content.pop("sha256", None)
     return content | {"sha256": _digest(content)}
 
 
 def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _: None) -> Record:
-    """Reads a record. `upgraded` may return one in place of a content that has another form.
+    """Reads a record.
+
+    Args:
+      path: the record's file.
+      upgraded: converts the file's content to a record's if it has an earlier form, or returns None.
 
     Raises:
       ValueError: it is damaged, was edited, or has another format.
@@ -104,9 +109,9 @@ def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _
         content = strict_json.read(path)
     except ValueError as error:
         raise ValueError(f"{path} is damaged: {brief(error)}; {_REMEDY}") from error
-    other = upgraded(content)
-    if other:
-        content = with_checksum(other)
+    converted = upgraded(content)
+    if converted:
+        content = with_checksum(converted)
     try:
         if content["format"] != FORMAT:
             raise ValueError(
@@ -125,9 +130,9 @@ def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _
         raise ValueError(f"{path} is damaged; {_REMEDY}") from error
 
 
-def require_equal(path: Path, found: dict[str, Any], expected: dict[str, Any]) -> None:
+def require_equal(path: Path, stored: dict[str, Any], expected: dict[str, Any]) -> None:
     """Raises a ValueError that lists the differences, if the settings in a file are not as expected."""
-    differences = strict_json.differences(found, expected, "here")
+    differences = strict_json.differences(stored, expected, "here")
     if differences:
         raise ValueError(
             f"{path} belongs to a run with other settings: {'; '.join(differences)}. Use another "
@@ -156,10 +161,11 @@ def _digest(content: dict[str, Any]) -> str:
 
 def _with_nan(stored: dict[str, Any]) -> dict[str, Any]:
     """Replaces null, which stands for a non-finite number, by NaN."""
-    nan = float("nan")
-    return {
-        key: [nan if item is None else item for item in value]
-        if isinstance(value, list)
-        else (nan if value is None else value)
-        for key, value in stored.items()
-    }
+
+    def restore(value: Any) -> Any:
+        return float("nan") if value is None else value
+
+    restored: dict[str, Any] = {}
+    for key, value in stored.items():
+        restored[key] = [restore(item) for item in value] if isinstance(value, list) else restore(value)
+    return restored

@@ -18,10 +18,11 @@ class Computed(NamedTuple):
 
     @classmethod
     def stored(cls, start: Mapping[str, Any], identity: Mapping[str, Any], name: str) -> Computed:
-        """Returns what one of the identities in a provenance entry holds of a part."""
+        """Returns the floats and the device of the part `name`, from an identity in `start`."""
         sketch = identity.get("sketches", {}).get(name)
         outline = tuple(identity.get("outlines", {}).get(name, ()))
-        return cls(None if sketch is None else Floats(sketch, outline), device_of(start, identity))
+        floats = None if sketch is None else Floats(sketch, outline)
+        return cls(floats, device_of(start, identity))
 
 
 def device_of(start: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
@@ -30,22 +31,33 @@ def device_of(start: Mapping[str, Any], identity: Mapping[str, Any]) -> str:
 
 
 def explains(before: Computed, after: Computed) -> bool:
-    """Returns whether a part differs only in some last bits, or as far as two devices round apart."""
+    """Returns whether a part differs only by rounding.
+
+    On one device, only the last bits may differ, which the sketches show. On two devices, the outlines
+    may also differ by the tolerance of the less precise one.
+    """
     if before.floats is None or after.floats is None:
         return False
-    if sketches.are_close(*map(sketches.from_text, (before.floats.sketch, after.floats.sketch))):
+    old = sketches.from_text(before.floats.sketch)
+    new = sketches.from_text(after.floats.sketch)
+    if sketches.are_close(old, new):
         return True
     if before.device == after.device or not before.floats.outline:
         return False
-    tolerance = max(map(_tolerance, (before.device, after.device)))
+    tolerance = max(_tolerance(before.device), _tolerance(after.device))
     return outlines.are_close(before.floats.outline, after.floats.outline, tolerance)
 
 
 def doubt(before: Computed, after: Computed) -> str:
-    """Says why rounding cannot be ruled out where only sketches are at hand; empty if it can."""
+    """Returns why rounding cannot be ruled out as the cause of a difference, or else an empty string.
+
+    There is doubt only if a part was stored without an outline, since a sketch cannot tell another
+    device's rounding from a change.
+    """
     if before.floats is None or after.floats is None or before.floats.outline:
         return ""
-    old, new = map(sketches.from_text, (before.floats.sketch, after.floats.sketch))
+    old = sketches.from_text(before.floats.sketch)
+    new = sketches.from_text(after.floats.sketch)
     is_on_cpus = before.device.startswith("cpu") and after.device.startswith("cpu")
     if is_on_cpus or before.device == after.device or not sketches.has_as_many_floats(old, new):
         return ""
@@ -56,12 +68,14 @@ def are_alike(first: Mapping[str, Any], second: Mapping[str, Any], names: Iterab
     """Returns whether some parts are equal up to rounding in two provenance entries with identities."""
     before = first["identity"][0]
     after = second["identity"][0]
-    return all(
-        before["parts"].get(name) == after["parts"].get(name)
-        or explains(Computed.stored(first, before, name), Computed.stored(second, after, name))
-        for name in names
-    )
+    for name in names:
+        if before["parts"].get(name) == after["parts"].get(name):
+            continue
+        if not explains(Computed.stored(first, before, name), Computed.stored(second, after, name)):
+            return False
+    return True
 
 
 def _tolerance(device: str) -> float:
-    return _TOLERANCES.get(device.partition(" ")[0], _TOLERANCES["tpu"])
+    platform = device.partition(" ")[0]
+    return _TOLERANCES.get(platform, _TOLERANCES["tpu"])  # an unknown platform gets the widest

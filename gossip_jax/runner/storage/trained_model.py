@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jaxtyping import PyTree
 
 from gossip_jax._training.metrics import mean_replica
 from gossip_jax._training.training import WorkerState
@@ -31,7 +32,7 @@ from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.position import Position
 
-_MOST_STACKED = 2**23  # values of all workers together, beyond which `replicas` does not stack them
+_MOST_STACKED = 2**23  # the most values, over all workers, that `replicas` stacks in memory
 _TRAINED = ".opt_state.params"  # the trained parameters, if `eval_params` makes the model from them
 
 
@@ -41,7 +42,7 @@ class TrainedModel:
     Attributes:
       path: the run's directory.
       config: the run's settings.
-      position: that of the checkpoint.
+      position: the position of the checkpoint.
       worker: the worker whose replica this is, or None for the mean replica.
       workers: the workers in the mean replica.
       is_scored_mean: whether this is the mean of all active workers, which the run's scores describe.
@@ -68,6 +69,7 @@ class TrainedModel:
         self._accepts_changes = accept_changes
         self.warnings: list[str] = []
         self._source = _task_source(self.config, task, task_dir)
+        # Importing a task runs its code, so the task of another user's run must be named explicitly.
         self._is_foreign = not (task or self._may_import(task_dir))
         if self._is_foreign:
             self._source = None
@@ -83,16 +85,14 @@ class TrainedModel:
                 if "accepted_changes" in start
             ]
             self.has_x64 = bool(notes.get("settings", {}).get("jax_enable_x64"))
-            self.validation = next(
-                (m for m in _metrics(notes) if Position(m.epoch) == self.position), None
-            )
-            active = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
-            self.workers = self._held(active)
+            self.validation = _validation_at(self.position, notes)
+            active = self._active_workers(notes.get("lost", {}), notes.get("isolated", {}))
+            self.workers = self._workers_in_mean(active)
             self.is_scored_mean = worker is None and self.workers == active
 
     @property
     def task(self) -> Task | None:
-        """The user's task, imported. None if it is built in, or must be named and was not."""
+        """The user's task, imported. None if the task is built in, or had to be named and was not."""
         return None if self._source is None else self._source.load()
 
     @property
@@ -108,7 +108,7 @@ class TrainedModel:
 
     @property
     def has_same_source(self) -> bool:
-        """Whether the task is the run's own, and was imported from files with the same code."""
+        """Whether the task is the one that the run names, imported from files with the same code."""
         source = self._source
         if source is None or source.given or source.reference != self.config.data.task:
             return False
@@ -128,34 +128,39 @@ class TrainedModel:
         if not record.metrics or Position(record.metrics[-1].epoch) != self.position:
             return {}
         prefix = "aggregate_" if self.worker is None else "worker_"
-        return {
-            name.removeprefix(prefix): score if self.worker is None else score[self.worker]
-            for name, score in record.result.scores.items()
-            if name.startswith(prefix)
-        }
+        scores = dict[str, float]()
+        for name, score in record.result.scores.items():
+            if name.startswith(prefix):
+                scores[name.removeprefix(prefix)] = score if self.worker is None else score[self.worker]
+        return scores
 
     def variables(self, frozen: bool = True) -> dict[str, Any]:
         """Returns the model as `load_model` does."""
-        extra = {"frozen": self._frozen} if self._includes_frozen(frozen) else {}
-        if self._source is None:
-            if self.config.data.task is not None and any(map(_has_class, self._arrays)):
+        frozen_entry = {"frozen": self._frozen} if self._includes_frozen(frozen) else {}
+        if self._source is not None:
+            params, state = self._trees(self._source, may_skip_init=not frozen_entry)
+            trees = {"params": params}
+            if jax.tree.leaves(state):
+                trees["state"] = state
+            return trees | frozen_entry
+        # Without a task, the structure is rebuilt from the names of the leaves.
+        if self.config.data.task is not None and any(_has_class(name) for name in self._arrays):
+            if self._is_foreign:
+                self.warnings.append(self._not_imported("its classes come back as dicts and lists"))
+            else:
                 self.warnings.append(
-                    self._not_imported("its classes come back as dicts and lists")
-                    if self._is_foreign
-                    else "the task was passed from Python, so its classes come back as dicts and "
-                    "lists: pass it again, as in load_model(run, task=task)"
+                    "the task was passed from Python, so its classes come back as dicts and lists: "
+                    "pass it again, as in load_model(run, task=task)"
                 )
-            return leaves.nested(dict(self.arrays(frozen=False))) | extra
-        params, state = self._trees(self._source, may_skip_init=not extra)
-        return {"params": params} | ({"state": state} if jax.tree.leaves(state) else {}) | extra
+        return leaves.nested(dict(self.arrays(frozen=False))) | frozen_entry
 
     def arrays(self, frozen: bool = True) -> list[tuple[tuple[str | int, ...], np.ndarray]]:
         """Returns each leaf of `variables` with its path. It imports the task only for frozen ones."""
-        found = [(self._path(name), leaf) for name, leaf in self._arrays.items()]
+        arrays = [(self._path(name), leaf) for name, leaf in self._arrays.items()]
         if self._includes_frozen(frozen):
-            named = leaves.to_host(self._frozen)
-            found += [(("frozen", *leaves.path_of(name)), leaf) for name, leaf in named.items()]
-        return found
+            for name, leaf in leaves.to_host(self._frozen).items():
+                arrays.append((("frozen", *leaves.path_of(name)), leaf))
+        return arrays
 
     def replicas(self) -> Iterator[tuple[int | None, dict[str, np.ndarray]]]:
         """Yields the leaves of the mean replica, under None, and those of each worker on this machine.
@@ -164,23 +169,26 @@ class TrainedModel:
         """
         yield None, self._mean_replica()
         saved = self._checkpoint
-        count = self.config.training.workers
-        lost = set(map(int, saved.notes.get("lost", {})))
-        held = [worker for worker in range(count) if worker not in lost and saved.holds(worker)]
-        absent = sorted(set(range(count)) - lost - set(held))
+        num_workers = self.config.training.workers
+        lost = _lost_workers(saved)
+        held = [worker for worker in range(num_workers) if worker not in lost and saved.holds(worker)]
+        absent = sorted(set(range(num_workers)) - lost - set(held))
         if absent:
-            self.warnings.append(f"this machine lacks worker {', '.join(map(str, absent))}")
+            self.warnings.append(f"this machine lacks worker {_listed(absent)}")
         for worker in held:
-            yield worker, saved.model(worker, count)
+            yield worker, saved.model(worker, num_workers)
 
     def with_present_task(self) -> Config:
-        """Returns the run's settings with its task where it is now. ValueError if that is unknown."""
+        """Returns the run's settings with the task's present location. Raises ValueError without it."""
         if self.config.data.task is None:
             return self.config
         source = self._source
         if source is None:
-            unnamed = f"the run's task was passed from Python: pass it again with {flag('task')}"
-            raise ValueError(self._not_imported("it cannot be run") if self._is_foreign else unnamed)
+            if self._is_foreign:
+                raise ValueError(self._not_imported("it cannot be run"))
+            raise ValueError(
+                f"the run's task was passed from Python: pass it again with {flag('task')}"
+            )
         return self.config.replace(
             task=source.reference,
             task_args=() if source.given else source.arguments,
@@ -189,15 +197,19 @@ class TrainedModel:
         )
 
     def _may_import(self, task_dir: Path | None) -> bool:
-        """Returns whether the stored task is ours, this user's, or in the folder that they name."""
+        """Returns whether the stored task is built in or in `task_dir`, or the run is this user's."""
         if self._source is None or registry.is_built_in(self._source.reference):
             return True
         return self._directory.is_own() or bool(task_dir and self._source.is_in(task_dir))
 
     def _includes_frozen(self, is_wanted: bool) -> bool:
-        if is_wanted and self.has_frozen and self._is_foreign:
+        """Returns whether to include frozen parameters, and warns if wanted ones are left out."""
+        if not (is_wanted and self.has_frozen):
+            return False
+        if self._is_foreign:
             self.warnings.append(self._not_imported("its frozen parameters are left out"))
-        return is_wanted and self.has_frozen and not self._is_foreign
+            return False
+        return True
 
     def _not_imported(self, consequence: str) -> str:
         return (
@@ -206,6 +218,7 @@ class TrainedModel:
         )
 
     def _select_checkpoint(self, best: bool) -> Saved:
+        """Opens the last or the best checkpoint, skipping damaged ones and one that is being saved."""
         checkpoints = self._directory.checkpoints
         positions = checkpoints.positions()
         while positions:
@@ -234,7 +247,8 @@ class TrainedModel:
         return f"there is no checkpoint in {checkpoints.path}: {why}"
 
     def _warn_if_not_final(self, position: Position) -> None:
-        if position.epoch < (self._directory.ended_after() or self.config.training.epochs):
+        final_epoch = self._directory.ended_after() or self.config.training.epochs
+        if position.epoch < final_epoch:
             state = "has finished" if self._directory.has_result else "has not finished"
             self.warnings.append(
                 f"this is not the final model: the last checkpoint is at {self.describe(position)}, "
@@ -250,6 +264,7 @@ class TrainedModel:
         return f"step {min(step, training.steps)} of {training.steps}"
 
     def _best_epoch(self, notes: Mapping[str, Any], saved: Collection[int]) -> int:
+        """Returns the saved epoch with the best validation, and warns if another may be better."""
         if notes["provenance"][-1].get("validated_on_test"):
             raise ValueError(
                 "the run's data had no validation set, and its test set must not choose the best "
@@ -263,39 +278,48 @@ class TrainedModel:
                 f"no checkpoint of {self._directory.path} has a validation score, or all have diverged"
             )
         held_out = ranking.held_out(best)
-        overall = ranking.best([best, *(one.epoch for one in ranking.metrics)], held_out)
+        validated_epochs = [validation.epoch for validation in ranking.metrics]
+        overall = ranking.best([best, *validated_epochs], held_out)
         if overall is not None and overall not in saved:
             self.warnings.append(
                 f"validation was better at {self.describe(Position(overall))}, which has no checkpoint"
             )
-        if any(ranking.held_out(one.epoch) - held_out for one in ranking.metrics):
+        if any(ranking.held_out(epoch) - held_out for epoch in validated_epochs):
             self.warnings.append(
                 "a machine with its own held-out data is absent, so this is the best of the "
                 "validations without it"
             )
-        if len(held_out) > 1 and (count := sum(not ranking.has_mean(one) for one in ranking.metrics)):
-            self.warnings.append(
-                f"{count} of {len(ranking.metrics)} validations did not score the mean replica, which "
-                f"may have been better then; {flag('evaluate_mean', 'always')} scores it each time"
-            )
+        if len(held_out) > 1:
+            num_unscored = sum(not ranking.has_mean(validation) for validation in ranking.metrics)
+            if num_unscored:
+                self.warnings.append(
+                    f"{num_unscored} of {len(ranking.metrics)} validations did not score the mean "
+                    f"replica, which may have been better then; {flag('evaluate_mean', 'always')} "
+                    "scores it each time"
+                )
         return best
 
-    def _select_workers(self, lost: Mapping[str, int], isolated: Mapping[str, int]) -> list[int]:
-        total = self.config.training.workers
+    def _active_workers(self, lost: Mapping[str, int], isolated: Mapping[str, int]) -> list[int]:
+        """Returns the workers that are neither lost nor isolated, and checks the requested worker.
+
+        `lost` and `isolated` give the step at which that happened, by worker.
+        """
+        num_workers = self.config.training.workers
         worker = self.worker
-        active = [one for one in range(total) if str(one) not in {*lost, *isolated}]
+        inactive = set(lost) | set(isolated)
+        active = [index for index in range(num_workers) if str(index) not in inactive]
         if worker is None:
-            for how, since in (("lost", lost), ("isolated", isolated)):
-                self.warnings += [
-                    f"worker {one} is not in the mean replica: it was {how} at step {step}"
-                    for one, step in since.items()
-                ]
-        elif not 0 <= worker < total:
-            raise ValueError(f"the worker must be from 0 to {total - 1}; got {worker}")
+            for fate, steps in (("lost", lost), ("isolated", isolated)):
+                for absent, step in steps.items():
+                    self.warnings.append(
+                        f"worker {absent} is not in the mean replica: it was {fate} at step {step}"
+                    )
+        elif not 0 <= worker < num_workers:
+            raise ValueError(f"the worker must be from 0 to {num_workers - 1}; got {worker}")
         elif str(worker) in lost:  # its row holds a copy of another worker's
             raise ValueError(
                 f"worker {worker} was lost at step {lost[str(worker)]}, and its replica with it; the "
-                f"active workers are {', '.join(map(str, active))}"
+                f"active workers are {_listed(active)}"
             )
         elif str(worker) in isolated:
             self.warnings.append(
@@ -304,7 +328,7 @@ class TrainedModel:
             )
         return active
 
-    def _held(self, active: list[int]) -> list[int]:
+    def _workers_in_mean(self, active: list[int]) -> list[int]:
         """Returns the workers in the mean. A machine with its own disk may lack the others' parts."""
         saved = self._checkpoint
         if self.worker is None and saved.mean is not None:
@@ -312,14 +336,14 @@ class TrainedModel:
         wanted = active if self.worker is None else [self.worker]
         held = [worker for worker in wanted if saved.holds(worker)]
         if held != wanted:
-            missing = ", ".join(str(worker) for worker in wanted if worker not in held)
+            missing = _listed(worker for worker in wanted if worker not in held)
             where = self.describe(self.position)
-            lack = f"the checkpoint at {where} on this machine lacks worker {missing}"
+            problem = f"the checkpoint at {where} on this machine lacks worker {missing}"
             remedy = "copy the run's folders from all machines together"
             if not held:
-                raise ValueError(f"{lack}: export on the machine that trained it, or {remedy}")
+                raise ValueError(f"{problem}: export on the machine that trained it, or {remedy}")
             self.warnings.append(
-                f"{lack}, so this is the mean of worker {', '.join(map(str, held))} alone; for that of "
+                f"{problem}, so this is the mean of worker {_listed(held)} alone; for that of "
                 f"all, {remedy}"
             )
         return held if self.worker is None else active
@@ -328,59 +352,68 @@ class TrainedModel:
     def _arrays(self) -> dict[str, np.ndarray]:
         """The replica's leaves, by their names in the checkpoint."""
         saved = self._checkpoint
-        settings = self.config.training
         if self.worker is None and saved.mean is not None:
             replica = saved.mean.arrays(PARAMS, MODEL_STATE)
         else:
-            stacked = saved.models(
-                self.workers if self.worker is None else [self.worker], settings.workers
-            )
-            averaged = self._averaged if self.worker is None else ()
+            workers = self.workers if self.worker is None else [self.worker]
+            stacked = saved.models(workers, self.config.training.workers)
+            averaged = self._averaged_prefixes if self.worker is None else ()
             weights = self._weights
             replica = {}
             for name in list(stacked):
                 leaf = stacked.pop(name)  # frees the other replicas as it goes
-                replica[name] = _mean(leaf, weights) if name.startswith(averaged) else np.array(leaf[0])
+                if name.startswith(averaged):
+                    replica[name] = _mean(leaf, weights)
+                else:
+                    replica[name] = np.array(leaf[0])
         if any(np.isnan(leaf).any() for leaf in replica.values()):
             self.warnings.append("the model holds NaN: training diverged")
         return replica
 
     @property
-    def _averaged(self) -> tuple[str, ...]:
+    def _averaged_prefixes(self) -> tuple[str, ...]:
         """The prefixes of the leaves that the mean replica averages. The others are one worker's."""
         return (PARAMS, MODEL_STATE) if self.config.averages_statistics else (PARAMS,)
 
     @property
     def _weights(self) -> np.ndarray | None:
-        """What each of `workers` counts in the mean replica; None if all count equally."""
+        """The weight of each of `workers` in the mean replica, or None if the weights are equal."""
         stored = self._checkpoint.notes.get("mean_weights")
         if stored is None:
             return None
         weights = np.array(stored, np.float32)[self.workers]
-        return weights if weights.any() else None  # else none of those here took part in the period
+        # All weights are 0 if none of these workers took part in the period.
+        return weights if weights.any() else None
 
     def _mean_replica(self) -> dict[str, np.ndarray]:
         """Like `_arrays`, but a large model is averaged leaf by leaf."""
         saved = self._checkpoint
-        total = self.config.training.workers
+        num_workers = self.config.training.workers
         if saved.mean is not None:
             return self._arrays
-        replica = saved.model(self.workers[0], total)
-        if sum(leaf.size for leaf in replica.values()) * total <= _MOST_STACKED:
+        replica = saved.model(self.workers[0], num_workers)
+        if sum(leaf.size for leaf in replica.values()) * num_workers <= _MOST_STACKED:
             return self._arrays
         for name, leaf in replica.items():
-            if not (name.startswith(self._averaged) and jnp.issubdtype(leaf.dtype, jnp.inexact)):
+            if not (
+                name.startswith(self._averaged_prefixes) and jnp.issubdtype(leaf.dtype, jnp.inexact)
+            ):
                 continue
-            if leaf.size * total <= _MOST_STACKED:
-                replica[name] = _mean(saved.models(self.workers, total, (name,))[name], self._weights)
+            if leaf.size * num_workers <= _MOST_STACKED:
+                stacked = saved.models(self.workers, num_workers, (name,))[name]
+                replica[name] = _mean(stacked, self._weights)
+                del stacked  # before the next leaf is read
             else:
-                others = (saved.model(worker, total, (name,))[name] for worker in self.workers[1:])
+                others = (
+                    saved.model(worker, num_workers, (name,))[name] for worker in self.workers[1:]
+                )
                 weights = np.ones(len(self.workers)) if self._weights is None else self._weights
                 replica[name] = _running_mean(leaf, others, weights)
         return replica
 
     @functools.cached_property
-    def _frozen(self) -> Any:
+    def _frozen(self) -> PyTree:
+        """The frozen parameters, which the task loads again, since no checkpoint holds them."""
         if self._source is None:
             raise ValueError(
                 f"the frozen parameters of {self._directory.path} are not in its checkpoints, and its "
@@ -396,25 +429,30 @@ class TrainedModel:
     def require_same_model(self) -> None:
         """Raises ValueError if the task's file now computes another model. That may load its data."""
         source = self._source
-        stored = self.provenance.get("identity")
-        if not (source and stored and source.is_edited(self.provenance.get("source"))):
+        identities = self.provenance.get("identity")
+        if not (source and identities and source.is_edited(self.provenance.get("source"))):
             return
         try:
             config = resolve(self.with_present_task())
             with jax.enable_x64(self.has_x64):
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
-                now = identity.of_model(stored[0]["batch_size"], stored[0]["parts"])
-                found = changes.of_parts(self.provenance, stored[0], now, identity)
+                stored = identities[0]
+                parts = identity.of_model(stored["batch_size"], stored["parts"])
+                differences = changes.of_parts(self.provenance, stored, parts, identity)
         except (ValueError, OSError) as error:
-            found = changes.unreadable(error)
-        self._require_unchanged(found)
+            differences = changes.unreadable(error)
+        self._require_unchanged(differences)
 
-    def _require_unchanged(self, found: Changes) -> None:
-        if found and not self._accepts_changes:
-            raise ValueError(found.refusal(f"the run in {self._directory.path}", "undo the change"))
-        if found:
-            self.accepted.append(str(found).partition(": ")[0])  # an error may name a folder
-            self.warnings.append(f"{found}, so the run's scores may not be those of this model")
+    def _require_unchanged(self, differences: Changes) -> None:
+        """Raises ValueError if there are differences, or notes them if the user accepts changes."""
+        if not differences:
+            return
+        if not self._accepts_changes:
+            subject = f"the run in {self._directory.path}"
+            raise ValueError(differences.refusal(subject, "undo the change"))
+        # An error's text follows the colon. It is left out of the metadata, as it may name a folder.
+        self.accepted.append(str(differences).partition(": ")[0])
+        self.warnings.append(f"{differences}, so the run's scores may not be those of this model")
 
     def _path(self, name: str) -> tuple[str | int, ...]:
         """Returns the path in `variables` of a checkpoint's leaf."""
@@ -423,15 +461,19 @@ class TrainedModel:
             return ("params", *rest)
         return tuple(rest) if self.config.data.task is None else ("state", *rest)
 
-    def _trees(self, source: Source, may_skip_init: bool) -> tuple[Any, Any]:
+    def _trees(self, source: Source, may_skip_init: bool) -> tuple[PyTree, PyTree]:
         """Returns the parameters and the state in the structure that the task's `init` gives them."""
         needs_frozen = self.has_frozen and keywords.takes(source.load().init, "frozen")
-        if needs_frozen and may_skip_init and all(map(leaves.has_only_string_keys, self._arrays)):
+        if (
+            needs_frozen
+            and may_skip_init
+            and all(leaves.has_only_string_keys(name) for name in self._arrays)
+        ):
             # Loading a pretrained model just to learn that these are nested dicts would be slow.
             trees = leaves.nested(dict(self.arrays(frozen=False)))
             return trees["params"], trees.get("state", {})
 
-        def init(key: jax.Array, frozen: Any) -> WorkerState:
+        def init(key: jax.Array, frozen: PyTree) -> WorkerState:
             params, state = adapter.spec(source, None).make(None, frozen=frozen).init(key)
             return WorkerState(params, (), state)
 
@@ -439,18 +481,26 @@ class TrainedModel:
             like = jax.eval_shape(init, jax.random.key(0), self._frozen if needs_frozen else None)
         changed = f"the task {source.reference} has changed since {self._checkpoint.path} was written"
         with prefixed(changed):
-            found = leaves.to_tree(self._arrays, like)
-        return found.params, found.model_state
+            restored = leaves.to_tree(self._arrays, like)
+        return restored.params, restored.model_state
 
 
 def _is_being_saved(saved: Saved, previous: Position, checkpoints: Checkpoints) -> bool:
     """Returns whether a checkpoint lacks a present worker's part that the previous one has here."""
-    before, now = (
-        {worker_in(part) for part in checkpoints.parts(one) if part.startswith("worker")}
-        for one in (previous, saved.position)
-    )
-    lost = set(map(int, saved.notes.get("lost", {})))
-    return not saved.is_whole and saved.mean is None and bool(before - now - lost)
+
+    def workers_at(position: Position) -> set[int]:
+        return {worker_in(part) for part in checkpoints.parts(position) if part.startswith("worker")}
+
+    missing = workers_at(previous) - workers_at(saved.position) - _lost_workers(saved)
+    return not saved.is_whole and saved.mean is None and bool(missing)
+
+
+def _lost_workers(saved: Saved) -> set[int]:
+    return {int(worker) for worker in saved.notes.get("lost", {})}
+
+
+def _listed(workers: Iterable[int]) -> str:
+    return ", ".join(str(worker) for worker in workers)
 
 
 def _task_source(config: Resolved, task: Task | str | None, task_dir: Path | None) -> Source | None:
@@ -478,20 +528,29 @@ def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:
     return [records.metrics_from(stored) for stored in notes["metrics"]]
 
 
+def _validation_at(position: Position, notes: Mapping[str, Any]) -> EpochMetrics | None:
+    for validation in _metrics(notes):
+        if Position(validation.epoch) == position:
+            return validation
+    return None
+
+
 def _as_trained(leaf: Any) -> Any:
     """Returns a leaf on the host, in the dtype that it had on the devices: float32 for float64."""
     return leaf if leaves.is_key(leaf) else np.asarray(leaf, jnp.result_type(leaf))
 
 
 def _running_mean(first: np.ndarray, others: Iterable[np.ndarray], weights: np.ndarray) -> np.ndarray:
-    """Averages arrays that are read one after another. It may round otherwise than `_mean`."""
-    wide = np.result_type(first.dtype, np.float32)
+    """Averages arrays that are read one after another. It may round differently from `_mean`."""
+    wide_dtype = np.result_type(first.dtype, np.float32)
     shares = (weights / weights.sum()).tolist()
-    offset = np.zeros(first.shape, wide)
+    offset = np.zeros(first.shape, wide_dtype)
     for leaf, share in zip(others, shares[1:], strict=True):
         # Equal values keep their bits, and the infinities of a mask give no NaN.
         differs = leaf != first
-        offset += share * np.subtract(leaf, first, out=np.zeros_like(offset), where=differs, dtype=wide)
+        offset += share * np.subtract(
+            leaf, first, out=np.zeros_like(offset), where=differs, dtype=wide_dtype
+        )
     return np.asarray(first + offset, first.dtype)
 
 

@@ -35,14 +35,18 @@ _ONLY_SOURCE = "a release before 0.9.0 did not record what it computes"
 
 
 def upgrade_config(stored: Any, saved: Iterable[Mapping[str, Any]]) -> Any:
-    """Returns the content of a `config.json`. `saved` yields the settings in the run's checkpoints.
+    """Returns the content of a `config.json`, with the original value of the setting `shares`.
 
-    On resuming, release 0.5.0 wrote the history of the shares over the setting of that name.
+    On resuming, release 0.5.0 wrote the history of the shares over that setting. `saved` yields the
+    settings in the run's checkpoints, which still have the original.
     """
     match stored:
-        case {"shares": [[0, [*first]], *_]}:
-            given = first if len(set(first)) > 1 else []  # measured ones start equal
-            return stored | {"shares": next((one["shares"] for one in saved), given)}
+        case {"shares": [[0, [*initial]], *_]}:
+            settings = next(iter(saved), None)
+            if settings is not None:
+                return stored | {"shares": settings["shares"]}
+            were_set = len(set(initial)) > 1  # measured shares start equal
+            return stored | {"shares": initial if were_set else []}
     return stored
 
 
@@ -55,14 +59,15 @@ def upgrade_result(content: Any, run: Path, config: Callable[[], Resolved]) -> d
         stored = strict_json.read(run / "config.json")
         lines = (run / "metrics.jsonl").read_bytes()
         starts = [{name: stored[name] for name in _PROVENANCE_OF_0_1_0}, *stored["resumed"]]
-        return record | {
-            "metrics": list(map(strict_json.loads, lines.splitlines())),
-            "provenance": starts,
-        }
+        metrics = [strict_json.loads(line) for line in lines.splitlines()]
+        return record | {"metrics": metrics, "provenance": starts}
 
 
 def upgrade_claim(content: bytes) -> bytes:
-    """Returns a claim as JSON, or raises ValueError. 0.7.0 wrote three words, and one to end it."""
+    """Returns a claim as JSON, or raises ValueError.
+
+    Release 0.7.0 wrote three words, and added a fourth to release the claim.
+    """
     if content.startswith(b"{"):
         return content
     machine, pid, command, *ended = content.decode().split()
@@ -75,64 +80,79 @@ def changes(
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
     """Returns the fields of the `Changes` since the last start, as far as its samples can tell."""
     last = starts[-1]
-    is_own = not registry.is_built_in(config.data.task)
-    has_other_frozen = is_own and "frozen" in last and not has_frozen(last, frozen())
-    now = {name: _code(name, config) for name in last.get("code", {})}
-    unknown = tuple((name, _ONLY_SOURCE) for name in edited([last, {"code": now}]))
-    return ("frozen parameters",) * has_other_frozen, unknown
+    is_users_task = not registry.is_built_in(config.data.task)
+    has_other_frozen = is_users_task and "frozen" in last and not has_frozen(last, frozen())
+    changed = ("frozen parameters",) if has_other_frozen else ()
+    present_code = {name: _code_digest(name, config) for name in last.get("code", {})}
+    unknown = tuple((name, _ONLY_SOURCE) for name in edited([last, {"code": present_code}]))
+    return changed, unknown
 
 
 def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
-    """Compares frozen parameters: up to rounding, or else by shapes and sums over each corner."""
-    if "identity" in start:
-        hashes = {one["parts"].get("frozen parameters") for one in start["identity"]}
-        if None in hashes or hashing.of_arrays(frozen) in hashes:  # a built-in task checks its own
-            return True
-        now = rounding.Computed(Floats.of(frozen), device())
-        known = (rounding.Computed.stored(start, one, "frozen parameters") for one in start["identity"])
-        return any(rounding.explains(before, now) for before in known)
-    shapes = hashlib.sha256()
-    total = 0.0
-    magnitude = 0.0
-    stored = start["frozen"]
-    for name, leaf in leaves.by_name(frozen).items():
-        local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
-        shapes.update(f"{name}{np.shape(leaf)}".encode())
-        if jnp.issubdtype(local.dtype, jnp.number):
-            sample = np.real(np.asarray(local[(slice(_CORNER),) * local.ndim])).astype(np.float64)
-            sample = sample[np.abs(sample) < 1e30]  # not the infinities and extremes of masks
-            total = total + sample.sum()
-            magnitude = magnitude + np.abs(sample).sum()
-    return stored["shapes"] == shapes.hexdigest()[:16] and all(
-        math.isclose(stored[name], found, abs_tol=_TOLERANCE * stored["magnitude"])
-        for name, found in (("sum", total), ("magnitude", magnitude))
+    """Returns whether a provenance entry was made with these frozen parameters, up to rounding."""
+    if "identity" not in start:
+        return _matches_sample(start["frozen"], frozen)
+    identities = start["identity"]
+    hashes = {stored["parts"].get("frozen parameters") for stored in identities}
+    if None in hashes or hashing.of_arrays(frozen) in hashes:  # a built-in task checks them itself
+        return True
+    present = rounding.Computed(Floats.of(frozen), device())
+    return any(
+        rounding.explains(rounding.Computed.stored(start, stored, "frozen parameters"), present)
+        for stored in identities
     )
 
 
-def with_checksum(stored: Mapping[str, Any], now: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Up to 0.3.0, a task's own description of its data got no checksum. An equal one gets today's."""
-    plain = {name: value for name, value in now.items() if name != "sha256"}
-    return now if identity(stored) == identity(plain) else stored
+def _matches_sample(stored: Mapping[str, Any], frozen: PyTree) -> bool:
+    """Compares frozen parameters by their shapes, and by sums over a corner of each array."""
+    shapes = hashlib.sha256()
+    total = 0.0
+    magnitude = 0.0
+    for name, leaf in leaves.by_name(frozen).items():
+        array = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
+        shapes.update(f"{name}{np.shape(leaf)}".encode())
+        if jnp.issubdtype(array.dtype, jnp.number):
+            corner = array[(slice(_CORNER),) * array.ndim]
+            sample = np.real(np.asarray(corner)).astype(np.float64)
+            sample = sample[np.abs(sample) < 1e30]  # not the infinities and extremes of masks
+            total += sample.sum()
+            magnitude += np.abs(sample).sum()
+    if stored["shapes"] != shapes.hexdigest()[:16]:
+        return False
+    tolerance = _TOLERANCE * stored["magnitude"]
+    has_same_sum = math.isclose(stored["sum"], total, abs_tol=tolerance)
+    return has_same_sum and math.isclose(stored["magnitude"], magnitude, abs_tol=tolerance)
 
 
-def _code(name: str, config: Resolved) -> str:
-    """Returns the digest of a graph or a source file. That of an object is no longer made."""
+def with_checksum(stored: Mapping[str, Any], present: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns a stored description of data, with the present checksum if it lacks only that.
+
+    Up to 0.3.0, the description that a user's task gave of its data got no checksum.
+    """
+    without_checksum = {name: value for name, value in present.items() if name != "sha256"}
+    return present if identity(stored) == identity(without_checksum) else stored
+
+
+def _code_digest(name: str, config: Resolved) -> str:
+    """Returns the digest of the graph or source file that a setting names, or "" for an object."""
     value = config[name]
     directory = config.data.task_dir
     if name == "graph":
         return f"{hash(user_objects.graph(value, directory, config['workers'])):08x}"
-    if isinstance(value, user_objects.Given) or (
-        name == "task" and config.data.task_object is not None
-    ):
+    is_task_object = name == "task" and config.data.task_object is not None
+    if isinstance(value, user_objects.Given) or is_task_object:
         return ""
     user_objects.find(name, value, directory, object)
     return loading.digest_of(value, directory) or ""
 
 
 def upgrade_parts(parts: Mapping[str, Any], protocol: str) -> dict[str, Any]:
-    """Lets a stored run continue with its corrected protocol. `is_outdated` says if it matters."""
+    """Returns a stored identity's parts, with revision 2 in place of 1 if the protocol was corrected.
+
+    The run can then continue. `is_outdated` says whether the correction affects its results.
+    """
     if protocol not in ("corrected_gossip", "local_sgd", "push_sum", "gosgd"):
-        return {**parts}
+        return dict(parts)
     return {**parts, "revision": re.sub(r"\.1$", ".2", parts["revision"])}
 
 
@@ -144,20 +164,20 @@ def is_outdated(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, A
       provenance: an entry for each start and resumption: a record's, or `changes.starts_in` notes.
     """
     protocol = settings["protocol"]
-    if protocol not in SPECS:  # a user's own has a digest of its code instead
+    if protocol not in SPECS:  # a user's protocol has a digest of its code instead
         return False
-    equivalent = {SPECS[protocol].revision}
-    changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
-    is_constant = settings["schedule"] == "constant" and not any(changes)
-    has_constant_gain = settings.get("gain") is not None and not _has_missed_workers(
-        settings, provenance
-    )
-    is_unaffected = {  # by what revision 2 has corrected
-        "quasi_global_momentum": is_constant,
+    equivalent = {SPECS[protocol].revision}  # the revisions that give the present results
+    rate_changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
+    has_constant_rate = settings["schedule"] == "constant" and not any(rate_changes)
+    has_gain = settings.get("gain") is not None
+    has_constant_gain = has_gain and not _has_missed_workers(settings, provenance)
+    has_no_wire_dtype = settings.get("wire_dtype") is None
+    is_unaffected = {  # whether the run avoids what revision 2 of each protocol has corrected
+        "quasi_global_momentum": has_constant_rate,
         "corrected_gossip": has_constant_gain,
-        "local_sgd": settings.get("wire_dtype") is None,
-        "push_sum": settings.get("wire_dtype") is None,
-        "gosgd": settings.get("wire_dtype") is None,
+        "local_sgd": has_no_wire_dtype,
+        "push_sum": has_no_wire_dtype,
+        "gosgd": has_no_wire_dtype,
     }
     if equivalent == {2} and is_unaffected.get(protocol):
         equivalent.add(1)
@@ -178,12 +198,13 @@ def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:
 
     Digests of the form TEXT-SYNTAX count by their SYNTAX. Release 0.6.0 stored only TEXT.
     """
-    digests = [
-        (name, *digest.partition("-"))
-        for start in starts
-        for name, digest in start.get("code", {}).items()
-    ]
-    known = {text: syntax for _, text, _, syntax in digests if syntax}
-    versions = {(name, syntax or known.get(text, text)) for name, text, _, syntax in digests}
-    counts = collections.Counter(name for name, _ in versions)
-    return sorted(name for name, count in counts.items() if count > 1)
+    digests = list[tuple[str, str, str]]()
+    for start in starts:
+        for name, digest in start.get("code", {}).items():
+            text, _, syntax = digest.partition("-")
+            digests.append((name, text, syntax))
+    syntax_by_text = {text: syntax for _, text, syntax in digests if syntax}
+    versions = collections.defaultdict[str, set[str]](set)
+    for name, text, syntax in digests:
+        versions[name].add(syntax or syntax_by_text.get(text, text))
+    return sorted(name for name in versions if len(versions[name]) > 1)

@@ -27,14 +27,16 @@ BEFORE_0_9_0 = {
 }
 _BEFORE_0_10_0 = {"strict_task": False}
 _BEFORE_0_12_0 = {"holds_out_tenth": True}
-_THESIS = {"momentum": 0.99, "learning_rate": 0.001}  # for SGD, also where a protocol now has its own
+# The earlier defaults for SGD, which also applied to the protocols that now have other defaults.
+_THESIS = {"momentum": 0.99, "learning_rate": 0.001}
 
 REQUIRED = (
     *("dataset", "augment", "validation_examples", "train_examples", "model", "width", "workers"),
     *("epochs", "batch_size", "validate_every", "seed", "learning_rate", "momentum", "halve_after"),
     *("protocol", "p", "peers", "alpha", "period", "variant"),
 )
-"""The settings that every release has stored. A run that lacks another had its default, or:"""
+"""The settings that every release has stored."""
+
 EARLIER = {
     "aggregate_statistics": "rank0",
     "clip": 0.0,
@@ -47,6 +49,7 @@ EARLIER = {
     "text_bytes": 200_000,
     "warmup": 0,
 }
+"""The values that a run had if it lacks these settings. For any other setting, it had the default."""
 
 _FINETUNE_UP_TO_0_8_0 = "gossip_jax.runner.tasks.pretrained.task:finetune"
 _ARGUMENTS_OF_0_3_0 = {"lora_rank", "lora_alpha", "context", "dtype", "remat", "sample_tokens"}
@@ -61,9 +64,9 @@ def from_stored(stored: dict[str, Any]) -> Resolved:
       TypeError: `stored` is no dict.
       ValueError: a setting has the wrong type.
     """
-    found = upgrade(stored)
-    names = [name for name in STORED if name in found or name in REQUIRED]
-    return Resolved(**{name: typed(name, found[name]) for name in names})
+    settings = upgrade(stored)
+    names = [name for name in STORED if name in settings or name in REQUIRED]
+    return Resolved(**{name: typed(name, settings[name]) for name in names})
 
 
 def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
@@ -78,103 +81,115 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
     """
     if not isinstance(stored, dict):
         raise TypeError(f"settings must be a table; got {stored!r}")
-    found = {
-        name: value
-        for name, value in stored.items()
-        if name in FIELDS or name in numerics.STANDARD or not (value is None or value is False)
-    }
+    settings: dict[str, Any] = {}
+    for name, value in stored.items():
+        is_known = name in FIELDS or name in numerics.STANDARD
+        is_unset = value is None or value is False
+        if is_known or not is_unset:
+            settings[name] = value
     for name in names_of("result"):
-        if name not in found and name not in REQUIRED:
-            found[name] = EARLIER.get(name, as_json(FIELDS[name].default))
-    found = with_moved_task(found, is_before_0_5_0="overlap" not in stored)
-    if found["task"] is None:
-        found["plain_task"] = True  # it changes nothing for a built-in task
-    if registry.is_built_in(found["task"]):
-        found["strict_task"] = True
+        if name not in settings and name not in REQUIRED:
+            settings[name] = EARLIER.get(name, as_json(FIELDS[name].default))
+    # Below, a setting that `stored` lacks shows that the run is older than that setting.
+    settings = with_moved_task(settings, is_before_0_5_0="overlap" not in stored)
+    if settings["task"] is None:
+        settings["plain_task"] = True  # it changes nothing for a built-in task
+    if registry.is_built_in(settings["task"]):
+        settings["strict_task"] = True
     if "holds_out_tenth" not in stored:
-        found |= _split_before_0_12_0(found)
-    if "reader" not in stored and found["shuffle_intervals"]:
-        found["reader"] = Reader.PARTIAL.value
+        settings |= _split_before_0_12_0(settings)
+    if "reader" not in stored and settings["shuffle_intervals"]:
+        settings["reader"] = Reader.PARTIAL.value
         # Only a config.json has a backend. Its run continues on the same bytes.
-        if "backend" in stored and found["text_file"] is not None:
+        if "backend" in stored and settings["text_file"] is not None:
             if "text_encoding" not in stored:  # 0.2.0
-                found["text_encoding"] = "raw"
-            if stored.get("legacy_reader", found["task"] is None):  # up to 0.3.0
-                found["reader"] = Reader.JSON_OR_TEXT.value
-    found.pop("legacy_reader", None)
-    if "layerwise" not in stored and found["optimizer"] in LAYERWISE:
-        found["layerwise"] = False
-    if "share_statistics" not in stored and typed("participation", found["participation"]) < 1:
-        found["share_statistics"] = False
+                settings["text_encoding"] = "raw"
+            if stored.get("legacy_reader", settings["task"] is None):  # up to 0.3.0
+                settings["reader"] = Reader.JSON_OR_TEXT.value
+    settings.pop("legacy_reader", None)
+    if "layerwise" not in stored and settings["optimizer"] in LAYERWISE:
+        settings["layerwise"] = False
+    if "share_statistics" not in stored and typed("participation", settings["participation"]) < 1:
+        settings["share_statistics"] = False
     if "total_examples" not in stored and stored["protocol"] == "all_reduce":
-        found["wire_dtype"] = None  # it had no effect before 0.11.0
+        settings["wire_dtype"] = None  # it had no effect before 0.11.0
     if "shuffle_intervals" not in stored:
-        found |= _implied_before_0_9_0(found)
-    if user_objects.is_own(stored["protocol"]) and found["protocol_info"] is None:
+        settings |= _implied_before_0_9_0(settings)
+    if user_objects.is_own(stored["protocol"]) and settings["protocol_info"] is None:
         raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
     spec = SPECS.get(stored["protocol"])
-    for option in spec.options if spec else ():
-        is_left = option.name in user_objects.SIZES and user_objects.is_own(found["compressor"])
-        is_left |= option.name == "gain"  # the trainer derives it for each step
-        if found.get(option.name) is None and not is_left:
-            found[option.name] = option.default_for(stored["workers"])
-    return found
+    options = spec.options if spec else ()
+    for option in options:
+        if option.name in user_objects.SIZES and user_objects.is_own(settings["compressor"]):
+            continue
+        if option.name == "gain":  # the trainer derives it for each step
+            continue
+        if settings.get(option.name) is None:
+            settings[option.name] = option.default_for(stored["workers"])
+    return settings
 
 
 def with_moved_task(settings: dict[str, Any], is_before_0_5_0: bool = False) -> dict[str, Any]:
     """Gives the fine-tuning task, in a run or a table, its present name and arguments."""
     if settings.get("task") != _FINETUNE_UP_TO_0_8_0:
         return settings
-    given = keywords.by_name(typed("task_args", settings.get("task_args", [])))
-    is_of_0_3_0 = given.keys() >= _ARGUMENTS_OF_0_3_0 and "loss_on" not in given
+    arguments = keywords.by_name(typed("task_args", settings.get("task_args", [])))
+    is_of_0_3_0 = arguments.keys() >= _ARGUMENTS_OF_0_3_0 and "loss_on" not in arguments
     # Since 0.4.0, the command has stored each switch that its release knew.
-    implied = str(is_of_0_3_0 or "legacy_reader" in given)
-    is_on = {name: given.pop(name, implied) == "True" for name in _SWITCHES}
-    readers = {
-        Reader.JSON_OR_TEXT: is_on["legacy_reader"],
-        Reader.UNREPAIRED: is_on["literal_reader"] or is_before_0_5_0,
-        Reader.PADDED: is_on["padded_reader"],
-        Reader.PARTIAL: True,
-    }
-    given["reader"] = str(min(reader for reader, fits in readers.items() if fits))
-    given["uninspected_weights"] = str(is_on["legacy_weights"])
-    return settings | {
-        "task": registry.FINETUNE,
-        "task_args": [f"{name}={one}" for name, one in given.items()],
-    }
+    if_absent = str(is_of_0_3_0 or "legacy_reader" in arguments)
+    is_on = dict[str, bool]()
+    for name in _SWITCHES:
+        is_on[name] = arguments.pop(name, if_absent) == "True"
+    if is_on["legacy_reader"]:
+        reader = Reader.JSON_OR_TEXT
+    elif is_on["literal_reader"] or is_before_0_5_0:
+        reader = Reader.UNREPAIRED
+    elif is_on["padded_reader"]:
+        reader = Reader.PADDED
+    else:
+        reader = Reader.PARTIAL
+    arguments["reader"] = str(reader.value)
+    arguments["uninspected_weights"] = str(is_on["legacy_weights"])
+    task_args = [f"{name}={value}" for name, value in arguments.items()]
+    return settings | {"task": registry.FINETUNE, "task_args": task_args}
 
 
 def kept_defaults(
     config: Resolved, stored: Mapping[str, Any], given: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Returns a stored run's earlier defaults, of the settings that are neither named nor `given`."""
+    """Returns the earlier defaults with which a stored run began, and which it therefore keeps.
+
+    Args:
+      config: the settings with today's defaults. Those that the user has named do not count.
+      stored: the run's settings, in today's form.
+      given: the names of further settings that the user has chosen.
+    """
     earlier: dict[str, Any] = _BEFORE_0_7_0 | _BEFORE_0_10_0 | _BEFORE_0_12_0
     if not stored["derived_defaults"]:  # before 0.10.0, a short run had the outer momentum as well
         earlier |= outer.open_defaults(config)
-    if stored["shuffle_intervals"]:  # which only such runs have
-        earlier |= BEFORE_0_9_0 | {
-            name: _THESIS[name] for name in _THESIS.keys() & config.spec.defaults
-        }
+    if stored["shuffle_intervals"]:  # only runs from before 0.9.0 have this
+        earlier |= BEFORE_0_9_0
+        for name in _THESIS.keys() & config.spec.defaults:
+            earlier[name] = _THESIS[name]
         if config.spec.is_of_every_update:
             earlier["p"] = 1 / 32
         if config.spec.defaults.get("momentum") == 0:  # a table's shared momentum reached it
             earlier["momentum"] = stored["momentum"]
-    found = {
+    kept = {
         name: value
         for name, value in earlier.items()
         if stored[name] == value and config[name] != value and name not in {*config.named, *given}
     }
     is_ignored = config["protocol"] == "all_reduce" and stored["wire_dtype"] is None  # before 0.11.0
     if is_ignored and config["wire_dtype"] is not None and "wire_dtype" not in given:
-        found["wire_dtype"] = None
-    *others, last = config["optimizer_args"] or [None]
-    if (
-        stored["shuffle_intervals"]
-        and last == "b1=0.0"
-        and stored["optimizer_args"] == [*others, "b1=0.9"]
-    ):
-        found["optimizer_args"] = (*others, "b1=0.9")
-    return found
+        kept["wire_dtype"] = None
+    # Before 0.9.0, Adam had b1=0.9 where the default is now b1=0.0; see `_implied_before_0_9_0`.
+    arguments = config["optimizer_args"]
+    if stored["shuffle_intervals"] and arguments and arguments[-1] == "b1=0.0":
+        earlier_arguments = [*arguments[:-1], "b1=0.9"]
+        if stored["optimizer_args"] == earlier_arguments:
+            kept["optimizer_args"] = tuple(earlier_arguments)
+    return kept
 
 
 def describe_kept(
@@ -184,15 +199,20 @@ def describe_kept(
 
     `starts` are the entries of those runs' provenance.
     """
-    is_idle = {
-        "holds_out_tenth": not any(map(_may_hold_out_unscored, starts)),
+    has_no_effect = {
+        "holds_out_tenth": not any(_may_hold_out_unscored(start) for start in starts),
         "reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
         "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
         "strict_task": True,
     }
     if config["steps"] is not None and not outer.is_short(config, config["steps"]):
-        is_idle |= dict.fromkeys(outer.open_defaults(config), True)
-    shown = [f"{name} = {json.dumps(one)}" for name, one in settings.items() if not is_idle.get(name)]
+        for name in outer.open_defaults(config):
+            has_no_effect[name] = True
+    shown = [
+        f"{name} = {json.dumps(value)}"
+        for name, value in settings.items()
+        if not has_no_effect.get(name)
+    ]
     listed = ", ".join(shown)
     if not listed:
         return ""
@@ -203,33 +223,42 @@ def _may_hold_out_unscored(start: Mapping[str, Any]) -> bool:
     return start.get("validation_examples") == MOST_VALIDATED or "validated_on_test" in start
 
 
-def _split_before_0_12_0(found: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the settings of the validation split, which such a run and its cursor did not store."""
-    has_own_split = registry.is_published(found["task"], found["dataset"], found["text_file"])
-    return {"holds_out_tenth": not has_own_split, "origin": as_json(typed("origin", found["origin"]))}
+def _split_before_0_12_0(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings of the validation split, which a run and its cursor did not yet store."""
+    has_published_split = registry.is_published(
+        settings["task"], settings["dataset"], settings["text_file"]
+    )
+    return {
+        "holds_out_tenth": not has_published_split,
+        "origin": as_json(typed("origin", settings["origin"])),
+    }
 
 
-def _implied_before_0_9_0(found: dict[str, Any]) -> dict[str, Any]:
-    """Returns the values that such a run had without storing them."""
+def _implied_before_0_9_0(settings: dict[str, Any]) -> dict[str, Any]:
+    """Returns the values that a run from before 0.9.0 had without storing them."""
     implied: dict[str, Any] = {}
-    has_peers = found["peers"] in ("uniform", "pairing") and not found["asynchronous"]
-    if has_peers and found["routes"] is None and 8 < typed("workers", found["workers"]) <= 16:
-        spec = SPECS.get(found["protocol"])
+    has_peers = settings["peers"] in ("uniform", "pairing") and not settings["asynchronous"]
+    if has_peers and settings["routes"] is None and 8 < typed("workers", settings["workers"]) <= 16:
+        spec = SPECS.get(settings["protocol"])
         if spec is None or spec.needs_schedule:
             implied["routes"] = "matchings"
-    if found["protocol"] == "quasi_global_momentum" and found["optimizer"] in ("adam", "adamw"):
-        arguments = typed("optimizer_args", found["optimizer_args"])
-        if not any(one.startswith("b1=") for one in arguments):
+    if settings["protocol"] == "quasi_global_momentum" and settings["optimizer"] in ("adam", "adamw"):
+        arguments = typed("optimizer_args", settings["optimizer_args"])
+        if not any(argument.startswith("b1=") for argument in arguments):
             implied["optimizer_args"] = [*arguments, "b1=0.9"]
     return implied
 
 
 def once_in_names(unused: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
     """Returns those of a row's unused settings that release 0.1.0 put in its folder's name."""
-    return () if unused.get("period") in (None, 1) else (("period", unused["period"]),)
+    period = unused.get("period")
+    if period in (None, 1):
+        return ()
+    return (("period", period),)
 
 
 def table_directory(text_file: Path | None, directory: Path | None) -> Path | None:
     """Returns where a row's paths start. Release 0.2.0 looked for a text in the working directory."""
-    is_there = text_file and directory and text_file.exists() and not (directory / text_file).exists()
-    return Path.cwd() if is_there else directory
+    if text_file and directory and text_file.exists() and not (directory / text_file).exists():
+        return Path.cwd()
+    return directory
