@@ -1,5 +1,6 @@
 """The report's page on slow links: the measured rates, and the time to an accuracy."""
 
+import dataclasses
 import functools
 import json
 import re
@@ -57,16 +58,25 @@ over a slow link on fewer than 30 exchanges, gives only the order of magnitude.
 Over fast links the CPUs limit the rate. Shared cores can change their speed by a factor of two between
 runs, so smaller differences between such runs do not rank protocols or links."""
 
+_NOTE = (
+    "Steps, exchanges and MB are those of the measured part of a run. Sent and framed: the excess "
+    "over the counted bytes. The accuracy is the mean over workers, on the validation images "
+    f"(before 0.9.0, on up to 1,000); n = 1. {_EXTRAPOLATED} extrapolated."
+)
+"""Explains the columns. Each LaTeX table has this note, and the page has it once."""
+
 
 def add(document: Document, results: Results) -> None:
     """Adds the page, if the results folder has measurements over slow links."""
     parts, records = [], link_records.read_all(results.directory)
     for title, group in groups(records).items():
         name = f"links-{re.sub(r'[^a-zA-Z0-9.]+', '-', title)}"
+        grid = measured(group, title)
+        document.add_latex(name, grid)
         parts += [
             f"## {escaping.markdown(title)}",
             "\n".join(f"- {escaping.markdown(sentence)}" for sentence in fastest(group)),
-            document.add_latex(name, measured(group, title)),
+            dataclasses.replace(grid, note="").markdown(),
         ]
         if len({record.settings["rate"] for record in group}) > 1:
             caption = f"{title}: time to the accuracy by the link's rate; open markers are extrapolated"
@@ -75,9 +85,8 @@ def add(document: Document, results: Results) -> None:
     if parts:
         ran = [(record.settings["rate"], record.provenance) for record in records]
         parts += ["## Provenance", origins.table(ran).markdown()]
-        document.pages["links"] = Page(
-            "Slow links", [f"{_METHOD}\n{origins.caveat(ran)}".strip(), *parts]
-        )
+        method = f"{_METHOD}\n{origins.caveat(ran)}".strip()
+        document.pages["links"] = Page("Slow links", [method, escaping.markdown(_NOTE), *parts])
 
 
 def measured(records: Sequence[LinkRecord], title: str) -> Grid:
@@ -118,9 +127,7 @@ def measured(records: Sequence[LinkRecord], title: str) -> Grid:
             f"s to {_goal(records)}",
         ),
         tuple(lines),
-        "Steps, exchanges and MB are those of the measured part of a run. Sent and framed: the excess "
-        "over the counted bytes. The accuracy is the mean over workers, on the validation images "
-        f"(before 0.9.0, on up to 1,000); n = 1. {_EXTRAPOLATED} extrapolated.",
+        _NOTE,
     )
 
 
