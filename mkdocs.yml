@@ -58,6 +58,7 @@ nav:
   - Home: index.md
   - Command:
       - start.md
+      - gpu.md
       - own-task.md
       - data.md
       - finetune.md
@@ -68,11 +69,11 @@ nav:
       - slow-networks.md
       - asynchronous.md
       - comparing.md
+      - speed.md
   - Library:
       - tutorial.md
       - optax.md
       - meshes.md
-      - speed.md
       - extending.md
   - Protocols: # followed by a page for each
       - protocols.md
