@@ -41,7 +41,7 @@ from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
-from gossip_jax.runner.trainer.setup import Setup, count_traffic, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, count_traffic, set_up
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
@@ -243,11 +243,11 @@ def _run(options: Options, rate: str, runs: dict[str, Resolved]) -> None:
         announce(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s")
 
 
-def _measure(options: Options, rate: str, setup: Setup) -> LinkRecord:
+def _measure(options: Options, rate: str, setup: RunSpec) -> LinkRecord:
     """Runs `gossip-jax train` on each host, and reads the counters whenever it logs a validation."""
     config, workers = setup.config, setup.config.training.workers
     settings = link_records.settings(config, rate, options.accuracy, options.straggler)
-    about = describe_environment(setup.program.placement) | {"placement": "shard_map"}
+    about = describe_environment(setup.engine.program.placement) | {"placement": "shard_map"}
     about |= {"began": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")}
     about |= {"cpus": os.cpu_count(), "load": os.getloadavg()[1]}
     del about["devices"], about["local_devices"]  # those of this process
@@ -274,7 +274,7 @@ def _measure(options: Options, rate: str, setup: Setup) -> LinkRecord:
     return _record(settings, epochs, counted, about)
 
 
-def _flags(options: Options, rate: str, setup: Setup) -> list[str]:
+def _flags(options: Options, rate: str, setup: RunSpec) -> list[str]:
     """Returns those of the run, which validates after each interval and saves nothing."""
     config, words = setup.config, list[str]()
     has_end = config.optimization.schedule == "cosine"
@@ -282,7 +282,7 @@ def _flags(options: Options, rate: str, setup: Setup) -> list[str]:
     given = {name: value for name, value in config.given().items() if name in names}
     given |= {
         "epochs": None,
-        "steps": setup.steps_after(config.training.epochs) if has_end else _ENDLESS,
+        "steps": setup.engine.steps_after(config.training.epochs) if has_end else _ENDLESS,
         "eval_every": _interval(options, rate, setup),
         "validate_every": 1,
         "backend": "shard_map",
@@ -298,7 +298,7 @@ def _flags(options: Options, rate: str, setup: Setup) -> list[str]:
     return words
 
 
-def _interval(options: Options, rate: str, setup: Setup) -> int:
+def _interval(options: Options, rate: str, setup: RunSpec) -> int:
     """Returns the steps between two validations, such that a measurement has several of them.
 
     If workers synchronise every τ steps, an interval ends at such a step: in between they drift apart.

@@ -188,7 +188,7 @@ def saved_at_every_epoch(monkeypatch) -> None:
     monkeypatch.setattr(
         Saver,
         "_is_due",
-        lambda self, *at: self._config.output.checkpoint_every is None or is_due(self, *at),
+        lambda self, *at: self._settings.checkpoint_every is None or is_due(self, *at),
     )
 
 

@@ -154,7 +154,7 @@ def distance_from_isolated(out: Path) -> float:
     setup = set_up(config, config.load())
     progress = initial_progress(setup)
     while progress.epoch < config.training.epochs:
-        step = setup.steps_after(progress.epoch) + 1
+        step = setup.engine.steps_after(progress.epoch) + 1
         isolated = {int(worker): since for worker, since in lost.items() if since <= step}
         progress, _ = next(loop.epochs_of_one(setup, progress._replace(isolated=isolated)))
     (found,) = restore.latest([Journal(setup, directory.checkpoints)])

@@ -74,7 +74,10 @@ def _train_on_one_device(settings: Settings, file: Path, is_over: _IsOver) -> No
     config, data = resolve(Config(**COMMON, **settings, **own)), Data.load(file)
     setup, score = set_up(config, config.load()), task.scorer(data, data.validation)
     for progress, _ in loop.epochs_of_one(setup, initial_progress(setup)):
-        steps, sent = setup.steps_after(progress.epoch), float(progress.traffic.bytes_sent.mean())
+        steps, sent = (
+            setup.engine.steps_after(progress.epoch),
+            float(progress.traffic.bytes_sent.mean()),
+        )
         if is_over(steps, sent, score(mean_replica.of(setup, progress).params)):
             return
 

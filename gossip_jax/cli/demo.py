@@ -21,7 +21,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.progress.results import Result
-from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress, set_up
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices
 from gossip_jax.runner.util.messages import announce, log, redirected
@@ -98,7 +98,7 @@ def _settings_of(protocol: str) -> dict[str, object]:
     return {**spec.defaults, **at_frequency(protocol, 1 if spec.is_of_every_update else _FREQUENCY)}
 
 
-def _warm_up(config: Resolved, dataset: Dataset) -> Setup:
+def _warm_up(config: Resolved, dataset: Dataset) -> RunSpec:
     """Sets up a run and compiles its programs, by training one epoch that is discarded."""
     setup = set_up(config, dataset)
     next(loop.epochs_of_one(setup, initial_progress(setup)))

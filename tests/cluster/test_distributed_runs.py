@@ -290,13 +290,15 @@ def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
     config = resolve(directory.read_config().replace(backend="vmap"))
     dataset = config.load()
     three, two = (set_up(config, dataset, workers=these) for these in ([0, 1, 2], [0, 2]))
-    assert all(three.steps_after(epoch) % period for epoch in (2, 4))
+    assert all(three.engine.steps_after(epoch) % period for epoch in (2, 4))
     expected = initial_progress(three)
     # The returning worker is a copy of the next one, outer state included.
     for setup, rows, epochs in ((three, [0, 1, 2], 2), (two, [0, 2], 2), (three, [0, 1, 1], 1)):
         state = jax.tree.map(lambda leaf, rows=rows: np.asarray(leaf)[rows], expected.state)
-        isolated = {} if setup is three else {1: setup.steps_after(2) + 1}
-        expected = expected._replace(state=setup.program.placement.scatter(state), isolated=isolated)
+        isolated = {} if setup is three else {1: setup.engine.steps_after(2) + 1}
+        expected = expected._replace(
+            state=setup.engine.program.placement.scatter(state), isolated=isolated
+        )
         for _ in range(epochs):
             expected, _ = next(loop.epochs_of_one(setup, expected))
     found = state_at(three, directory.checkpoints, 5)

@@ -69,7 +69,7 @@ def test_a_stored_state_loads(version, name, stored):
     config = directory.read_config()
     setup = set_up(config)
     progress = state_at(setup, directory.checkpoints, 1)
-    like = setup.worker_state
+    like = setup.engine.worker_state
     assert jax.tree.structure(progress.state) == jax.tree.structure(like)
     arrays = directory.checkpoints.open(1).arrays(".params")
     kernel = arrays[".params['Dense_0']['kernel']"]

@@ -141,7 +141,7 @@ def test_a_loss_that_serves_as_the_score_has_finished_its_annealing():
 
     setup = set_up(recorder(loss=loss, score=None), **SHORT)
     assert "same step" in setup.warnings[0]
-    assert setup.program.learner(None).score(jnp.zeros(STEPS), {}, X[:1])["loss"] == 3
+    assert setup.engine.program.learner(None).score(jnp.zeros(STEPS), {}, X[:1])["loss"] == 3
     assert not set_up(recorder(loss=loss, score=loss), **SHORT).warnings
 
 
@@ -173,7 +173,7 @@ def test_a_score_gets_one_key_for_all_workers_and_validations(make, tmp_path):
 
 def test_the_default_of_a_scores_key_stays():
     task = recorder(score=lambda weights, batch, key=None: {"loss": jnp.float32(key is None)})
-    learner = set_up(task, **SHORT).program.learner(None)
+    learner = set_up(task, **SHORT).engine.program.learner(None)
     assert learner.score(jnp.zeros(STEPS), {}, X[:1])["loss"] == 1
 
 
@@ -286,7 +286,7 @@ def test_micro_batches_count_the_examples_of_the_whole_batch_without_computing_o
     setup = set_up(task, **settings, accumulate=3)
     state = trained(setup).progress.state
     assert_close((state.params, state.model_state), state_after(task, **settings))
-    (steps,) = setup.program.steps.values()
+    (steps,) = setup.engine.program.steps.values()
     lines = [line for program in steps.programs.values() for line in program.as_text().splitlines()]
     shapes = [line.partition(" tanh(")[0].rpartition("[")[2] for line in lines if " tanh(" in line]
     assert shapes

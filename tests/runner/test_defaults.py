@@ -92,7 +92,7 @@ def test_the_mean_replica_has_the_mean_of_the_model_states():
 def test_the_best_model_is_that_of_the_best_validation(settings, stop, monkeypatch):
     monkeypatch.setattr(Saver, "_is_time", lambda self: False)
     if settings.pop("is_large", None) is not None:  # it is then not held in memory
-        monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", 0)
+        monkeypatch.setattr("gossip_jax.runner.trainer.engine._LARGE_STATE", 0)
     held_out = np.full(8, 0.5, np.float32)  # the centre passes it on its way from 1 to 0
     task = dataclasses.replace(CENTRE, data=Dataset(0 * X, held_out, validation=held_out))
     run = train(task, epochs=12, learning_rate=0.05, callback=lambda one: one.epoch == stop, **settings)

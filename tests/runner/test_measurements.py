@@ -17,6 +17,7 @@ from gossip_jax.runner.storage import logs
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.address import free_port
@@ -151,7 +152,7 @@ def test_asynchronous_workers_record_their_measurements(tmp_path):
 @pytest.mark.slow
 def test_seeds_that_train_together_keep_their_own_measurements():
     setups = [set_up(classifier.task, seed=seed, layer_metrics=True) for seed in (0, 1)]
-    (together,) = loop.epochs(setups, [*map(initial_progress, setups)])
+    (together,) = loop.epochs(RunGroup(setups), [*map(initial_progress, setups)])
     for setup, epoch in zip(setups, together, strict=True):
         assert epoch.metrics.measurements == pytest.approx(
             trained(setup).metrics.measurements, rel=1e-4
@@ -166,6 +167,12 @@ def test_measurements_change_neither_the_model_nor_the_launches():
     assert without.metrics.measurements is None
     assert_close(measured.progress.state, without.progress.state, tolerance=0)
     assert (
-        len({(type(steps), steps.length) for one in setups for steps in one.program.steps.values()})
+        len(
+            {
+                (type(steps), steps.length)
+                for one in setups
+                for steps in one.engine.program.steps.values()
+            }
+        )
         == 1
     )

@@ -176,7 +176,7 @@ def test_rates_share_a_program_unless_the_optimizer_needs_a_number(optimizer, nu
     for rate in (0.25, 0.5):
         setup = setups.set_up(resolve(config.replace(learning_rate=rate, p=0.0)), dataset, programs)
         assert_close(trained(setup).progress.state.params[:, 0], 0.5 - rate * (0.5 - TARGETS))
-        used.add(setup.program)
+        used.add(setup.engine.program)
     assert len(used) == num_programs
 
 

@@ -166,7 +166,7 @@ def test_a_model_state_is_kept_by_each_worker():
         loss=lambda params, batch, state: (LINE.loss(params, batch), {"steps": state["steps"] + 1}),
     )
     setup, progress = trained_params(counting, SMALL)
-    assert progress.state.model_state["steps"].tolist() == [setup.updates_per_epoch] * 2
+    assert progress.state.model_state["steps"].tolist() == [setup.engine.updates_per_epoch] * 2
 
 
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])

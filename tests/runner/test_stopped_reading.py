@@ -13,6 +13,7 @@ from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.devices.process_group import PauseRequest
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.util.address import free_port
 from tests.runner.test_sources import SETTINGS, Rows, assert_equal_runs, task_of
@@ -86,7 +87,7 @@ def test_a_stop_does_not_wait_for_a_long_block():
     hooks = loop.Hooks(
         pause_request=lambda: PauseRequest.STOP if len(source.read) >= 600 else PauseRequest.NONE
     )
-    (paused,) = next(loop.epochs([setup], [initial_progress(setup)], hooks=hooks))
+    (paused,) = next(loop.epochs(RunGroup([setup]), [initial_progress(setup)], hooks=hooks))
     assert paused.progress.offset
     assert len(source.read) <= 600 + BATCH
 
@@ -94,7 +95,7 @@ def test_a_stop_does_not_wait_for_a_long_block():
 @pytest.mark.slow
 def test_steps_that_cannot_end_without_their_next_block_have_short_blocks():
     setup = set_up(task_of(Rows(size=10**4), validation=Rows()), **SETTINGS, shares=(1, 1))
-    trainer = loop.Loop([setup])
+    trainer = loop.Loop(RunGroup([setup]))
     _, carry, _ = trainer.prepare([initial_progress(setup)])
     assert len(trainer.feed.next(carry._replace(step=128)).steps) == 8
 

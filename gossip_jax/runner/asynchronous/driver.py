@@ -31,7 +31,7 @@ from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.trainer.progress.results import COMPUTING
 from gossip_jax.runner.trainer.progress.state import Epoch, EpochLoss, Progress
 from gossip_jax.runner.trainer.progress.timesheet import Work
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.update.step import Column
 from gossip_jax.runner.util.messages import log
 from gossip_jax.schedules.traffic import Traffic
@@ -68,7 +68,7 @@ def epochs(
     setup = journal.setup
     events = EventFile(out / "events.jsonl")
     stored = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
-    counters = stored[-1] if stored else [{} for _ in setup.workers]
+    counters = stored[-1] if stored else [{} for _ in setup.engine.workers]
     journal.provenance[-1][COUNTERS] = counters
     settings = setup.config.training
     if progress.epoch == settings.epochs:  # stopped between its checkpoint and its result
@@ -82,17 +82,17 @@ def epochs(
         unvalidated = _Unvalidated(setup, progress.epoch)
         for epoch in range(progress.epoch + 1, settings.epochs + 1):
             enter("training")
-            setup.timesheet.enter(COMPUTING)
+            setup.engine.timesheet.enter(COMPUTING)
             reports = driver.collect(epoch)
             enter("scoring")
-            setup.timesheet.enter("scoring")
-            needs_mean = settings.evaluate_mean == "always" and evaluation.is_due(setup, epoch)
+            setup.engine.timesheet.enter("scoring")
+            needs_mean = settings.evaluate_mean == "always" and setup.engine.is_validated(epoch)
             if is_on_ray and (is_saved(epoch) or needs_mean or epoch == settings.epochs):
                 reports = driver.with_states(epoch, reports)
             after = _evaluate(setup, progress, reports, seconds_before, unvalidated)
             counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
             progress = after.progress
-            setup.timesheet.enter("saving")
+            setup.engine.timesheet.enter("saving")
             yield [after]
     # Not at the top, since matplotlib takes a second to import.
     from gossip_jax.runner.asynchronous.timeline import timeline
@@ -103,30 +103,30 @@ def epochs(
         log.info(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
 
 
-def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
+def _checkpoints(setup: RunSpec, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
     """Splits a stacked state. A worker that was missing at the checkpoint gets another's replica."""
     own = jax.tree.map(host_copy, states.to_host(setup, progress.state))
     for worker in progress.isolated:
         own[worker] = own[worker]._replace(params=own[progress.workers[0]].params)
     return [
         Report(progress.epoch, own[one], counters[one], reading=progress.readings.get(one, Reading()))
-        for one in setup.workers
+        for one in setup.engine.workers
     ]
 
 
 class _Unvalidated:
     """The workers' steps since the last validation. A report counts once, in whichever epochs it is."""
 
-    def __init__(self, setup: Setup, epoch: int):
+    def __init__(self, setup: RunSpec, epoch: int):
         self._setup = setup
-        self._epochs = [epoch] * len(setup.workers)
-        self._totals = [combined(setup, [])] * len(setup.workers)
+        self._epochs = [epoch] * len(setup.engine.workers)
+        self._totals = [combined(setup, [])] * len(setup.engine.workers)
 
     def add(self, reports: list[Report], before: Progress, after: Progress) -> None:
         """Counts the reports of the epoch between two states, here and on the run's timesheet."""
         setup = self._setup
         new = list[np.ndarray]()
-        if evaluation.is_due(setup, before.epoch):
+        if setup.engine.is_validated(before.epoch):
             self._totals = [combined(setup, [])] * len(reports)
         for worker, report in enumerate(reports):
             if report.epoch > self._epochs[worker] and report.totals is not None:
@@ -134,21 +134,23 @@ class _Unvalidated:
                 self._epochs[worker] = report.epoch
                 self._totals[worker] = combined(setup, [self._totals[worker], report.totals])
         totals = combined(setup, new)
-        steps = setup.steps_done(after) - setup.steps_done(before)
+        steps = setup.engine.steps_done(after) - setup.engine.steps_done(before)
         examples = int(totals[Column.STEPS]) * number_of(setup.batches.batch)
         work = Work(steps, examples, float(totals[Column.UNITS]), after.seconds - before.seconds)
-        setup.timesheet.add(id(setup.config), work)
-        setup.timesheet.of_workers = [report.spent for report in reports]
+        setup.log.speed.add(work)
+        setup.engine.timesheet.of_workers = [report.spent for report in reports]
 
     def loss(self, present: list[Report]) -> EpochLoss:
         """Returns the loss in the reports of an epoch, with each worker's since the last validation."""
         totals = np.array([report.totals for report in present if report.totals is not None])
-        loss = loop.loss_of(self._setup, totals, int(totals[:, Column.STEPS].sum()))
-        return loss._replace(of_workers=loop.loss_of(self._setup, np.array(self._totals), 0).of_workers)
+        loss = loop.loss_of(self._setup.engine, totals, int(totals[:, Column.STEPS].sum()))
+        return loss._replace(
+            of_workers=loop.loss_of(self._setup.engine, np.array(self._totals), 0).of_workers
+        )
 
 
 def _evaluate(
-    setup: Setup, before: Progress, reports: list[Report], seconds_before: float, steps: _Unvalidated
+    setup: RunSpec, before: Progress, reports: list[Report], seconds_before: float, steps: _Unvalidated
 ) -> Epoch:
     """Stacks the workers' reports. One whose report is older counts as isolated for this epoch."""
     epoch = before.epoch + 1
@@ -159,7 +161,7 @@ def _evaluate(
             raise Diverged(f"worker {worker} diverged: its parameters are not finite in epoch {epoch}")
     if all(report.state is not None for report in reports):
         state = jax.tree.map(states.stack, *(report.state for report in reports))
-        scatter = setup.program.placement.scatter  # the optimizer's state is only saved
+        scatter = setup.engine.program.placement.scatter  # the optimizer's state is only saved
         state = state._replace(params=scatter(state.params), model_state=scatter(state.model_state))
     progress = Progress(
         state,
@@ -169,7 +171,11 @@ def _evaluate(
             np.array([report.counters.get("bytes_sent", 0) for report in reports], np.float64),
         ),
         seconds_before + float(np.median([report.seconds for report in present])),
-        {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
+        {
+            i: setup.engine.steps_after(one.epoch) + 1
+            for i, one in enumerate(reports)
+            if one.epoch < epoch
+        },
         before.metrics,
         readings={worker: one.reading for worker, one in enumerate(reports) if one.reading.pieces},
         diverged=not all(report.is_finite for report in present),
@@ -206,7 +212,7 @@ class _Driver:
 
     def __init__(
         self,
-        setup: Setup,
+        setup: RunSpec,
         pool: RayPool | ThreadPool,
         start: list[Report],
         record: Callable[[Event], object],
@@ -220,7 +226,7 @@ class _Driver:
         self._arrived: dict[int, float] = {}  # when the first report of each epoch arrived
         self._last_epoch, self._seconds = 0, 0.0  # for the orders
         self._collected = 0
-        self._other_bytes = setup.other_bytes if setup.config.asynchrony.ray else None
+        self._other_bytes = setup.log.other_bytes if setup.config.asynchrony.ray else None
         self._error: Exception | None = None
         self._changed = threading.Condition()
         self._closed = threading.Event()

@@ -19,7 +19,7 @@ from gossip_jax.asynchronous.ray_group import connect_to_ray, import_ray
 from gossip_jax.runner.asynchronous.worker import LocalTraining, Worker
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.provenance import identity
-from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, set_up
 from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.flag_names import either, flag
@@ -70,10 +70,10 @@ def _require_private(owner: str, host: str) -> None:
 class ThreadPool:
     """A thread for each worker, on the device that the run's placement gives it."""
 
-    def __init__(self, setup: Setup):
+    def __init__(self, setup: RunSpec):
         group = LocalGroup()
         local = LocalTraining(setup)
-        self._workers = [Worker(index, lambda: local, group) for index in setup.workers]
+        self._workers = [Worker(index, lambda: local, group) for index in setup.engine.workers]
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
         """Calls a method of a `Worker`."""
@@ -94,7 +94,7 @@ class RayPool:
     Ray places the actors, keeps them pending while resources are missing, and restarts those that die.
     """
 
-    def __init__(self, setup: Setup):
+    def __init__(self, setup: RunSpec):
         ray = self._ray = import_ray()
         stated = parse_resources(setup.config.asynchrony.worker_resources)
         needed = with_defaults(stated, ray.cluster_resources())
@@ -118,7 +118,9 @@ class RayPool:
         about = {} if setup.batches.is_streamed else setup.about
         load = functools.partial(_load, setup.config, about, needed, _trust_network)
         group = RayGroup(f"run-{uuid.uuid4().hex}")
-        self._actors = [actor.remote(i, functools.partial(load, i), group) for i in setup.workers]
+        self._actors = [
+            actor.remote(i, functools.partial(load, i), group) for i in setup.engine.workers
+        ]
         self._address = setup.config.asynchrony.ray
         self._head_answered = time.monotonic()
         self._closed = threading.Event()

@@ -29,7 +29,7 @@ from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.read_digests import Reading
 from gossip_jax.runner.trainer.progress.results import ACTIVITIES, COMPUTING, DATA, PEERS
 from gossip_jax.runner.trainer.progress.timesheet import UNRECORDED
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.update.step import FROZEN, Column
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.awake_clock import Stopwatch
@@ -42,10 +42,10 @@ _POLL_SECONDS = 0.05
 class LocalTraining:
     """The task as a worker sees it. The workers of one process share it."""
 
-    def __init__(self, setup: Setup):
+    def __init__(self, setup: RunSpec):
         self.setup = setup
         self.config = setup.config
-        program = setup.program
+        program = setup.engine.program
         self._whole = dataclasses.replace(program.step, config=setup.config, learner=program.learner)
         options = xla.compiler_options(jax.default_backend())
         self.step = jax.jit(self._step, donate_argnums=0, compiler_options=options)
@@ -67,9 +67,9 @@ class LocalTraining:
 
     def validate(self, state: WorkerState) -> tuple[dict[str, float], float]:
         """Returns the validation scores, and what they average over."""
-        scorer = self.setup.program.scorer
+        scorer = self.setup.engine.program.scorer
         sums = scorer.of_one((state.params, state.model_state), self.setup.validation)
-        return scorer.finished(sums, self.setup.sums), float(sums[-1])
+        return scorer.finished(sums, self.setup.engine.sums), float(sums[-1])
 
     def batches(self, worker: int, steps_done: int, reading: Reading) -> Iterator[tuple[Any, Reading]]:
         """Yields a worker's batches after so many of its own steps, each with the digest so far."""
@@ -101,9 +101,9 @@ class Report(NamedTuple):
     spent: tuple[float, ...] = (0.0,) * len(ACTIVITIES)  # its seconds of each, since the driver began
 
 
-def combined(setup: Setup, measured: Sequence[np.ndarray]) -> np.ndarray:
+def combined(setup: RunSpec, measured: Sequence[np.ndarray]) -> np.ndarray:
     """Returns the `Tally.totals` of some steps, given the measurements of each, or totals of parts."""
-    rows = np.array(measured, float).reshape(-1, len(Column) + len(setup.program.measured))
+    rows = np.array(measured, float).reshape(-1, len(Column) + len(setup.engine.program.measured))
     totals = rows.sum(axis=0)
     if totals[Column.STEPS]:
         totals[Column.LARGEST_LOSS] = rows[rows[:, Column.STEPS] > 0, Column.LARGEST_LOSS].max()
@@ -198,13 +198,15 @@ class Worker:
     def _run(self, checkpoint: list[Report]) -> None:
         try:
             local = self._load()
-            placement = local.setup.program.placement
-            (row,) = local.setup.rows([self._index])
+            placement = local.setup.engine.program.placement
+            (row,) = local.setup.engine.rows([self._index])
             device = placement.devices[row // placement.workers_per_device]
             epoch = checkpoint[0].epoch
             counters = checkpoint[0].counters | {"steps": self._steps}
             # Popped, so that the thread's arguments do not keep the host copy.
-            state, frozen = jax.device_put((checkpoint.pop().state, local.setup.program.frozen), device)
+            state, frozen = jax.device_put(
+                (checkpoint.pop().state, local.setup.engine.program.frozen), device
+            )
             step = self._compile(local, state, frozen)
             with self._join(local.config, state.params) as peer:
                 self._is_ready = True
@@ -235,7 +237,9 @@ class Worker:
             state = state._replace(params=peer.fetch(state.params))
         while True:
             reached = epoch
-            while reached < last and self._total() >= workers * local.setup.steps_after(reached + 1):
+            while reached < last and self._total() >= workers * local.setup.engine.steps_after(
+                reached + 1
+            ):
                 reached += 1
             if reached == last:
                 with self._stopwatch.during(PEERS):

@@ -17,7 +17,7 @@ from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress, set_up
 
 KERNELS = ("matrix product", "convolution")
 KERNEL_TOLERANCE = 0.02  # relative to the largest entry; bfloat16 has 8 significant bits
@@ -92,7 +92,7 @@ def seconds_per_step(num_workers: int, steps: Steps) -> float:
 
 def _set_up(
     patterns: list[np.ndarray], steps: Steps, length: int, settings: dict[str, Any], group: ProcessGroup
-) -> Setup:
+) -> RunSpec:
     """Returns a run with epochs of `length` steps, whose parameters stay multiples of the patterns."""
 
     def init(key: Array) -> tuple[list[Array], Array]:
@@ -124,14 +124,14 @@ def _set_up(
         **{"epochs": 1} | settings,
     )
     resolved = resolve(config)
-    return set_up(resolved, resolved.load(), group=group)
+    return set_up(resolved, resolved.load(), processes=group)
 
 
 def _target[Examples: (Array, np.ndarray)](examples: Examples) -> Examples:
     return examples[:, 1, 0]
 
 
-def _train_in_numpy(setup: Setup) -> np.ndarray:
+def _train_in_numpy(setup: RunSpec) -> np.ndarray:
     """Returns each worker's parameters as a multiple of the pattern, since all updates are linear."""
     config = setup.config
     targets = list[np.ndarray]()

@@ -15,7 +15,7 @@ from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.programs import statistics
 from gossip_jax.runner.trainer.progress.state import Shares
-from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.trainer.setup import RunSpec, count_traffic
 from gossip_jax.runner.trainer.update import optimizer_needs
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
@@ -24,7 +24,7 @@ _MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
 _SAMPLED_ROUNDS = 128
 
 
-def warnings(setup: Setup) -> list[str]:
+def warnings(setup: RunSpec) -> list[str]:
     """Returns the warnings to print before a run."""
     checks = (
         _second_momentum,
@@ -49,7 +49,7 @@ def warnings(setup: Setup) -> list[str]:
     return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
 
 
-def _second_momentum(setup: Setup) -> str | None:
+def _second_momentum(setup: RunSpec) -> str | None:
     config = setup.config
     momentum = setup.config.optimization.momentum
     if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
@@ -60,18 +60,18 @@ def _second_momentum(setup: Setup) -> str | None:
     )
 
 
-def _disconnected(setup: Setup) -> str | None:
+def _disconnected(setup: RunSpec) -> str | None:
     config = setup.config
-    workers = setup.workers
+    workers = setup.engine.workers
     pace = setup.config["pace"]
     routes = routes_of(config["graph"], config["routes"])
     is_paced = pace and config["peers"] == "graph" and routes == "in_turn"
-    may_be = is_paced or config.has_own_graph or not setup.are_all_there
+    may_be = is_paced or config.has_own_graph or not setup.engine.are_all_there
     if not (config.spec.needs_schedule and may_be):
         return None
     graph = setup.draw.graph
-    cause = "" if setup.are_all_there else "without the lost workers, "
-    left = graph if setup.are_all_there else graph.subgraph(workers)
+    cause = "" if setup.engine.are_all_there else "without the lost workers, "
+    left = graph if setup.engine.are_all_there else graph.subgraph(workers)
     groups = groups_in_turn(left, 1, (1,) * len(workers))
     why = f"{graph.name} does not connect them"
     if len(groups) == 1 and is_paced:
@@ -87,11 +87,11 @@ def _disconnected(setup: Setup) -> str | None:
     return f"{cause}the groups of workers {named} never learn from each other: {why}"
 
 
-def _period_too_long(setup: Setup) -> str | None:
+def _period_too_long(setup: RunSpec) -> str | None:
     period = setup.config.sync_period
-    steps = setup.steps_after(setup.config.training.epochs)
+    steps = setup.engine.steps_after(setup.config.training.epochs)
     is_ignored = "period" in setup.config.unused and period == setup.config["period"]
-    if is_ignored or period <= steps or not setup.are_all_there:
+    if is_ignored or period <= steps or not setup.engine.are_all_there:
         return None
     if count_traffic(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).exchanges:
         return None  # some protocols also communicate within a period
@@ -100,7 +100,7 @@ def _period_too_long(setup: Setup) -> str | None:
     )
 
 
-def _warmup_too_long(setup: Setup) -> str | None:
+def _warmup_too_long(setup: RunSpec) -> str | None:
     warmup = optimizers.steps_of(setup.config["warmup"], steps := setup.batches.num_steps)
     if warmup <= steps or "warmup" in setup.config.unused:
         return None
@@ -110,23 +110,23 @@ def _warmup_too_long(setup: Setup) -> str | None:
     )
 
 
-def _milestones_after_the_end(setup: Setup) -> str | None:
+def _milestones_after_the_end(setup: RunSpec) -> str | None:
     config = setup.config
     steps = setup.batches.num_steps
     named = []
     for name in ("halve_after", "tenth_after"):
-        late = [epoch for epoch in config[name] if epoch * setup.updates_per_epoch >= steps]
+        late = [epoch for epoch in config[name] if epoch * setup.engine.updates_per_epoch >= steps]
         if late and name not in config.unused:
             named.append(f"{flag(name)} {' '.join(map(str, late))}")
     if not named:
         return None
     return (
         f"the run ends before these milestones lower the learning rate: {' and '.join(named)}. They "
-        f"count epochs of {setup.updates_per_epoch} steps, and the run has {steps} steps"
+        f"count epochs of {setup.engine.updates_per_epoch} steps, and the run has {steps} steps"
     )
 
 
-def _outer_momentum_overshoots(setup: Setup) -> str | None:
+def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
     config = setup.config
     momentum = setup.config["outer_momentum"]
     if "outer_momentum" in config.unused or momentum <= 0.5:
@@ -137,7 +137,7 @@ def _outer_momentum_overshoots(setup: Setup) -> str | None:
             f"late: give {flag('overlap', most)}, a longer {flag('period')}, or "
             f"{flag('outer_momentum', 0)}"
         )
-    synchronisations = setup.steps_after(config.training.epochs) // config.sync_period
+    synchronisations = setup.engine.steps_after(config.training.epochs) // config.sync_period
     # The oscillation that a momentum β excites shrinks by about √β a step: by e in 2 / (1 - β) steps.
     has_settled = config["resume"] or (config["origin"] and config["origin"].has_outer_momentum)
     if has_settled or not (momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
@@ -149,7 +149,7 @@ def _outer_momentum_overshoots(setup: Setup) -> str | None:
     )
 
 
-def _weight_drains(setup: Setup) -> str | None:
+def _weight_drains(setup: RunSpec) -> str | None:
     pace = setup.config.faults.pace
     if not (setup.config.spec.conserved and pace):
         return None
@@ -162,7 +162,7 @@ def _weight_drains(setup: Setup) -> str | None:
     )
 
 
-def _mixes_too_rarely(setup: Setup) -> str | None:
+def _mixes_too_rarely(setup: RunSpec) -> str | None:
     config = setup.config
     if not config.spec.is_of_every_update or config.varies("p") or config.has_own_peers:
         return None
@@ -177,9 +177,9 @@ def _mixes_too_rarely(setup: Setup) -> str | None:
     )
 
 
-def _unequal_weights(setup: Setup) -> str | None:
+def _unequal_weights(setup: RunSpec) -> str | None:
     spec = setup.config.spec
-    some_are_missing = len(set(setup.config.faults.pace)) > 1 or not setup.are_all_there
+    some_are_missing = len(set(setup.config.faults.pace)) > 1 or not setup.engine.are_all_there
     if spec.rounds not in ("graph", "fixed graph") or spec.conserved:
         return None
     if preserves_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=some_are_missing):
@@ -191,7 +191,7 @@ def _unequal_weights(setup: Setup) -> str | None:
             "undirected graph or push_sum"
         )
     who = f"with {flag('pace')}, workers do not"
-    if not setup.are_all_there:
+    if not setup.engine.are_all_there:
         who = "without the lost workers, the others no longer"
     return (
         f"{who} count equally, since they do not give each other equal weights on "
@@ -199,11 +199,11 @@ def _unequal_weights(setup: Setup) -> str | None:
     )
 
 
-def _wire_bits_save_little(setup: Setup) -> str | None:
+def _wire_bits_save_little(setup: RunSpec) -> str | None:
     bits = setup.config.protocol_options.get("wire_bits")
     if not bits:
         return None
-    leaves = jax.tree.leaves(setup.worker_state.params)
+    leaves = jax.tree.leaves(setup.engine.worker_state.params)
     sent = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
     whole = traffic.num_bytes(leaves)
     ideal = sum(leaf.size for leaf in leaves) * bits / 8
@@ -217,11 +217,13 @@ def _wire_bits_save_little(setup: Setup) -> str | None:
     )
 
 
-def _unequal_shares(setup: Setup) -> str | None:
+def _unequal_shares(setup: RunSpec) -> str | None:
     config = setup.config
     if config.communication.shares:
-        return unequal_data(setup, Shares.initial(config), setup.steps_after(config.training.epochs))
-    if config.communication.balance and setup.group.size == 1 and setup.are_all_there:
+        return unequal_data(
+            setup, Shares.initial(config), setup.engine.steps_after(config.training.epochs)
+        )
+    if config.communication.balance and setup.engine.processes.size == 1 and setup.engine.are_all_there:
         return (
             f"{flag('balance', True)} compares the speeds of processes, and there is only one; "
             f"{flag('shares')} fixes them"
@@ -235,7 +237,7 @@ def _unequal_shares(setup: Setup) -> str | None:
     return None
 
 
-def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
+def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
     """Says what the data of slower workers counts in a run of so many steps, if there are any."""
     starts, weights = map(np.array, zip(*shares.up_to(steps).history, strict=True))
     between = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
@@ -267,7 +269,7 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
     return f"with unequal shares, {'; '.join(clauses)}" if clauses else None
 
 
-def _own_schedule_lags(setup: Setup) -> str | None:
+def _own_schedule_lags(setup: RunSpec) -> str | None:
     config = setup.config
     if not (config["balance"] or config.skips_steps or config["participation"] < 1):
         return None
@@ -279,16 +281,16 @@ def _own_schedule_lags(setup: Setup) -> str | None:
     )
 
 
-def _wasted_bytes(setup: Setup) -> str | None:
+def _wasted_bytes(setup: RunSpec) -> str | None:
     config = setup.config
-    if config["participation"] < 0.5 and setup.group.spans_hosts:
+    if config["participation"] < 0.5 and setup.engine.processes.spans_hosts:
         return (
             f"{flag('participation')} saves computation, but every machine takes part in each average: "
             f"to send less, give a longer {flag('period')} or {flag('wire_dtype')}"
         )
-    if not (config.spec.needs_schedule and setup.are_all_there) or config["peers"] == "graph":
+    if not (config.spec.needs_schedule and setup.engine.are_all_there) or config["peers"] == "graph":
         return None
-    if config.varies("p") or config.has_own_peers or len(setup.program.placement.devices) == 1:
+    if config.varies("p") or config.has_own_peers or len(setup.engine.program.placement.devices) == 1:
         return None
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None
@@ -306,7 +308,7 @@ def _wasted_bytes(setup: Setup) -> str | None:
     )
 
 
-def _unread_examples(setup: Setup) -> str | None:
+def _unread_examples(setup: RunSpec) -> str | None:
     config = setup.config
     share = setup.config["participation"]
     if setup.batches.shards is None:
@@ -315,7 +317,7 @@ def _unread_examples(setup: Setup) -> str | None:
     if config["shards"] in EQUAL and share == 1:
         return None
     sizes = sizes_of(setup.batches.shards)
-    steps = setup.steps_after(config["epochs"])
+    steps = setup.engine.steps_after(config["epochs"])
     read = round(share * steps * config["batch_size"] / config["workers"])
     unread = np.maximum(sizes - read, 0).sum()
     if not unread:
@@ -327,10 +329,10 @@ def _unread_examples(setup: Setup) -> str | None:
     )
 
 
-def _narrow_parameters(setup: Setup) -> str | None:
+def _narrow_parameters(setup: RunSpec) -> str | None:
     config = setup.config
-    step = setup.program.step
-    params = setup.worker_state.params
+    step = setup.engine.program.step
+    params = setup.engine.worker_state.params
     if step.usage.accepted_by_wrapper is not None:  # it may keep master weights
         params = optimizer_needs.inside_wrapper(config, step.parts(config.traced)[0], params)
     narrow = {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}
@@ -342,13 +344,13 @@ def _narrow_parameters(setup: Setup) -> str | None:
     )
 
 
-def _statistics(setup: Setup) -> str | None:
+def _statistics(setup: RunSpec) -> str | None:
     is_shared = setup.config["share_statistics"]
     is_sampled = setup.config["participation"] < 1
-    has_state = statistics.has_any(setup.worker_state.model_state)
+    has_state = statistics.has_any(setup.engine.worker_state.model_state)
     if is_shared and not (is_sampled or has_state):
         return f"{flag('share_statistics', True)} has no effect: the model has no state"
-    if is_shared and setup.config.spec.averages_gradients and not setup.program.step.shared:
+    if is_shared and setup.config.spec.averages_gradients and not setup.engine.program.step.shared:
         return f"{flag('share_statistics', True)} has no effect: training reads no state that differs"
     if is_sampled and has_state and not is_shared:
         return (
@@ -358,12 +360,12 @@ def _statistics(setup: Setup) -> str | None:
     return None
 
 
-def _three_axes(setup: Setup) -> str | None:
+def _three_axes(setup: RunSpec) -> str | None:
     config = setup.config
     name = setup.config["optimizer"]
     if name not in LAYERWISE or not config["layerwise"]:
         return None
-    marks = config.task.stacked(params := setup.worker_state.params)
+    marks = config.task.stacked(params := setup.engine.worker_state.params)
     if name != "muon" and (marks is not None or config.data.task is None):
         return None
     axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)]) - (jax.tree.leaves(marks) or 0)

@@ -20,9 +20,9 @@ from gossip_jax.runner.config import Resolved, outer
 from gossip_jax.runner.config.user_protocol import OwnSpec
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.user.adapter import OWN
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.progress.results import Result
 from gossip_jax.runner.trainer.progress.state import Epoch
-from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.text_tables import Grid, megabytes, percent
 
@@ -165,18 +165,18 @@ class EpochProgress:
         self,
         console: Console,
         label: str,
-        setup: Setup,
+        engine: Engine,
         done: int = 0,
         on_status: Callable[[Status], object] = lambda status: None,
     ):
         """Starts after `done` steps. `on_status` gets each change, for a display of several runs."""
         self._console = console
         self._label = label
-        self._setup = setup
+        self._engine = engine
         self._on_status = on_status
-        self._epochs = setup.config.training.epochs
+        self._epochs = engine.settings.epochs
         self._step = done
-        steps = setup.config.training.steps
+        steps = engine.settings.steps
         self._unit, self._total = ("epoch", self._epochs) if steps is None else ("step", steps)
         self._last_line = -_SECONDS_BETWEEN_LINES
         self._loss = self._score = self._phase = ""
@@ -234,7 +234,7 @@ class EpochProgress:
 
     def step(self, step: int, losses: Sequence[float]) -> None:
         """Notes the steps done, and the recent training loss of each run."""
-        self._loss = f"{'local ' * (self._setup.group.size > 1)}loss {_range_of(losses, '.4g')}, "
+        self._loss = f"{'local ' * (self._engine.processes.size > 1)}loss {_range_of(losses, '.4g')}, "
         self._reach(step)
         self._tell()
 
@@ -242,7 +242,7 @@ class EpochProgress:
         """Shows the progress after an epoch."""
         progress, metrics = after[0]
         if metrics is not None:
-            metric = self._setup.config.task.metric
+            metric = self._engine.settings.metric
             key = f"validation_{metric.name}_mean"
             validations = [epoch.metrics for epoch in after if epoch.metrics is not None]
             scores = [values.scores[key] for values in validations if not values.diverged]
@@ -251,7 +251,7 @@ class EpochProgress:
                 score += f" ({len(validations) - len(scores)} diverged)"
             self._score = f", validation {metric.label} {score}"
             self._scored_at = metrics.updates
-        self._reach(self._setup.steps_after(progress.epoch))
+        self._reach(self._engine.steps_after(progress.epoch))
         now = awake_clock.seconds()
         if not self._is_settled:
             self._is_settled, self._timed_from = True, (now, self._step)
@@ -272,7 +272,7 @@ class EpochProgress:
         self._step = step
         if step > first and (seconds := awake_clock.seconds() - since):
             rate = (step - first) / seconds  # this includes evaluations and checkpoints
-            left = (self._setup.steps_after(self._epochs) - step) / rate
+            left = (self._engine.steps_after(self._epochs) - step) / rate
             self._seconds = self._first / rate + awake_clock.seconds() - self._began + left, left
             age = f" at step {self._scored_at}" * (0 < self._scored_at < step)
             self._status = (
@@ -299,7 +299,7 @@ class EpochProgress:
 
     @property
     def _position(self) -> float:
-        return self._step / self._setup.steps_after(1) if self._unit == "epoch" else self._step
+        return self._step / self._engine.steps_after(1) if self._unit == "epoch" else self._step
 
     def _print(self, line: str) -> None:
         self._printed = awake_clock.seconds()

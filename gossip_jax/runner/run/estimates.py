@@ -9,33 +9,33 @@ from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer import drawn_rounds, mean_replica
 from gossip_jax.runner.trainer.devices.capacity import memory_of, num_bytes
 from gossip_jax.runner.trainer.progress.state import MEAN_SHARE, bytes_of_mean
-from gossip_jax.runner.trainer.setup import Setup, traffic_of
+from gossip_jax.runner.trainer.setup import RunSpec, traffic_of
 
 _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 
 
-def describe(setup: Setup) -> str:
+def describe(setup: RunSpec) -> str:
     """Returns lines on parameters, memory and traffic. The steps must have been compiled."""
     return "\n".join([_parameters(setup), _memory(setup), _traffic(setup)])
 
 
-def _parameters(setup: Setup) -> str:
+def _parameters(setup: RunSpec) -> str:
     def size(tree: object) -> str:
         count = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(tree))
         return f"{count:,} ({decimal(num_bytes(tree))})"
 
-    frozen = setup.program.frozen
-    trained = f"parameters: {size(setup.worker_state.params)} trained"
+    frozen = setup.engine.program.frozen
+    trained = f"parameters: {size(setup.engine.worker_state.params)} trained"
     if registry.is_quantised(setup.config.data.task, frozen):
         return f"{trained}, {decimal(num_bytes(frozen))} frozen, with projections in 4 bits"
     return trained if frozen is None else f"{trained}, {size(frozen)} frozen"
 
 
-def _memory(setup: Setup) -> str:
-    if setup.program.memory is None:
+def _memory(setup: RunSpec) -> str:
+    if setup.engine.program.memory is None:
         return "memory: this backend gives no estimate"
-    (held, temporary), host = setup.program.memory
-    sharing, _ = memory_of(setup.program.placement)
+    (held, temporary), host = setup.engine.program.memory
+    sharing, _ = memory_of(setup.engine.program.placement)
     held = sharing * held
     temporary = sharing * temporary
     copied = decimal(host.needed)
@@ -43,15 +43,15 @@ def _memory(setup: Setup) -> str:
         f"{decimal(held)} for weights, optimizer state and data, {decimal(temporary)} for activations, "
         f"gradients and exchanges"
     )
-    if setup.program.placement.devices[0].platform != "cpu":
+    if setup.engine.program.placement.devices[0].platform != "cpu":
         return f"memory: {decimal(held + temporary)} a device: {parts}; and {copied} on the host"
     total = decimal(held + temporary + host.needed)
     return f"memory: {total} in this process: {parts}, and {copied} for the copy that is saved"
 
 
-def _traffic(setup: Setup) -> str:
+def _traffic(setup: RunSpec) -> str:
     config = setup.config
-    steps = setup.steps_after(setup.config.training.epochs)
+    steps = setup.engine.steps_after(setup.config.training.epochs)
     if config.is_controlled:
         return "network: as the controller decides"
     is_steady = not (config.varies("p") or config.has_own_peers)
@@ -73,24 +73,25 @@ def _traffic(setup: Setup) -> str:
     return f"network: {each}; {decimal(round(protocol))} from each worker in {steps:,} steps{others}"
 
 
-def _other_traffic(setup: Setup, protocol: float) -> str:
+def _other_traffic(setup: RunSpec, protocol: float) -> str:
     """Returns a line on what a worker sends between hosts beside `protocol` bytes, if anything."""
     config = setup.config
-    state = setup.worker_state
+    state = setup.engine.worker_state
     settings = config.training
     size = num_bytes(state)
     if config.asynchrony.ray is not None:
         return f"\nbeside the protocol: {decimal(size)} from each worker for each checkpoint"
-    if not setup.group.spans_hosts:
+    if not setup.engine.processes.spans_hosts:
         return ""
     mean, final = (
-        bytes_of_mean(state, len(setup.workers), setup.group.size, is_coded) / settings.workers
+        bytes_of_mean(state, len(setup.engine.workers), setup.engine.processes.size, is_coded)
+        / settings.workers
         for is_coded in (False, mean_replica.is_final_coded(setup))
     )
     earlier = (-(-settings.epochs // settings.validate_every) - 1) * mean
     if settings.evaluate_mean == "auto":
         earlier = min(earlier, MEAN_SHARE * protocol)
-    remote = sum(setup.group.worker_counts(len(setup.workers))[1:]) / settings.workers
+    remote = sum(setup.engine.processes.worker_counts(len(setup.engine.workers))[1:]) / settings.workers
     other = earlier + final
     models = ""
     if config.output.collect_models:

@@ -34,7 +34,7 @@ from gossip_jax.runner.trainer.compilation import ahead
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.profiling import profile
-from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, set_up
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import cache, children, strict_json
 from gossip_jax.runner.util.cli import make_cpu_devices, new_path
@@ -208,7 +208,7 @@ def prepare(
     of_source = out.absolute() / f"{LOCK}.source-{group.processes[group.rank]}"  # it is not in the way
     held.callback(shutil.rmtree, of_source, ignore_errors=True)
     branched = with_origin(config, dataset, group, _begun(out, group), of_source)
-    setup = set_up(branched, dataset, group=group)
+    setup = set_up(branched, dataset, processes=group)
     require_same_data(setup)
     if is_open:
         log.info(list(describe(setup.config))[-1])
@@ -216,7 +216,7 @@ def prepare(
     if directory.writes and not group.is_first:
         console.quiet = False
     if config.asynchrony.ray is None:
-        log.info(layout.describe(setup.program.placement, group))
+        log.info(layout.describe(setup.engine.program.placement, group))
     for line in factory_arguments.describe(setup.config):
         log.info(line)
     with ahead.compiling(setup):
@@ -238,12 +238,12 @@ def _begun(out: Path, group: ProcessGroup) -> dict[str, Any] | None:
     return RunDirectory(out).read_config().settings() if RunDirectory(out).has_config else None
 
 
-def require_same_data(setup: Setup) -> None:
+def require_same_data(setup: RunSpec) -> None:
     """Raises ValueError if this process read other data than the first. Streams may differ."""
     if not setup.about or setup.batches.is_streamed:
         return
     here = strict_json.dumps(setup.about)
-    there = setup.group.broadcast(here, "the same data")
+    there = setup.engine.processes.broadcast(here, "the same data")
     if identity(json.loads(there)) != identity(setup.about):
         raise ValueError(
             f"the first process has read {there}, and this one {here}: give all the same data"
@@ -269,17 +269,17 @@ def train(
       OSError: a file cannot be written.
     """
     assert run.directory is not None
-    setup = run.setup
-    config = run.setup.config
+    setup = run.group.only
+    config = setup.config
     out = run.directory.path
     hint = resume.hint(out, config, flags)
-    if config.output.profile is not None and not setup.group.has_restarted:
-        if setup.are_all_there:
+    if config.output.profile is not None and not setup.engine.processes.has_restarted:
+        if setup.engine.are_all_there:
             profile(setup, config.output.profile)
         else:
             log.info(f"there is no {flag('profile')}, since processes are missing")
-    is_remote = setup.group.spans_hosts or config.asynchrony.ray is not None
-    is_estimate_due = setup.is_large or is_remote or setup.batches.is_streamed
+    is_remote = setup.engine.processes.spans_hosts or config.asynchrony.ray is not None
+    is_estimate_due = setup.engine.is_large or is_remote or setup.batches.is_streamed
 
     def enter(phase: str) -> None:
         nonlocal is_estimate_due
@@ -288,7 +288,7 @@ def train(
             log.info(estimates.describe(setup))
         on_phase(phase)
 
-    shown = EpochProgress(console, config.spec.name, setup, run.step)
+    shown = EpochProgress(console, config.spec.name, setup.engine, run.step)
     try:
         records = run.train(shown, interrupts, enter, callback=callback, source=source)
     except Diverged as diverged:
@@ -306,7 +306,7 @@ def train(
         raise Interrupted(run.saver.signal, hint)
     (progress,) = run.progress
     for worker, step in progress.isolated.items():
-        fate = "isolated" if worker in setup.workers else "lost"
+        fate = "isolated" if worker in setup.engine.workers else "lost"
         log.info(f"worker {worker} is {fate} since step {step}")
     shares = progress.shares  # those that never changed were described at the start
     if shares and len(shares.history) > 1 and (cost := advice.unequal_data(setup, shares, run.step)):
@@ -316,7 +316,7 @@ def train(
     text = evaluation.sample(setup, progress)
     if text is not None:
         log.info(f"the mean replica writes:\n{as_text(text)}")
-    setup.group.barrier("the result")  # until then, a signal ends no process
+    setup.engine.processes.barrier("the result")  # until then, a signal ends no process
     return records[0]
 
 

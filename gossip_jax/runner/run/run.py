@@ -19,11 +19,18 @@ from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.tasks.user.indexed import ReadingStopped, stoppable
-from gossip_jax.runner.trainer import evaluation, loop, mean_replica, run_groups, score_checks
+from gossip_jax.runner.trainer import (
+    evaluation,
+    group_evaluation,
+    loop,
+    mean_replica,
+    score_checks,
+)
 from gossip_jax.runner.trainer.loop import Hooks
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.progress.state import Epoch, Progress
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.progress.state import Epoch, Progress, position_of
+from gossip_jax.runner.trainer.run_groups import RunGroup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import require_renames
 from gossip_jax.runner.util.flag_names import flag
@@ -48,6 +55,7 @@ class Run:
     With several processes, each has a `Run` for its own workers, and all call the same methods.
 
     Attributes:
+      group: the runs, and what they share.
       journals: the history of each run.
       progress: the state of each run.
       directory: the run's files. A table's runs have none: they keep checkpoints until they finish.
@@ -56,29 +64,35 @@ class Run:
 
     def __init__(
         self,
+        group: RunGroup,
         journals: Sequence[Journal],
         progress: Sequence[Progress],
         directory: RunDirectory | None = None,
     ):
         """Takes restored states. To start or resume a run, use `open` or `of_table`."""
+        self.group = group
         self.journals = list(journals)
         self.progress = list(progress)
         self.directory = directory
-        # A bound method would form a reference cycle, which keeps the states alive after the run.
-        on_saved = functools.partial(directory.rewrite, journals[0]) if directory else lambda: None
-        self.saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
+        if directory is None:
+            self.saver = Saver(group.engine, self.journals, keeps_last=False)
+        else:
+            (journal,) = journals
+            # A bound method would form a reference cycle, which keeps the states alive after the run.
+            on_saved = functools.partial(directory.rewrite, journal)
+            self.saver = Saver(group.engine, self.journals, on_saved=on_saved)
 
     @classmethod
-    def of_table(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> Run:
+    def of_table(cls, setups: Sequence[RunSpec], checkpoints: Sequence[Checkpoints]) -> Run:
         """Starts or resumes a table's run, or a group of them. Raises like `open`."""
-        setups = [setup._replace(runs_at_once=len(setups)) for setup in setups]
-        journals = [Journal(*pair) for pair in zip(setups, checkpoints, strict=True)]
+        group = RunGroup(setups)
+        journals = [Journal(*pair) for pair in zip(group.members, checkpoints, strict=True)]
         progress = restore.latest(journals)
-        _require_usable_disk(journals[0])
-        return cls(journals, progress)
+        _require_usable_disk(journals[0])  # a table's runs are all in one results folder
+        return cls(group, journals, progress)
 
     @classmethod
-    def open(cls, setup: Setup, directory: RunDirectory, flags: str = "") -> Run:
+    def open(cls, setup: RunSpec, directory: RunDirectory, flags: str = "") -> Run:
         """Starts, resumes or rejoins the run in a directory. `flags` end each suggested command.
 
         Raises:
@@ -86,7 +100,7 @@ class Run:
           OSError: a file cannot be read or written.
         """
         is_new = not directory.has_config
-        group = setup.group
+        processes = setup.engine.processes
         config = setup.config
         journal = Journal(setup, directory.checkpoints, has_directory=True)
 
@@ -101,7 +115,7 @@ class Run:
                 f"the run in {directory.path} has reached {progress.position}: {flag('epochs')} must "
                 f"be that or more; got {config.training.epochs}"
             )
-        if not (is_new or progress.position or group.has_snapshots):
+        if not (is_new or progress.position or processes.has_snapshots):
             if not config.output.abandon:
                 directory.require_checkpoints()
             log.info("there is no checkpoint to resume from: the run begins again at epoch 0")
@@ -112,27 +126,27 @@ class Run:
         memory.trim()  # of what was read, to make room for the snapshot
         # The snapshot precedes all files: without it, a restarted trainer takes them for another run's.
         snapshots.take_first(journal, progress, has_snapshot)
-        group.barrier("the first snapshot")
+        processes.barrier("the first snapshot")
         if is_new:
             directory.rewrite(journal)
             if setup.batches.label_counts is not None and config.data.shards != "iid":
                 directory.draw_shards(setup.batches.label_counts)
-        return cls([journal], [progress], directory)
+        return cls(RunGroup([setup]), [journal], [progress], directory)
 
     @property
-    def setup(self) -> Setup:
-        """The fixed parts of the run, or of the first in a group."""
-        return self.journals[0].setup
+    def position(self) -> Position:
+        """How far the runs have trained."""
+        return position_of(self.progress)
 
     @property
     def epoch(self) -> int:
         """The number of epochs trained."""
-        return self.progress[0].epoch
+        return self.position.epoch
 
     @property
     def step(self) -> int:
         """The number of steps trained."""
-        return self.setup.steps_done(self.progress[0])
+        return self.group.engine.steps_done(self.position)
 
     def train(
         self,
@@ -164,7 +178,8 @@ class Run:
           OSError: a file cannot be written.
           ValueError: there is a callback, and the data needs a validation set for it.
         """
-        if callback is not None and (reason := self.setup.batches.missing_validation):
+        if callback is not None and self.group.only.batches.missing_validation:
+            reason = self.group.only.batches.missing_validation
             raise ValueError(f"a callback reads the validation scores, and {reason}")
 
         def enter(phase: str) -> None:
@@ -174,19 +189,21 @@ class Run:
         self.saver.interrupts = interrupts
         self.saver.should_stop = should_stop
         hooks = Hooks(enter, shown.step, self.saver.pause_request)
-        config = self.setup.config
+        engine = self.group.engine
         folders = log_folders or ([self.directory.path] if self.directory else [])
         records = list[Record]()
         with contextlib.ExitStack() as held:
             writers = [
-                held.enter_context(logs.Log(config.output.log, *of_run))
-                for of_run in zip(self.journals, self.progress, folders, strict=False)
+                held.enter_context(logs.Log(journal.setup.config.output.log, journal, progress, folder))
+                for journal, progress, folder in zip(
+                    self.journals, self.progress, folders, strict=False
+                )
             ]
             held.enter_context(self._saved_after_errors())
             held.enter_context(shown)
             with (
                 contextlib.closing(self._epochs(hooks, source, callback is not None)) as epochs,
-                snapshots.saved_if_stuck(self.journals[0], interrupts) as writing,
+                self._saved_if_stuck(interrupts) as writing,
             ):
                 for after in epochs:
                     enter("saving")
@@ -194,25 +211,43 @@ class Run:
                     with writing:
                         self._record(after)
                         self.saver(self.progress)
-                    if not self.progress[0].offset:
+                    if not self.position.offset:
                         shown.update(after)
                     for writer, epoch in zip(writers, after, strict=False):
                         writer(epoch.metrics)
-                    if after[0].metrics is not None:
-                        count = len(self.journals[0].metrics)
-                        score_checks.after_validation(self.setup, self.progress[0], count)
-                    if _ends_run(callback, after[0].metrics) or self.saver.is_stopped:
+                    self._check_scores(after)
+                    if _ends_run(callback, after) or self.saver.is_stopped:
                         break
-                    if self.epoch < config.training.epochs:  # steps need the mean's memory
+                    if self.epoch < engine.settings.epochs:  # steps need the mean's memory
                         self.progress = [one._replace(mean=None) for one in self.progress]
                         after.clear()
-            is_alone = self.setup.group.size == 1
-            size = loop.scored_at_once(self.setup)
+            is_alone = engine.processes.size == 1
+            size = loop.scored_at_once(engine)
             with stoppable(lambda: is_alone and hooks.must_stop(), size):
                 records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
                 writer.end(record.result)
         return records
+
+    def _saved_if_stuck(
+        self, interrupts: Interrupts | None
+    ) -> contextlib.AbstractContextManager[contextlib.AbstractContextManager[object]]:
+        """See `snapshots.saved_if_stuck`. Only a single run can have a supervisor, and so snapshots."""
+        if self.group.engine.processes.snapshots is None:
+            return contextlib.nullcontext(contextlib.nullcontext())
+        (journal,) = self.journals
+        return snapshots.saved_if_stuck(journal, interrupts)
+
+    def _check_scores(self, after: Sequence[Epoch]) -> None:
+        """Checks the task's scores after a validation. The runs share the task, so one is checked."""
+        journal = self.journals[0]
+        progress, metrics = after[0]
+        if metrics is not None:
+            score_checks.after_validation(journal.setup, progress, len(journal.metrics))
+
+    def _is_unsaved(self) -> bool:
+        """Returns whether the runs have trained beyond their last confirmed checkpoint."""
+        return any(self.position > journal.confirmed for journal in self.journals)
 
     @contextlib.contextmanager
     def _saved_after_errors(self) -> Iterator[None]:
@@ -225,7 +260,7 @@ class Run:
         except ReadingStopped:
             saver = self.saver
             saver.is_stopped, saver.signal = True, (saver.interrupts and saver.interrupts.received) or 0
-            if self.progress[0].position > self.journals[0].confirmed:
+            if self._is_unsaved():
                 saver.save_now(self.progress)
         except BaseException as error:
             with contextlib.suppress(OSError):  # the first error counts
@@ -240,8 +275,8 @@ class Run:
         """Returns whether an unsaved state survived an error, and no supervisor will save it."""
         arrays = jax.tree.leaves([one.state for one in self.progress])
         is_donated = any(isinstance(one, jax.Array) and one.is_deleted() for one in arrays)
-        is_new = self.progress[0].position > self.journals[0].confirmed
-        return bool(arrays) and is_new and not (is_donated or self.setup.group.snapshots)
+        is_supervised = bool(self.group.engine.processes.snapshots)
+        return bool(arrays) and self._is_unsaved() and not (is_donated or is_supervised)
 
     def _record(self, after: Sequence[Epoch]) -> None:
         try:
@@ -262,63 +297,70 @@ class Run:
         def is_saved(epoch: int) -> bool:
             return may_end or self.saver.is_due(Position(epoch))
 
-        if self.setup.config.asynchrony.asynchronous:
+        if any(setup.config.asynchrony.asynchronous for setup in self.group.members):
             assert source is not None
             assert self.directory is not None
             (journal,) = self.journals
             (progress,) = self.progress
             return source(journal, progress, self.directory.path, is_saved, hooks.on_phase)
-        recover = functools.partial(nonfinite.recover, self.journals)
-        return loop.epochs([one.setup for one in self.journals], self.progress, recover, hooks)
+        recover = functools.partial(nonfinite.recover, self.group, self.journals)
+        return loop.epochs(self.group, self.progress, recover, hooks)
 
     def _finish(self, on_phase: OnPhase) -> list[Record]:
         """Ends the run here, and returns the record of each run. A directory gets the result."""
-        config = self.setup.config
+        engine = self.group.engine
+        settings = engine.settings
+        members = self.group.members
         self.saver.confirm_first()
         # A callback has stopped the run, or it was resumed after its last step.
-        is_open = self.progress[0].exchange is not None
+        is_open = any(progress.exchange is not None for progress in self.progress)
         if is_open:
             on_phase("scoring")
             (journal,) = self.journals
-            ended = loop.end(self.setup, self.progress[0])
+            ended = loop.end(self.group.only, *self.progress)
             self.progress = [ended.progress]
             journal.add(*ended)
-        if self.epoch < config.training.epochs or (is_open and config.output.checkpoint_every != 0):
+        if self.epoch < settings.epochs or (is_open and settings.checkpoint_every != 0):
             self.saver.save_now(self.progress, again=is_open)
-        if len(self.setup.local_workers) < self.setup.config.training.workers and self.directory:
+        if len(engine.local_workers) < settings.num_workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
-        setups = [journal.setup for journal in self.journals]
-        tested = run_groups.evaluate(setups, self.progress, [setup.test for setup in setups])
-        results = map(_checked_result, setups, self.progress, tested)
+        tested = group_evaluation.evaluate(self.group, self.progress, [setup.test for setup in members])
+        results = map(_checked_result, members, self.progress, tested)
         records = list(map(Journal.record, self.journals, self.progress, results))
         on_phase("saving")
         self.saver.confirm()
         if self.directory is not None:
-            self.directory.rewrite(self.journals[0], again=is_open)
-            self.directory.write_result(records[0])
+            (journal,) = self.journals
+            (record,) = records
+            self.directory.rewrite(journal, again=is_open)
+            self.directory.write_result(record)
         return records
 
     def _collect_models(self, on_phase: OnPhase) -> None:
         """Gives every disk the final mean replica, and process 0 the final and the best models."""
         (journal,) = self.journals
         (progress,) = self.progress
+        setup = self.group.only
         on_phase("saving")
-        self.progress = [progress._replace(mean=mean_replica.of(self.setup, progress))]
-        if self.setup.config.output.checkpoint_every == 0:
+        self.progress = [progress._replace(mean=mean_replica.of(setup, progress))]
+        if setup.config.output.checkpoint_every == 0:
             return
         # The checkpoint lacks the mean replica if the workers have changed since the last validation.
         self.saver.save_now(self.progress, again=progress.mean is None)
-        if not self.setup.config.output.collect_models:
+        if not setup.config.output.collect_models:
             return
         best = journal.ranking.best(journal.checkpoints.epochs())
         for epoch in (self.epoch, None if best == self.epoch else best):
-            parts.collect_replicas(self.setup, journal.checkpoints, epoch)
+            parts.collect_replicas(setup, journal.checkpoints, epoch)
 
 
-def _ends_run(callback: Callback | None, metrics: EpochMetrics | None) -> bool:
+def _ends_run(callback: Callback | None, after: Sequence[Epoch]) -> bool:
     """Calls the callback after a validation. Only True counts, also NumPy's or JAX's."""
-    answer = callback(metrics) if callback and metrics else None
+    if callback is None:
+        return False
+    (epoch,) = after
+    answer = None if epoch.metrics is None else callback(epoch.metrics)
     is_array = isinstance(answer, np.generic | np.ndarray | jax.Array)
     return answer.dtype == bool and bool(answer) if is_array else answer is True
 
@@ -328,7 +370,7 @@ def _require_usable_disk(journal: Journal) -> None:
         require_renames(journal.checkpoints.path, f"checkpoints in {journal.checkpoints.path}")
 
 
-def _checked_result(setup: Setup, progress: Progress, known: evaluation.Evaluated | None) -> Result:
+def _checked_result(setup: RunSpec, progress: Progress, known: evaluation.Evaluated | None) -> Result:
     """Checks the task's scores on the final mean replica, and then evaluates the run."""
     mean = mean_replica.of(setup, progress)
     score_checks.require_means(setup, lambda: mean[:2], seed=0)

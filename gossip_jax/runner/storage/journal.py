@@ -26,7 +26,7 @@ from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
 from gossip_jax.runner.trainer.progress.exchange_state import ExchangeState
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.progress.state import EpochLoss, Progress, Shares
-from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.messages import log
@@ -54,7 +54,7 @@ class Journal:
       is_unsaved: whether the run continues from a state that is not in a checkpoint of its processes.
     """
 
-    def __init__(self, setup: Setup, checkpoints: Checkpoints, has_directory: bool = False):
+    def __init__(self, setup: RunSpec, checkpoints: Checkpoints, has_directory: bool = False):
         self.setup = setup
         self.checkpoints = checkpoints
         self.metrics: list[EpochMetrics] = []
@@ -75,9 +75,9 @@ class Journal:
         """
         setup = self.setup
         if (
-            setup.is_large
-            or setup.group.size > 1
-            or setup.group.snapshots
+            setup.engine.is_large
+            or setup.engine.processes.size > 1
+            or setup.engine.processes.snapshots
             or progress.exchange is not None
         ):
             return False
@@ -93,7 +93,7 @@ class Journal:
           OSError: the previous save failed. Earlier checkpoints are intact.
         """
         self._save_held(progress)
-        group = self.setup.group
+        group = self.setup.engine.processes
         saved = self.checkpoints.positions()
         group.barrier(f"the checkpoint of {progress.position}")
         # If the run ends here with an exchange to complete, this epoch gets another score.
@@ -110,7 +110,7 @@ class Journal:
 
     def is_kept(self, position: Position) -> bool:
         """Returns whether other runs may start from there, also by an earlier `--keep-every`."""
-        step = self.setup.steps_done(position)
+        step = self.setup.engine.steps_done(position)
         intervals = (one.get("keep_every") for one in self.provenance)
         is_multiple = any(every and step % every == 0 for every in intervals)
         return is_multiple or step in self.setup.config.output.keep_steps
@@ -131,7 +131,7 @@ class Journal:
         """Records that all processes have finished the last save."""
         if self._last_saved is not None:
             self.confirmed = self._last_saved
-            if self.setup.group.size > 1:
+            if self.setup.engine.processes.size > 1:
                 self.checkpoints.confirm(self.confirmed)
 
     @property
@@ -155,12 +155,12 @@ class Journal:
         progress, weights = progress.resumable, self.setup.mean_weights(progress)
         return {
             "settings": self._settings(),
-            "steps_per_epoch": self.setup.updates_per_epoch,
+            "steps_per_epoch": self.setup.engine.updates_per_epoch,
             "exchanges": progress.traffic.exchanges,
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
             "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
-            "other_bytes": self.setup.other_bytes.total,
-            "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
+            "other_bytes": self.setup.log.other_bytes.total,
+            "decisions": self.setup.log.control.recorded(self.setup.engine.steps_done(progress)),
             "readings": _stored(progress.readings),
             "seconds": progress.seconds,
             "examples": progress.examples,
@@ -184,7 +184,7 @@ class Journal:
         on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
         at_end = {
             "readings": _stored(progress.readings),
-            "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
+            "decisions": self.setup.log.control.recorded(self.setup.engine.steps_done(progress)),
             "isolated": self._inactive(progress, are_present=True),
         }
         *earlier, last = self._with_totals()
@@ -216,9 +216,9 @@ class Journal:
         self.provenance = notes["provenance"]
         self.faults = notes["faults"]
         self.confirmed = position
-        self.setup.control.restore(notes["decisions"])
+        self.setup.log.control.restore(notes["decisions"])
         if notes["other_bytes"] is not None:
-            self.setup.other_bytes.total = float(notes["other_bytes"])
+            self.setup.log.other_bytes.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
         self._add_provenance(progress, str(accepted))
         if accepted:
@@ -230,10 +230,10 @@ class Journal:
         """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
         setup = self.setup
         (epoch, offset) = position
-        next_step = setup.steps_after(epoch) + offset + 1
+        next_step = setup.engine.steps_after(epoch) + offset + 1
         isolated = {int(worker): int(step) for worker, step in notes["isolated"].items()}
         for worker in range(setup.config.training.workers):
-            if worker not in setup.workers:
+            if worker not in setup.engine.workers:
                 isolated[worker] = int(notes["lost"].get(str(worker), next_step))
         sizes = notes["bytes_sent"], notes["bytes_unneeded"]  # None becomes NaN: unknown
         sent = Traffic(
@@ -275,7 +275,7 @@ class Journal:
 
     def _with_totals(self) -> list[dict[str, Any]]:
         """Returns the provenance, with the latest totals of a task's `finish`."""
-        recorded = self.setup.identity.totals.recorded
+        recorded = self.setup.log.finish_samples.recorded
         if recorded:
             self.provenance[-1]["totals"] = recorded
         return self.provenance
@@ -288,7 +288,7 @@ class Journal:
         return {
             str(worker): step
             for worker, step in progress.isolated.items()
-            if (worker in self.setup.workers) == are_present
+            if (worker in self.setup.engine.workers) == are_present
         }
 
     def _add_provenance(self, progress: Progress, accepted: str = "") -> None:
@@ -297,19 +297,23 @@ class Journal:
         entry = {"from_epoch": progress.epoch, "began": began}
         if progress.offset:
             entry["from_offset"] = progress.offset
-        entry |= describe_environment(setup.program.placement, dict(setup.group.device_kinds))
+        entry |= describe_environment(
+            setup.engine.program.placement, dict(setup.engine.processes.device_kinds)
+        )
         entry["protocol_revision"] = setup.config.spec.revision
         if self.has_directory:  # the seeds of a table have only one history
-            entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
-        if setup.runs_at_once > 1:
-            entry["runs_at_once"] = setup.runs_at_once
-        if not setup.are_all_there:
+            entry[parts.START_ID] = setup.engine.processes.barrier(
+                "the start's name", secrets.token_hex(8)
+            )[0]
+        if setup.engine.runs_at_once > 1:
+            entry["runs_at_once"] = setup.engine.runs_at_once
+        if not setup.engine.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
         every = setup.config.output.keep_every
         if every:
             entry["keep_every"] = every
         entry["identity"] = self._identities()
-        corrected = corrections.since(self.provenance, setup.program.step)
+        corrected = corrections.since(self.provenance, setup.engine.program.step)
         for sentence in corrected:
             log.warning(f"an earlier release began this run, and {sentence}; the run records that")
         if corrected:
@@ -329,7 +333,7 @@ class Journal:
             entry["data"] = setup.about
         if setup.preprocessing:
             entry["preprocessing"] = setup.preprocessing
-        if setup.program.frozen is not None:
+        if setup.engine.program.frozen is not None:
             entry["frozen"] = True
         if setup.batches.label_counts is not None:
             recorded = [start["label_counts"] for start in self.provenance if "label_counts" in start]
@@ -341,10 +345,10 @@ class Journal:
         """Returns those of all processes. Each names its workers, unless it stands for all."""
         setup = self.setup
         own = changes.described(self.setup.identity)
-        every = setup.group.gather(
-            (own, list(setup.local_workers)), tuple[dict[str, Any], list[int]], "the identities"
+        every = setup.engine.processes.gather(
+            (own, list(setup.engine.local_workers)), tuple[dict[str, Any], list[int]], "the identities"
         )
-        if setup.are_all_there and all(one == own for one, _ in every):
+        if setup.engine.are_all_there and all(one == own for one, _ in every):
             return [own]
         return [one | {"workers": workers} for one, workers in every]
 

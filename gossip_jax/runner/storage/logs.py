@@ -37,10 +37,10 @@ class Log:
     """
 
     def __init__(self, name: LogName | None, journal: Journal, progress: Progress, directory: Path):
-        self._name = name if journal.setup.group.is_first else None
+        self._name = name if journal.setup.engine.processes.is_first else None
         self._journal = journal
         self._directory = directory
-        self._previous = journal.setup.steps_done(progress), progress.seconds
+        self._previous = journal.setup.engine.steps_done(progress), progress.seconds
         self._opened = contextlib.ExitStack()
         self._write: Write | None = None
         self._has_failed = False

@@ -26,7 +26,7 @@ from gossip_jax.runner.storage.checkpoints import (
     DamagedCheckpointError,
 )
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util.packing import digest
 from gossip_jax.runner.util.position import Position
 
@@ -75,7 +75,7 @@ def origin(checkpoint: Checkpoint) -> str:
 
 
 def start_save(
-    setup: Setup,
+    setup: RunSpec,
     checkpoints: Checkpoints,
     progress: Progress,
     notes: dict[str, Any],
@@ -83,16 +83,16 @@ def start_save(
 ) -> None:
     """Starts to save this process's share of a checkpoint. All processes must call it."""
     stacked = local_arrays(setup, progress)
-    if len(setup.local_workers) == setup.config.training.workers:
+    if len(setup.engine.local_workers) == setup.config.training.workers:
         checkpoints.start_save_parts(progress.position, {WHOLE: stacked}, notes, spared)
         return
-    own = states.split(stacked, setup.local_workers)
+    own = states.split(stacked, setup.engine.local_workers)
     parts = dict[str, leaves.Arrays]()
     is_gathered = setup.config.output.checkpoints == "gathered"
-    for worker in setup.workers if is_gathered else setup.local_workers:
+    for worker in setup.engine.workers if is_gathered else setup.engine.local_workers:
         arrays = own.get(worker)
         if is_gathered:
-            arrays = states.send(setup, arrays, setup.rank_of(worker), 0)
+            arrays = states.send(setup, arrays, setup.engine.rank_of(worker), 0)
         if arrays is not None:
             parts[of_worker(worker)] = arrays
     mean = progress.mean
@@ -105,13 +105,13 @@ def start_save(
         else:
             parts[MEAN] = leaves.views(WorkerState(mean.params, (), mean.model_state))
     checkpoints.start_save_parts(
-        progress.position, parts, notes | {"other_bytes": setup.other_bytes.total}, spared
+        progress.position, parts, notes | {"other_bytes": setup.log.other_bytes.total}, spared
     )
 
 
-def local_arrays(setup: Setup, progress: Progress) -> leaves.Arrays:
+def local_arrays(setup: RunSpec, progress: Progress) -> leaves.Arrays:
     """Returns the stacked state of this process's workers, in memory that no step overwrites."""
-    snapshots = setup.group.snapshots
+    snapshots = setup.engine.processes.snapshots
     if snapshots:
         assert snapshots.position == progress.position
         arrays = snapshots.arrays()
@@ -125,7 +125,7 @@ def local_arrays(setup: Setup, progress: Progress) -> leaves.Arrays:
     return arrays
 
 
-def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) -> None:
+def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None) -> None:
     """Copies the models in a checkpoint to process 0, one at a time. All processes must call it.
 
     Only those travel that process 0 has neither on its disk, nor as an equal model of another worker.
@@ -135,11 +135,13 @@ def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) 
       checkpoints: those of this process.
       epoch: the checkpoint, or None for none. Only process 0's counts.
     """
-    group = setup.group
+    group = setup.engine.processes
     saved = None
     request = None
     if group.is_first and epoch is not None and (saved := _intact(checkpoints, epoch)):
-        trained = [worker for worker in setup.workers if str(worker) not in saved.notes.get("lost", {})]
+        trained = [
+            worker for worker in setup.engine.workers if str(worker) not in saved.notes.get("lost", {})
+        ]
         request = epoch, origin(saved), [worker for worker in trained if not saved.holds(worker)]
     request = group.barrier("the replicas to collect", request)[0]
     if request is None or not request[2]:
@@ -148,14 +150,14 @@ def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) 
     assert epoch is not None
     saved = saved or _intact(checkpoints, epoch)
     held = {} if saved is None or origin(saved) != wanted else saved.by_worker
-    own = [worker for worker in setup.local_workers if worker in held]
+    own = [worker for worker in setup.engine.local_workers if worker in held]
     digests = [[worker, digest(held[worker].arrays(PARAMS, MODEL_STATE))] for worker in own]
     every = group.barrier("the checksums of the saved replicas", digests)
     collected = {checksum: of_worker(worker) for worker, checksum in every[0]}  # parts at process 0
     for worker, checksum in (pair for pairs in every[1:] for pair in pairs if pair[0] in missing):
         if checksum not in collected:
             model = held[worker].arrays(PARAMS, MODEL_STATE) if worker in own else None
-            model = states.send(setup, model, setup.rank_of(worker), 0)
+            model = states.send(setup, model, setup.engine.rank_of(worker), 0)
         elif group.is_first:
             model = checkpoints.open(epoch, collected[checksum]).arrays(PARAMS, MODEL_STATE)
         else:

@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.devices.process_group import PauseRequest
-from gossip_jax.runner.trainer.progress.state import Progress
+from gossip_jax.runner.trainer.engine import Engine
+from gossip_jax.runner.trainer.progress.state import Progress, position_of
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
 
@@ -18,9 +19,11 @@ class Saver:
     """Saves checkpoints when they are due. All processes must create it and call its methods.
 
     Args:
-      journals: runs that train together. Their settings give the interval.
-      keeps_last: whether to save the last epoch. After an error, `save_now` saves it either way.
-      on_saved: called once the first checkpoint is on this disk, in the thread that wrote it.
+      engine: what the runs of a group share. Its settings give the interval.
+      journals: the history of each run.
+      keeps_last: whether to save the last epoch and the best, as a single run with a directory does.
+        After an error, `save_now` saves the last either way.
+      on_saved: called once a run's first checkpoint is on this disk, in the thread that wrote it.
 
     Attributes:
       interrupts: if it has received a signal, the run is saved, unless it has ended.
@@ -31,15 +34,16 @@ class Saver:
 
     def __init__(
         self,
+        engine: Engine,
         journals: Sequence[Journal],
         keeps_last: bool = True,
         on_saved: Callable[[], object] = lambda: None,
     ):
         self._journals = journals
-        self._config = journals[0].setup.config
+        self._settings = engine.settings
         self._keeps_last = keeps_last
         self._on_saved = on_saved
-        self._group = journals[0].setup.group
+        self._processes = engine.processes
         self.interrupts: Interrupts | None = None
         self.should_stop: Callable[[], bool] = lambda: False
         self.signal = 0
@@ -50,22 +54,27 @@ class Saver:
         self._saved = Position()
         self._is_first_open = False  # the first save has started, and is not confirmed
         # The best epochs so far. Each process's disk may hold other ones, and all must decide alike.
-        own = journals[0].checkpoints.epochs() if keeps_last else []
-        every = self._group.gather(own, list[int], "the saved epochs")
+        own = self._only_journal.checkpoints.epochs() if keeps_last else []
+        every = self._processes.gather(own, list[int], "the saved epochs")
         self._best = {epoch for epochs in every for epoch in epochs}
         self._saved_at: float | None = None  # the start of the last save
         # Seconds for which it held up training, to copy or fetch the states; at first, an estimate.
-        self._blocked = journals[0].setup.local_bytes / _BYTES_PER_SECOND
+        self._blocked = engine.local_bytes / _BYTES_PER_SECOND
+
+    @property
+    def _only_journal(self) -> Journal:
+        (journal,) = self._journals
+        return journal
 
     def pause_request(self) -> PauseRequest:
         """Returns whether this process wants to pause within an epoch. Every such pause is saved."""
         if (self.interrupts is not None and self.interrupts.received) or self.should_stop():
             return PauseRequest.STOP
-        output = self._config.output
+        settings = self._settings
         now = time.monotonic()
         self._training_since = self._training_since or now
-        is_early = output.checkpoint_seconds is None and now - self._training_since < _WITHIN_AN_EPOCH
-        is_due = output.checkpoint_every is None and not is_early and self._is_time()
+        is_early = settings.checkpoint_seconds is None and now - self._training_since < _WITHIN_AN_EPOCH
+        is_due = settings.checkpoint_every is None and not is_early and self._is_time()
         return PauseRequest.CHECKPOINT if is_due else PauseRequest.NONE
 
     def is_due(self, position: Position, insists: bool = False) -> bool:
@@ -74,12 +83,12 @@ class Saver:
         The first answer holds.
         """
         if self._decision[0] != position:
-            is_last = position.epoch == self._config.training.epochs
+            is_last = position.epoch == self._settings.epochs
             received = 0 if self.interrupts is None or is_last else self.interrupts.received or 0
             stops = bool(received) or (not is_last and self.should_stop())
             vote = bool(position.offset) or self._is_due(position.epoch, is_last)
             # All stop after the same step, whichever got the signal; the slowest disk sets the pace.
-            every = self._group.all_gather(
+            every = self._processes.all_gather(
                 (received, stops, insists, vote), f"whether {position} is saved"
             )
             signals, stopping, insisting, votes = zip(*every, strict=True)
@@ -91,21 +100,23 @@ class Saver:
 
     def __call__(self, runs: Sequence[Progress]) -> None:
         """Saves the runs if that is due. OSError if a save failed; earlier checkpoints are intact."""
-        position = runs[0].position
+        position = position_of(runs)
         is_first_save = self._saved_at is None
         self._training_since = None
         faults = (fault for journal in self._journals for fault in journal.faults)
         # Each process runs the task's `finish` itself, so they may differ on which epoch is the best.
-        is_best = self._is_best(runs[0])
-        is_due = self.is_due(position, insists=is_best and self._group.size > 1)
+        is_best = self._is_best(runs)
+        is_due = self.is_due(position, insists=is_best and self._processes.size > 1)
         # A replay cannot cross an epoch in which a worker was isolated or restarted.
         is_due |= any(fault["epoch"] == position.epoch for fault in faults)
         if is_best and not is_due:
-            is_due = not self._journals[0].hold(runs[0])
+            (progress,) = runs
+            is_due = not self._only_journal.hold(progress)
         if is_due and not self._is_needless(position):
             self._start_save(runs, self._decided_at)
             if is_first_save:
-                self._journals[0].checkpoints.when_saved(self._on_saved)
+                for journal in self._journals:
+                    journal.checkpoints.when_saved(self._on_saved)
                 self._is_first_open = True
             if self.is_stopped:
                 self.confirm()
@@ -120,7 +131,7 @@ class Saver:
 
     def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
         """Saves the runs, if that has not been done or is wanted `again`, and confirms it."""
-        position = runs[0].position
+        position = position_of(runs)
         is_wanted = not self._is_needless(position) if again else position != self._saved
         if is_wanted:
             self._start_save(runs, time.monotonic())
@@ -130,7 +141,7 @@ class Saver:
         """Waits until all processes have finished their saves. Raises like `finish`."""
         self.finish()
         self._is_first_open = False
-        self._group.barrier(f"the end of the checkpoint of {self._saved}")
+        self._processes.barrier(f"the end of the checkpoint of {self._saved}")
         for journal in self._journals:
             journal.confirm()
 
@@ -143,37 +154,40 @@ class Saver:
         for journal, progress in zip(self._journals, runs, strict=True):
             journal.start_save(progress)
         self._saved_at = began
-        self._saved = runs[0].position
+        self._saved = position_of(runs)
         self._blocked = time.monotonic() - began
 
     def _is_needless(self, position: Position) -> bool:
         """Returns whether the run ends there, and its last checkpoint would be deleted at once."""
-        return position.epoch == self._config.training.epochs and not self._keeps_last
+        return position.epoch == self._settings.epochs and not self._keeps_last
 
     def _is_due(self, epoch: int, is_last: bool) -> bool:
-        every = self._config.output.checkpoint_every
-        if self._saved_at is None and self._journals[0].is_unsaved:
+        every = self._settings.checkpoint_every
+        if self._saved_at is None and any(journal.is_unsaved for journal in self._journals):
             return True  # the processes have changed
         if any(journal.is_kept(Position(epoch)) for journal in self._journals):
             return True
-        training = self._config.training
-        is_uneven = training.steps is not None and training.steps % self._config["eval_every"]
-        if is_uneven and epoch == training.epochs - 1 and self._keeps_last and every != 0:
+        settings = self._settings
+        is_uneven = settings.steps and settings.eval_every and settings.steps % settings.eval_every
+        if is_uneven and epoch == settings.epochs - 1 and self._keeps_last and every != 0:
             return True  # the last interval is shorter, so an extension continues from here
         if every is not None:
             return bool(every) and (is_last or epoch % every == 0)
         return is_last or self._saved_at is None or self._is_time()
 
-    def _is_best(self, progress: Progress) -> bool:
+    def _is_best(self, runs: Sequence[Progress]) -> bool:
         """Returns whether this pause has the best validation so far, and so must be kept for --best."""
-        if progress.offset or progress.state is None or self._config.output.checkpoint_every == 0:
+        if not self._keeps_last:
             return False
-        self._best = self._journals[0].ranking.worth_keeping(sorted({*self._best, progress.epoch}))
+        (progress,) = runs
+        if progress.offset or progress.state is None or self._settings.checkpoint_every == 0:
+            return False
+        self._best = self._only_journal.ranking.worth_keeping(sorted({*self._best, progress.epoch}))
         return progress.epoch in self._best
 
     def _is_time(self) -> bool:
         checkpoints = [journal.checkpoints for journal in self._journals]
-        interval = self._config.output.checkpoint_seconds
+        interval = self._settings.checkpoint_seconds
         if interval is None:
             interval = (self._blocked + sum(one.seconds for one in checkpoints)) / _TIME_SHARE
         is_time = time.monotonic() - (self._saved_at or self._began) >= interval

@@ -10,30 +10,30 @@ from jaxtyping import PyTree
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer.devices import layout
-from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress
 from gossip_jax.runner.trainer.tracing import worker_keys
 
 States = dict[int, WorkerState]
 """The states of this process's workers on the host, by worker."""
 
 
-def to_host(setup: Setup, stacked: WorkerState) -> States:
+def to_host(setup: RunSpec, stacked: WorkerState) -> States:
     """Returns this process's part of a stacked state. On CPU, it is valid until the next epoch."""
-    program = setup.program
-    return split(program.local.gather(program.to_local(stacked)), setup.local_workers)
+    program = setup.engine.program
+    return split(program.local.gather(program.to_local(stacked)), setup.engine.local_workers)
 
 
-def local_leaves(setup: Setup, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
+def local_leaves(setup: RunSpec, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
     """Yields each stored leaf with a row for each of this process's workers. On CPU, they are views."""
-    program = setup.program
+    program = setup.engine.program
     for name, leaf in leaves.raw(program.to_local(stacked)).items():
         yield name, layout.for_each_worker(program.local.gather(leaf), program.local.num_workers)
 
 
-def to_devices(setup: Setup, states: Mapping[int, WorkerState]) -> WorkerState:
+def to_devices(setup: RunSpec, states: Mapping[int, WorkerState]) -> WorkerState:
     """Inverts `to_host`, with a copy."""
-    program = setup.program
-    rows = [states[worker] for worker in setup.local_workers]
+    program = setup.engine.program
+    rows = [states[worker] for worker in setup.engine.local_workers]
     holders = rows[:: program.local.workers_per_device] if program.step.holds_one_model else rows
 
     def placed(*trees: PyTree) -> PyTree:
@@ -66,7 +66,9 @@ def stack(*rows: Any) -> Any:
     return np.stack(rows)
 
 
-def send(setup: Setup, arrays: leaves.Arrays | None, source: int, target: int) -> leaves.Arrays | None:
+def send(
+    setup: RunSpec, arrays: leaves.Arrays | None, source: int, target: int
+) -> leaves.Arrays | None:
     """Sends arrays from one process to another, and counts their bytes. All processes must call it.
 
     Args:
@@ -75,12 +77,12 @@ def send(setup: Setup, arrays: leaves.Arrays | None, source: int, target: int) -
       source: the rank of the sender.
       target: the rank of the receiver, which alone gets a result.
     """
-    group = setup.group
+    group = setup.engine.processes
     if source == target:
         return arrays if group.rank == target else None
     received, size = group.send(arrays, source, target)
     if group.spans_hosts:
-        setup.other_bytes.add(size)
+        setup.log.other_bytes.add(size)
     return received
 
 
@@ -89,7 +91,9 @@ def donor_of(worker: int, healthy: Sequence[int]) -> int:
     return next((other for other in healthy if other > worker), healthy[0])
 
 
-def restarted(setup: Setup, states: States, workers: Collection[int], healthy: Sequence[int]) -> States:
+def restarted(
+    setup: RunSpec, states: States, workers: Collection[int], healthy: Sequence[int]
+) -> States:
     """Returns the states after some workers have copied a healthy one's. All processes must call it.
 
     What the protocol keeps for each worker is not copied. It stays as it is in `states`, or gets its
@@ -98,16 +102,16 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
     if not workers:
         return states
     kept = setup.config.spec.kept_at_restart
-    like = setup.worker_state
+    like = setup.engine.worker_state
     found = dict(states)
     own = (to_host(setup, _kept_of(initial_progress(setup).state, kept)) if kept else {}) | states
     for worker in sorted(workers):
         donor = donor_of(worker, healthy)
         given = leaves.views(states[donor]) if donor in states else None
-        copy = send(setup, given, setup.rank_of(donor), setup.rank_of(worker))
+        copy = send(setup, given, setup.engine.rank_of(donor), setup.engine.rank_of(worker))
         if copy is not None:
             state = leaves.to_tree(copy, like)
-            own_keys = worker_keys.derived(worker_keys.select(state, setup.own_keys), worker)
+            own_keys = worker_keys.derived(worker_keys.select(state, setup.engine.own_keys), worker)
             state = worker_keys.replaced(state, own_keys)
             found[worker] = adopt(state, own[worker], kept) if kept else state
     return found

@@ -21,7 +21,7 @@ from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images import published
 from gossip_jax.runner.trainer import run_groups
 from gossip_jax.runner.trainer.programs.program import Programs
-from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, set_up
 from gossip_jax.runner.util.messages import log, redirected
 
 Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
@@ -175,7 +175,7 @@ class Backlog:
             if any(run.group == table.group for run in (*finished.values(), *checked)):
                 table_file.save_copy(table, results)
 
-    def set_up(self, run: PlannedRun) -> Setup:
+    def set_up(self, run: PlannedRun) -> RunSpec:
         """Sets up a run whose data has been read."""
         dataset, programs = self.datasets[run.config.source]
         try:

@@ -14,7 +14,7 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
-from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.setup import RunSpec, set_up
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.runner.util.flag_names import flag
 
@@ -138,9 +138,10 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
             key = (*model, training.batch_size // training.workers)
             if key not in activations:
                 activations[key] = _activations(setup)
-            each = _STATES * num_bytes(setup.worker_state) + activations[key]
+            each = _STATES * num_bytes(setup.engine.worker_state) + activations[key]
             most = max(
-                most, runs_at_once * training.workers * each + num_bytes(setup.program.local_frozen)
+                most,
+                runs_at_once * training.workers * each + num_bytes(setup.engine.program.local_frozen),
             )
     # A process keeps all datasets that it has read.
     arrays = jax.tree.leaves([(one.train, one.validation, one.test) for one in loaded.values()])
@@ -157,10 +158,10 @@ def _load(config: Resolved) -> Dataset:
         return datasets.blank(config.data.dataset)
 
 
-def _activations(setup: Setup) -> int:
+def _activations(setup: RunSpec) -> int:
     """Returns the temporary bytes of one worker's gradient and of its evaluation."""
-    program = setup.program
-    model = setup.program.initial_model.result
+    program = setup.engine.program
+    model = setup.engine.program.initial_model.result
     size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
     score = program.trace("score", *model, data.batch_shapes(setup.test, size))
     total = 0

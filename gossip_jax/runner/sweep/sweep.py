@@ -287,15 +287,16 @@ class Sweep:
         with redirected(log, note):
             if len(runs) > 1:
                 log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
-            group = Run.of_table(list(map(backlog.set_up, runs)), checkpoints)
-            for line in factory_arguments.describe(group.setup.config):
+            training = Run.of_table(list(map(backlog.set_up, runs)), checkpoints)
+            named = training.group.members[0]  # the run after which the label names the group
+            for line in factory_arguments.describe(named.config):
                 log.info(line)
-            shown = EpochProgress(self._console, label, group.setup, group.step, show)
+            shown = EpochProgress(self._console, label, training.group.engine, training.step, show)
             watch = Stopwatch("compiling")
-            finished = group.train(shown, None, watch.enter, must_stop, callback, folders)
+            finished = training.train(shown, None, watch.enter, must_stop, callback, folders)
             if not finished:
                 return False
-        ended = zip(runs, finished, checkpoints, group.journals, group.progress, strict=True)
+        ended = zip(runs, finished, checkpoints, training.journals, training.progress, strict=True)
         for run, record, saved, journal, progress in ended:
             held[run].require_held()
             model = model_path(run.record_path(results))

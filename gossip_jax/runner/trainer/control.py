@@ -26,7 +26,7 @@ _LEAST_FACTOR = 0.85
 _LARGEST_FACTOR = 4.0
 _LEAST_P = 2**-10  # from which p can grow again
 _ROUNDING = 1e-6  # by which a schedule that ends at 0 or 1 may miss it
-_CHECKED_AT_FIRST = 2**20  # steps, spread over the run; the others are checked when they are planned
+_CHECKED_AT_FIRST = 2**20  # steps, spread over the run; the others are checked with their epoch
 _MOST_STEPS = 2**31 - 1  # they are int32
 
 
@@ -98,17 +98,17 @@ def consensus_control(now: Measurement, target: float, budget: float | None = No
     p = min(max(now.p * factor if now.step else now.p, _LEAST_P), 1.0)
     if budget is None:
         return {"p": p}
-    intervals = -(-(now.num_steps - now.step) // now.every)
+    intervals = math.ceil((now.num_steps - now.step) / now.every)  # until the run's end
     measuring = now.cost(0.0)
-    left = budget - now.bytes_sent - intervals * measuring
-    if math.isnan(left):
+    bytes_left = budget - now.bytes_sent - intervals * measuring
+    if math.isnan(bytes_left):
         raise ValueError("a budget needs a protocol whose bytes can be counted in advance")
-    if left < 0 and not now.step:
+    if bytes_left < 0 and not now.step:
         raise ValueError(
             f"the measurements alone take {intervals * measuring:,.0f} bytes, more than the budget: "
             f"raise it, or {flag('control_every')}"
         )
-    while p and now.cost(p) - measuring > left * min(2 / intervals, 1):
+    while p and now.cost(p) - measuring > bytes_left * min(2 / intervals, 1):
         p = p / 2 if p > _LEAST_P else 0.0
     return {"p": p}
 
@@ -117,7 +117,7 @@ class Control:
     """Gives each step its p and α.
 
     Attributes:
-      decisions: those of the controller, in the order of their steps.
+      decisions: the controller's decisions, in the order of their steps.
     """
 
     def __init__(self, config: Resolved, num_steps: int):
@@ -134,13 +134,15 @@ class Control:
         reference = config.communication.controller
         if reference is not None:
             self._controller = user_objects.function("controller", reference, config.data.task_dir)
-        elif (target := config.communication.target_distance) is not None:
+        elif config.communication.target_distance is not None:
+            target = config.communication.target_distance
             budget = config.communication.byte_budget
             self._controller = functools.partial(consensus_control, target=target, budget=budget)
         self._checked = dict.fromkeys(names, (math.inf, -math.inf))  # the least and the largest value
         last = min(num_steps, _MOST_STEPS)
         for name in names:
-            self.at(name, np.linspace(1, last, min(last, _CHECKED_AT_FIRST)).round().astype(np.int64))
+            steps = np.linspace(1, last, min(last, _CHECKED_AT_FIRST)).round().astype(np.int64)
+            self.at(name, steps)  # which checks the values
 
     def at(self, name: str, steps: np.ndarray) -> Float32[np.ndarray, " T"] | None:
         """Returns "p" or "alpha" at steps that count from 1; None if it is constant.
@@ -151,14 +153,14 @@ class Control:
         if not self._config.varies(name):
             return None
         last = min(self._num_steps, _MOST_STEPS)
-        counts = np.clip(steps - 1, 0, last - 1).astype(np.int32)  # a plan has spare steps
+        counts = np.clip(steps - 1, 0, last - 1).astype(np.int32)  # spare rounds lie beyond the ends
         if name in self._schedules:
             with user_code(flag(name, self._config[name])):
                 values = np.asarray(self._schedules[name](counts), np.float32).reshape(counts.shape)
             values = np.where(abs(values - 0.5) < 0.5 + _ROUNDING, values.clip(0, 1), values)
             self._check_extremes(name, counts, values)
             return values
-        decided = [(one.step, getattr(one, name)) for one in self.decisions]
+        decided = [(decision.step, getattr(decision, name)) for decision in self.decisions]
         return schedules.piecewise([(0, self._config[name]), *decided], counts)
 
     def next_decision(self, step: int) -> float:
@@ -192,20 +194,24 @@ class Control:
         Raises:
           ValueError: the controller fails, or returns anything but allowed values.
         """
-        if any(one[:2] == (step, distance) for one in self.decisions):
+        if any(decision.step == step and decision.distance == distance for decision in self.decisions):
             return
-        total, count, began = epoch_loss
-        self.decisions = earlier = [one for one in self.decisions if one.step < step]
-        has_summed = earlier and earlier[-1].step > began
-        since = (earlier[-1].epoch_loss, earlier[-1].epoch_steps) if has_summed else (0, 0)
-        loss = (total - since[0]) / (count - since[1] or math.nan)
+        total, count, epoch_start = epoch_loss
+        earlier = [decision for decision in self.decisions if decision.step < step]
+        self.decisions = earlier
+        new_total = total
+        new_count = count
+        if earlier and earlier[-1].step > epoch_start:  # that decision has seen a part of the sum
+            new_total -= earlier[-1].epoch_loss
+            new_count -= earlier[-1].epoch_steps
+        loss = new_total / new_count if new_count else math.nan
         measured = Decision(
             step, distance, loss, bytes_sent, p=0, alpha=0, epoch_loss=total, epoch_steps=count
         )
         costs = dict[float, float]()
         answer = self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
         p, alpha = agreed(answer)
-        earlier.append(measured._replace(p=p, alpha=alpha, costs=tuple(costs.items())))
+        self.decisions.append(measured._replace(p=p, alpha=alpha, costs=tuple(costs.items())))
 
     def answers(self) -> list[list[float]]:
         """Gives the controller the measurements of all decisions again, and returns each p and α.
@@ -215,29 +221,31 @@ class Control:
         """
 
         def cost(decision: Decision, p: float) -> float:
-            found = dict(decision.costs).get(float(p))
-            if found is None:
+            recorded = dict(decision.costs).get(float(p))
+            if recorded is None:
                 raise UserCodeError(f"it asks for the cost of p = {p}, which was not recorded")
-            return found
+            return recorded
 
         return [
-            self._answer(one, self.decisions[:index], functools.partial(cost, one))
-            for index, one in enumerate(self.decisions)
+            self._answer(decision, self.decisions[:index], functools.partial(cost, decision))
+            for index, decision in enumerate(self.decisions)
         ]
 
     def recorded(self, step: int) -> list[dict[str, Any]]:
         """Returns the decisions under which a run's first steps were taken, as JSON values."""
-        return [one._asdict() for one in self.decisions if one.step < step]
+        return [decision._asdict() for decision in self.decisions if decision.step < step]
 
     def restore(self, recorded: Sequence[Mapping[str, Any]]) -> None:
         """Sets the decisions from `recorded` ones, in which null is a number that is not finite."""
 
         def restored(value: Any) -> Any:
             if isinstance(value, list | tuple):
-                return tuple(restored(one) for one in value)
+                return tuple(restored(item) for item in value)
             return math.nan if value is None else value
 
-        self.decisions = [Decision(**{x: restored(one[x]) for x in one}) for one in recorded]
+        self.decisions = []
+        for fields in recorded:
+            self.decisions.append(Decision(**{name: restored(value) for name, value in fields.items()}))
 
     def _answer(
         self, measured: Decision, earlier: Sequence[Decision], cost: Callable[[float], float]
@@ -263,29 +271,31 @@ class Control:
         return list(values.values())
 
     def _ask(self, controller: Controller, now: Measurement) -> dict[str, float]:
+        """Calls the controller, and returns its answer after checking it."""
         name = "target_distance" if self._config.communication.controller is None else "controller"
-        with user_code(what := flag(name, self._config[name])):
-            found = controller(now)
+        what = flag(name, self._config[name])
+        with user_code(what):
+            answer = controller(now)
         allowed = [rate for rate in user_objects.RATES if self._config.varies(rate)]
-        if not (isinstance(found, Mapping) and found.keys() <= set(allowed)):
+        if not (isinstance(answer, Mapping) and answer.keys() <= set(allowed)):
             raise ValueError(
                 f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
-                f"got {found!r:.80}"
+                f"got {answer!r:.80}"
             )
         target = self._config.communication.target_distance or math.inf
-        if not self._has_warned and now.distance > target and found != consensus_control(now, target):
+        if not self._has_warned and now.distance > target and answer != consensus_control(now, target):
             self._has_warned = True
             log.warning(
                 f"after {now.step} steps, the consensus distance is {now.distance:.3g}, above {what}, "
                 f"and {flag('byte_budget')} holds p back"
             )
         after = f"of {what} after {now.step} steps"
-        return {key: self._check(key, f"the {key} {after}", one) for key, one in found.items()}
+        return {rate: self._check(rate, f"the {rate} {after}", value) for rate, value in answer.items()}
 
     def _check_extremes(self, name: str, counts: np.ndarray, values: np.ndarray) -> None:
         """Checks those of a schedule's values that lie outside the range checked so far."""
         for extreme in (values.argmin(), values.argmax()):
-            (least, largest) = self._checked[name]
+            least, largest = self._checked[name]
             value = values[extreme].item()
             if not least <= value <= largest:
                 what = f"{flag(name, self._config[name])} after {counts[extreme]} steps"
@@ -301,7 +311,8 @@ class Control:
         return number
 
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
-        if user_objects.is_own(text := self._config[name]):
+        text = self._config[name]
+        if user_objects.is_own(text):
             function = user_objects.function(name, text, self._config.data.task_dir)
             return jax.jit(jax.vmap(retracing.anew()(function)))
         return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))
@@ -312,16 +323,21 @@ def sketch(params: PyTree, key: Array) -> Array:
 
     This is the count sketch: the entries are added up in buckets, with signs that all workers share.
     """
-    rows = [jnp.ravel(leaf) for leaf in jax.tree.leaves(params)]
-    rows = [part for row in rows for part in ((row.real, row.imag) if jnp.iscomplexobj(row) else [row])]
+    leaves = [jnp.ravel(leaf) for leaf in jax.tree.leaves(params)]
+    real_parts = []
+    for leaf in leaves:
+        real_parts += [leaf.real, leaf.imag] if jnp.iscomplexobj(leaf) else [leaf]
     lowest = float(jnp.finfo(jnp.bfloat16).min)  # masks are at or below this
-    rows = [jnp.where((wide := row.astype(jnp.float32)) <= lowest, 0, wide) for row in rows]
-    if sum(map(len, rows)) <= SKETCH_SIZE:
+    rows = []
+    for part in real_parts:
+        wide = part.astype(jnp.float32)
+        rows.append(jnp.where(wide <= lowest, 0, wide))
+    if sum(len(row) for row in rows) <= SKETCH_SIZE:
         return jnp.concatenate(rows)
     total = jnp.zeros(SKETCH_SIZE, jnp.float32)
     offset = 0
-    for row, own_key in zip(rows, jax.random.split(key, len(rows)), strict=True):
-        signed = row * jax.random.rademacher(own_key, row.shape, jnp.float32)
+    for row, row_key in zip(rows, jax.random.split(key, len(rows)), strict=True):
+        signed = row * jax.random.rademacher(row_key, row.shape, jnp.float32)
         padded = jnp.pad(signed, (offset, -(offset + len(row)) % SKETCH_SIZE))
         total += padded.reshape(-1, SKETCH_SIZE).sum(0)
         offset = (offset + len(row)) % SKETCH_SIZE

@@ -19,9 +19,10 @@ from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config import Resolved, gain
 from gossip_jax.runner.config.schedules import OwnSchedule, without_one_way_edges
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.programs.participation import sampled
-from gossip_jax.runner.trainer.progress.state import Progress, Shares
-from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.trainer.progress.state import Progress, Shares, position_of
+from gossip_jax.runner.trainer.setup import RunSpec, count_traffic
 from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.errors import prefixed
@@ -29,13 +30,16 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.schedules.traffic import Traffic
 
-_DRAWN_AT_ONCE, _MOST_DRAWN = 128, 512  # steps; one length for a run, so that it is compiled once
+# The bounds on the rounds that one call draws. A run uses one length, so that it compiles once.
+_FEWEST_DRAWN = 128
+_MOST_DRAWN = 512
 
 
-class Plan(NamedTuple):
-    """The T steps of an epoch, on the host, after the last one of the epoch before at index 0.
+class EpochRounds(NamedTuple):
+    """What one run does at each of the T steps of an epoch, as arrays on the host.
 
-    With a controller, it holds only the steps from the run's present one to the next decision.
+    Index 0 holds the last step of the epoch before. With a controller, the arrays cover only the steps
+    from the run's present one to the next decision.
     """
 
     rounds: gj.Round  # [1 + T], without lost and skipping workers
@@ -60,9 +64,32 @@ class Plan(NamedTuple):
         return bool(self.communicates[step - self.first_step])
 
     def next_round(self, step: int) -> int:
-        """Returns the first later step at which it does, or else the plan's last step."""
+        """Returns the first later step at which the protocol acts, or else `last_step`."""
         later = self.communicates[1 + step - self.first_step :]
         return step + 1 + int(later.argmax()) if later.any() else self.last_step
+
+
+class GroupRounds(NamedTuple):
+    """The `EpochRounds` of each run of a group, which all cover the same steps."""
+
+    of_runs: list[EpochRounds]
+    epoch: int
+    first_step: int  # at index 0 of each run's arrays
+    last_step: int
+
+    @property
+    def only(self) -> EpochRounds:
+        """The rounds of a group of one."""
+        (rounds,) = self.of_runs
+        return rounds
+
+    def communicates_at(self, step: int) -> bool:
+        """Returns whether the protocol acts at a step in any run."""
+        return any(rounds.communicates_at(step) for rounds in self.of_runs)
+
+    def next_round(self, step: int) -> int:
+        """Returns the first later step at which the protocol acts in any run, or else `last_step`."""
+        return min(rounds.next_round(step) for rounds in self.of_runs)
 
 
 class Muted(NamedTuple):
@@ -72,16 +99,18 @@ class Muted(NamedTuple):
     step: int
 
 
-def draw(setup: Setup, first_step: int, num_steps: int, p: float | None = None) -> gj.Round:
+def draw(setup: RunSpec, first_step: int, num_steps: int, p: float | None = None) -> gj.Round:
     """Returns the stacked rounds of all W workers, on the host. `p` replaces that of the run."""
-    return _draw_each([setup], first_step, num_steps, p)[0]
+    (rounds,) = _draw_each(setup.engine, [setup], first_step, num_steps, p)
+    return rounds
 
 
-def signature_of_rounds(setup: Setup) -> Hashable:
+def signature_of_rounds(setup: RunSpec) -> Hashable:
     """Returns all that a program knows of a run's rounds when it is compiled."""
     if not setup.config.spec.needs_schedule:
         return None
-    return _signature(_schedule_of(setup, np.arange(1), None)[0])
+    schedule, _ = _schedule_of(setup, np.arange(1), None)
+    return _signature(schedule)
 
 
 @functools.lru_cache(maxsize=8)
@@ -90,39 +119,46 @@ def _signature(schedule: gj.CommunicationSchedule) -> Hashable:
 
 
 def _draw_each(
-    setups: Sequence[Setup], first_step: int, num_steps: int, p: float | None = None
+    engine: Engine, setups: Sequence[RunSpec], first_step: int, num_steps: int, p: float | None = None
 ) -> list[gj.Round]:
-    """Like `draw` for each run. Those that differ only in their seed and p are drawn together."""
-    config = setups[0].config
-    if not config.spec.needs_schedule:
-        silent = _shapes_of_silence(config.training.workers)
+    """Like `draw` for each run. Runs that differ only in their seed and p are drawn together."""
+    if not engine.settings.needs_schedule:
+        silent = _shapes_of_silence(engine.settings.num_workers)
         steps = (first_step + np.arange(num_steps)).astype(np.int32)
         routes = np.zeros((num_steps, *silent.routes.shape), bool)
         return [silent.replace(step=steps, routes=routes)] * len(setups)
-    length = max(_DRAWN_AT_ONCE, min(setups[0].updates_per_epoch + 1, _MOST_DRAWN))
-    steps = first_step + np.arange(num_steps + -num_steps % length)
-    schedules, rates = zip(*(_schedule_of(setup, steps, p) for setup in setups), strict=True)
+
+    length = max(_FEWEST_DRAWN, min(engine.updates_per_epoch + 1, _MOST_DRAWN))
+    steps = first_step + np.arange(math.ceil(num_steps / length) * length)
+    programs = engine.program.drawings
     runs_by_program = collections.defaultdict[Hashable, list[int]](list)
-    for run, schedule in enumerate(schedules):
+    p_by_run = dict[int, np.ndarray]()  # for the runs whose schedule does not hold their p
+    for run, setup in enumerate(setups):
+        schedule, p_at_steps = _schedule_of(setup, steps, p)
+        if p_at_steps is not None:
+            p_by_run[run] = p_at_steps
         # Each run has another `OwnSchedule` around a user's function.
-        source = id(schedule.function) if isinstance(schedule, OwnSchedule) else schedule
-        runs_by_program[source, length, rates[run] is None].append(run)
-    found = dict[int, gj.Round]()
-    programs = setups[0].program.drawings
-    for key, runs in runs_by_program.items():
+        identity = id(schedule.function) if isinstance(schedule, OwnSchedule) else schedule
+        key = (identity, length, p_at_steps is None)
+        runs_by_program[key].append(run)
         if key not in programs:
-            programs[key] = _drawing(schedules[runs[0]], length)
+            programs[key] = _drawing(schedule, length)
+
+    rounds_by_run = dict[int, gj.Round]()
+    for key, runs in runs_by_program.items():
         seeds = np.array([setups[run].config.training.seed for run in runs], np.uint32)
-        each = None if rates[runs[0]] is None else np.stack([rates[run] for run in runs])
-        parts = [
-            programs[key](each if each is None else each[:, at : at + length], seeds, first_step + at)
-            for at in range(0, num_steps, length)
-        ]
+        given_p = [p_by_run[run] for run in runs if run in p_by_run]  # for all of these runs, or none
+        parts = []
+        for start in range(0, num_steps, length):
+            p_of_part = None
+            if given_p:
+                p_of_part = np.stack([values[start : start + length] for values in given_p])
+            parts.append(programs[key](p_of_part, seeds, first_step + start))
         rounds = jax.tree.map(lambda *leaves: np.concatenate(leaves, axis=1), *jax.device_get(parts))
         for row, run in enumerate(runs):
-            found[run] = jax.tree.map(itemgetter(np.s_[row, :num_steps]), rounds)
-            _check_own_peers(setups[run].config, found[run])
-    return [found[run] for run in range(len(setups))]
+            rounds_by_run[run] = jax.tree.map(itemgetter(np.s_[row, :num_steps]), rounds)
+            _check_own_peers(setups[run].config, rounds_by_run[run])
+    return [rounds_by_run[run] for run in range(len(setups))]
 
 
 @functools.lru_cache(maxsize=8)
@@ -131,21 +167,24 @@ def _shapes_of_silence(num_workers: int) -> gj.Round:
 
 
 def _schedule_of(
-    setup: Setup, steps: np.ndarray, p: float | None
+    setup: RunSpec, steps: np.ndarray, p: float | None
 ) -> tuple[gj.CommunicationSchedule, np.ndarray | None]:
     """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
     config = setup.config
-    own_p = setup.config.communication.p
-    each = setup.control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
+    if p is None:
+        p_at_steps = setup.log.control.at("p", steps)
+    else:
+        p_at_steps = np.full(len(steps), p, np.float32)
     peers = config.communication.peers
-    has_random_turns = peers == "graph" and config.communication.routes == "at_random"
-    if config.has_own_graph or not (peers in ("uniform", "pairing") or has_random_turns):
-        return setup.draw, each
+    has_random_routes = peers == "graph" and config.communication.routes == "at_random"
+    if config.has_own_graph or not (peers in ("uniform", "pairing") or has_random_routes):
+        return setup.draw, p_at_steps
     # One program serves every p and every period. Only at 1 may `pairing` take other routes.
-    is_always_paired = peers == "pairing" and each is None and own_p == 1
+    is_always_paired = peers == "pairing" and p_at_steps is None and config.communication.p == 1
     schedule = config.schedule(1.0 if is_always_paired else 0.5, 1)
-    each = np.where(steps % setup.draw.period, 0, cast(float, own_p) if each is None else each)
-    return schedule, each.astype(np.float32)
+    p_when_due = cast(float, config.communication.p) if p_at_steps is None else p_at_steps
+    is_due = steps % setup.draw.period == 0
+    return schedule, np.where(is_due, p_when_due, 0).astype(np.float32)
 
 
 def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
@@ -171,108 +210,135 @@ def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., g
 
 
 def of_next_epoch(
-    setups: Sequence[Setup], runs: Sequence[Progress], muted: Muted | None = None
-) -> list[Plan]:
-    """Returns the plan of each run. A shorter last epoch gets a whole one, which compiles nothing."""
-    workers = setups[0].workers
-    config = setups[0].config
-    plans = list[Plan]()
-    isolated = [progress.isolated.keys() & workers for progress in runs]  # the lost have no rows
-    setup = setups[0]
-    epoch = runs[0].epoch + 1
-    began = setup.steps_after(epoch - 1)
-    length = setup.steps_after(1)
-    last = setup.steps_after(epoch)
-    first = began
-    if config.is_controlled:  # the p of later steps is not decided yet
-        first = setup.steps_done(runs[0])
-        length = min(length, config.communication.control_every)
-        last = int(min(last, setup.control.next_decision(first)))
-    for setup, progress, rounds in zip(
-        setups, runs, _draw_each(setups, first, 1 + length), strict=True
-    ):
+    engine: Engine, setups: Sequence[RunSpec], runs: Sequence[Progress], muted: Muted | None = None
+) -> GroupRounds:
+    """Draws the rounds of a group's next steps, and removes the workers that do not take part.
+
+    A shorter last epoch gets the arrays of a whole one, so that nothing is compiled again.
+    """
+    settings = engine.settings
+    workers = engine.workers
+    position = position_of(runs)
+    epoch = position.epoch + 1
+    epoch_start = engine.steps_after(position.epoch)
+    first_step = epoch_start
+    last_step = engine.steps_after(epoch)
+    length = engine.steps_after(1)
+    if settings.is_controlled:  # the p of later steps is not decided yet
+        first_step = engine.steps_done(position)
+        length = min(length, settings.control_every)
+        decisions = [setup.log.control.next_decision(first_step) for setup in setups]
+        last_step = int(min(last_step, *decisions))
+    # The lost workers do not count, since they have no rows.
+    has_isolated = any(progress.isolated.keys() & workers for progress in runs)
+
+    of_runs = list[EpochRounds]()
+    drawn = _draw_each(engine, setups, first_step, 1 + length)
+    for setup, progress, rounds in zip(setups, runs, drawn, strict=True):
+        steps = np.asarray(rounds.step)
         absent = None
         if muted is not None:
             is_muted = np.isin(np.arange(rounds.num_workers), list(muted.workers))[None]
             rounds = mask_workers(rounds, is_muted & (rounds.step == muted.step)[:, None])
-        if config.skips_steps or any(isolated):  # some protocols refuse masked rounds
-            absent = _absent(setup, progress, np.asarray(rounds.step))
+        if settings.skips_steps or has_isolated:  # some protocols refuse masked rounds
+            absent = _absent(setup, progress, steps)
             rounds = mask_workers(rounds, absent)
-            absent = absent[:, list(workers)]
-        if config.communication.participation < 1:
-            absent = ~sampled(setup.config, workers, np.asarray(rounds.step))
+        if settings.participation < 1:
+            absent = ~sampled(setup.config, workers, steps)
             rounds = rounds.replace(inactive=absent)
+        if absent is not None:
             absent = absent[:, list(workers)]
-        if not setup.are_all_there:
+        if not engine.are_all_there:
             rounds = restrict_to(rounds, workers)
         if len(runs) == 1 and progress.isolated:  # runs that train together share their graph
-            away = tuple(setup.rows(sorted(isolated[0])))
-            rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, away))
+            isolated_rows = tuple(engine.rows(sorted(progress.isolated.keys() & workers)))
+            rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, isolated_rows))
         rounds = jax.device_get(rounds)
-        active = np.array([one for one in workers if progress.isolated.get(one, math.inf) > began])
-        acts = communicates(setup, rounds)
-        varying = _varying(setup, progress, np.asarray(rounds.step))
-        plans.append(Plan(rounds, absent, acts, epoch, last, active, varying))
-    return plans
+        active = [worker for worker in workers if progress.isolated.get(worker, math.inf) > epoch_start]
+        of_runs.append(
+            EpochRounds(
+                rounds=rounds,
+                absent=absent,
+                communicates=communicates(setup, rounds),
+                epoch=epoch,
+                last_step=last_step,
+                active=np.array(active),
+                varying=_varying(setup, progress, steps),
+            )
+        )
+    return GroupRounds(of_runs, epoch, first_step, last_step)
 
 
-def communicates(setup: Setup, rounds: gj.Round) -> np.ndarray:
+def of_single_run(setup: RunSpec, progress: Progress) -> EpochRounds:
+    """Like `of_next_epoch`, for a single run."""
+    return of_next_epoch(setup.engine, [setup], [progress]).only
+
+
+def communicates(setup: RunSpec, rounds: gj.Round) -> np.ndarray:
     """Returns whether the protocol acts in each of stacked rounds."""
     turns = setup.turns
     if turns is not None:
         return np.asarray(turns.is_due(rounds))
     if setup.config.spec.needs_schedule and 0 in rounds.num_routes:
-        return np.any(np.asarray(rounds.routes if rounds.peer is None else rounds.peer >= 0), axis=1)
+        is_used = rounds.routes if rounds.peer is None else rounds.peer >= 0
+        return np.any(np.asarray(is_used), axis=1)
     return np.ones(len(rounds.step), bool)
 
 
-def own_steps(setup: Setup, shares: Shares | None, steps: np.ndarray) -> np.ndarray:
+def own_steps(engine: Engine, shares: Shares | None, steps: np.ndarray) -> np.ndarray:
     """Returns int [n, W]: how many of the run's first `steps` each present worker has read."""
     if shares is None:
-        return np.broadcast_to(steps[:, None], (len(steps), len(setup.workers)))
-    return shares.own_steps(steps)[:, list(setup.workers)]
+        return np.broadcast_to(steps[:, None], (len(steps), len(engine.workers)))
+    return shares.own_steps(steps)[:, list(engine.workers)]
 
 
 def trains(
-    setup: Setup, plans: Sequence[Plan], shares: Shares | None, start: int, stop: int
+    engine: Engine, rounds: GroupRounds, shares: Shares | None, start: int, stop: int
 ) -> np.ndarray:
     """Returns bool [runs, steps, W]: which present worker takes which step from `start` to `stop`."""
-    is_read = np.diff(own_steps(setup, shares, np.arange(start, stop + 1)), axis=0) > 0
-    part = slice(1 + start - plans[0].first_step, 1 + stop - plans[0].first_step)
-    return np.array([is_read if one.absent is None else is_read & ~one.absent[part] for one in plans])
+    reads = np.diff(own_steps(engine, shares, np.arange(start, stop + 1)), axis=0) > 0
+    part = slice(1 + start - rounds.first_step, 1 + stop - rounds.first_step)
+    absences = [of_run.absent for of_run in rounds.of_runs]
+    return np.array([reads if absent is None else reads & ~absent[part] for absent in absences])
 
 
-def sent(setup: Setup, plan: Plan, steps: Sequence[int]) -> Traffic:
-    """Counts the traffic of some of the plan's steps."""
+def sent(setup: RunSpec, rounds: EpochRounds, steps: Sequence[int]) -> Traffic:
+    """Counts the traffic of some steps of an epoch."""
     if not steps:
         return Traffic.zero(setup.config.training.workers)
-    return count_traffic(setup, plan.rounds_at(np.array(steps)))
+    return count_traffic(setup, rounds.rounds_at(np.array(steps)))
 
 
-def _varying(setup: Setup, progress: Progress, steps: np.ndarray) -> dict[str, np.ndarray]:
+def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str, np.ndarray]:
     """Returns the value at each step of the traced settings that may change."""
     config = setup.config
-    control = setup.control
-    found = {} if (alpha := control.at("alpha", steps)) is None else {"alpha": alpha}
+    control = setup.log.control
+    values = dict[str, np.ndarray]()
+    alpha = control.at("alpha", steps)
+    if alpha is not None:
+        values["alpha"] = alpha
     if "gain" not in config.spec.traced:
-        return found
-    value = config["gain"]
-    if value is None:
+        return values
+    full_gain = config["gain"]
+    if full_gain is None:
         p = control.at("p", steps)
         if p is None:
             p = cast(float, config.communication.p)
-        value = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
+        full_gain = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
     # Contacts with lost and isolated workers are dropped, so the others exchange less often.
-    gone = (steps[:, None] >= list(progress.isolated.values())).sum(axis=1)
-    remaining = 1 - gone / max(config.training.workers - 1, 1)
-    return found | {"gain": (value * remaining).astype(np.float32)}
+    num_gone = (steps[:, None] >= list(progress.isolated.values())).sum(axis=1)
+    remaining = 1 - num_gone / max(config.training.workers - 1, 1)
+    values["gain"] = (full_gain * remaining).astype(np.float32)
+    return values
 
 
-def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:
-    """Returns who skips which step: bool [T, W]."""
+def _absent(setup: RunSpec, progress: Progress, steps: np.ndarray) -> np.ndarray:
+    """Returns which worker skips which step: bool [T, W]."""
     num_workers = setup.config.training.workers
     faults = setup.config.faults
-    dropped = draw_absences(setup.key, steps[0], len(steps), num_workers, faults.drop_rate)
-    since = np.array([progress.isolated.get(worker, 2**31 - 1) for worker in range(num_workers)])
+    is_dropped = draw_absences(setup.key, steps[0], len(steps), num_workers, faults.drop_rate)
     pace = np.array(faults.pace or (1,) * num_workers)
-    return np.asarray(dropped) | (steps[:, None] % pace != 0) | (steps[:, None] >= since)
+    is_off_pace = steps[:, None] % pace != 0
+    never = 2**31 - 1
+    isolated_since = np.array([progress.isolated.get(worker, never) for worker in range(num_workers)])
+    return np.asarray(is_dropped) | is_off_pace | (steps[:, None] >= isolated_since)

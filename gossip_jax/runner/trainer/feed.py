@@ -9,6 +9,7 @@ import functools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,10 +26,11 @@ from gossip_jax.runner.trainer.data.read_digests import Reading, Readings
 from gossip_jax.runner.trainer.devices import capacity, layout, resident
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.trainer.devices.resident import Indexed, Rows
+from gossip_jax.runner.trainer.drawn_rounds import GroupRounds
 from gossip_jax.runner.trainer.programs.participation import sampled
 from gossip_jax.runner.trainer.progress.results import DATA
-from gossip_jax.runner.trainer.progress.state import Progress, Shares
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.progress.state import Progress, Shares, common, position_of
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.steps.interface import Block, BlockLayout, Carry, Inputs
 from gossip_jax.runner.trainer.update import optimizer
 from gossip_jax.runner.trainer.update.step import FROZEN, WORKERS, Shared, Traced
@@ -39,72 +41,83 @@ _BLOCKS_AHEAD = 3  # blocks for which a source or a stream is read, including th
 _FIRST_STEPS = 8  # steps in the first block of a source or a stream
 
 
+class _ResidentShards(NamedTuple):
+    """The examples that one worker reads in any run of a group. Each is held once."""
+
+    examples: np.ndarray  # their sorted indices in the training set
+    places: list[np.ndarray]  # for each of the feed's `Batches`, the positions of its shard among them
+
+
 class Feed:
-    """Provides the blocks of a run, or of a group of runs. Call `seek` and `use` first.
+    """Provides the blocks of a group of runs. Call `seek` and `use` first.
 
     Attributes:
-      plans: each run's rounds in the present epoch.
+      rounds: the runs' rounds in the present epoch.
       batch: the shapes of that epoch's batches.
       is_stoppable: whether the steps can end without their next block. They cannot if other processes
         wait for them, or if an option asks for batches in the middle of a launch.
     """
 
-    def __init__(self, setups: Sequence[Setup]):
-        self._setups = setups
-        self._setup = setups[0]
-        setup = setups[0]
-        program = setups[0].program
-        common = Traced()
-        self.plans = list[drawn_rounds.Plan]()
-        self.batch = setup.batches.batch
-        self._batches = list(dict.fromkeys(one.batches for one in setups))  # runs may share arrays
-        self._source_of_run = [self._batches.index(one.batches) for one in setups]
-        is_read = not setup.batches.is_in_memory
-        self._ahead = ReadAhead(self._batches, setup.identity.data.needs_readings) if is_read else None
-        self._local = np.array(setup.rows(setup.local_workers))
-        self._is_sampled = setup.config.communication.participation < 1
-        is_balanced = setup.config.communication.balance
-        self.is_stoppable = setup.group.size == 1 and not (self._is_sampled or is_balanced)
-        self._length = 0
-        self._rows = None
+    rounds: GroupRounds
+
+    def __init__(self, group: RunGroup):
+        engine = group.engine
+        settings = engine.settings
+        program = engine.program
+        members = group.members
+        self._group = group
+        self._engine = engine
+        self.batch = engine.batch
+        # Runs that read the same arrays share their `Batches`.
+        self._batches = list(dict.fromkeys(setup.batches for setup in members))
+        self._batches_of_run = [self._batches.index(setup.batches) for setup in members]
+        self._ahead: ReadAhead | None = None
+        if not engine.is_in_memory:
+            needs_readings = any(setup.identity.data.needs_readings for setup in members)
+            self._ahead = ReadAhead(self._batches, needs_readings)
+        self._local_rows = np.array(engine.rows(engine.local_workers))
+        self._is_sampled = settings.participation < 1
+        self.is_stoppable = engine.processes.size == 1 and not (self._is_sampled or settings.balance)
+        self._block_length = 0
+        self._resident: Rows | None = None
         self._first_step: int | None = None
         self._block: Block | None = None
-        self._next: Future[Block] | None = None
+        self._next_block: Future[Block] | None = None
         self._sender: tuple[Executor, int] | None = None  # with the step at which it stops
         self._shares: Shares | None = None
-        workers = setup.workers if program.stepping is program.placement else setup.local_workers
-        if len(workers) < setup.config.training.workers:
-            common[WORKERS] = np.array(workers, np.int32)
+
+        of_all_runs = Traced()
+        workers = engine.workers if program.stepping is program.placement else engine.local_workers
+        if len(workers) < settings.num_workers:
+            of_all_runs[WORKERS] = np.array(workers, np.int32)
         if program.frozen is not None:
-            common[FROZEN] = layout.view(
+            of_all_runs[FROZEN] = layout.view(
                 program.frozen, program.placement, program.stepping, is_stacked=False
             )
-        own = stack([(one.step_key, optimizer.as_arguments(one.config.traced)) for one in setups])
-        self._constants = program.stepping.share((*own, common))
+        step_keys = stack([setup.step_key for setup in members])
+        traced = stack([optimizer.as_arguments(setup.config.traced) for setup in members])
+        self._constants = program.stepping.share((step_keys, traced, of_all_runs))
 
-    def seek(self, plans: Sequence[drawn_rounds.Plan], runs: Sequence[Progress]) -> None:
+    def seek(self, rounds: GroupRounds, runs: Sequence[Progress]) -> None:
         """Moves to the runs' next step after a pause, and shuffles or reads the data for that step.
 
         Raises:
           ValueError: the task's source or stream failed.
         """
-        step = self._setup.steps_done(runs[0])
-        shares = runs[0].shares
-        self.plans = list(plans)
+        step = self._engine.steps_done(position_of(runs))
+        shares = common(progress.shares for progress in runs)
+        self.rounds = rounds
         self._block = None
-        self._next = None
-        self._first_step = step if self._first_step is None else self._first_step
-        done = self._steps_done(step, shares)
+        self._next_block = None
+        if self._first_step is None:
+            self._first_step = step
         if self._ahead is None:
-            for batches in self._batches:
-                epochs = {worker: batches.order.epoch_of(own + 1) for worker, own in done.items()}
-                for epoch in set(epochs.values()):
-                    batches.order.shuffle((one for one in epochs if epochs[one] == epoch), epoch)
+            self._shuffle(self._steps_done(step, shares))
             return
         self._ahead.readings = [progress.readings for progress in runs]
         self._read_ahead(step, shares)
         pieces = [self._ahead.get(key) for key in self._pieces(step, step + 1, shares)]
-        if pieces and self._batches[0].is_streamed:  # a stream may pad each epoch differently
+        if pieces and self._engine.is_streamed:  # a stream may pad each epoch differently
             self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
 
     def serve[T](
@@ -120,162 +133,190 @@ class Feed:
         thread, since a GPU blocks the thread that launches a compiled loop.
         """
         with ThreadPoolExecutor(1) as sender:
-            self._sender, ahead = (sender, end), self._ahead
+            self._sender = (sender, end)
             try:
-                return ahead.serve(take_steps, stopped, must_stop) if ahead else take_steps()
+                if self._ahead is None:
+                    return take_steps()
+                return self._ahead.serve(take_steps, stopped, must_stop)
             finally:
                 self._sender = None
 
     def readings(self, carry: Carry) -> list[Readings]:
         """Returns each run's digests of what all workers have read. All processes must call it."""
-        if self._ahead is None or not self._setup.identity.is_own:
-            return [{} for _ in self._setups]
+        members = self._group.members
+        if self._ahead is None or not any(setup.identity.is_own for setup in members):
+            return [{} for _ in members]
         self._read_ahead(carry.step, carry.shares)
-        local = self._setup.local_workers
-        group = self._setup.group
-        found = [dict(of_run) for of_run in self._ahead.readings]  # a lost worker keeps its own
-        for of_run in found:
-            own = [(worker, of_run[worker]) for worker in local if worker in of_run]
-            for of_process in group.gather(own, list[tuple[int, Reading]], "the digests of the data"):
-                of_run.update(of_process)
-        return list(found)
+        engine = self._engine
+        of_runs = list[Readings]()
+        for known in self._ahead.readings:
+            by_worker = dict(known)  # a lost worker keeps its earlier digests
+            local = [(worker, known[worker]) for worker in engine.local_workers if worker in known]
+            name = "the digests of the data"
+            for of_process in engine.processes.gather(local, list[tuple[int, Reading]], name):
+                by_worker.update(of_process)
+            of_runs.append(by_worker)
+        return of_runs
 
     def use(self, blocks: BlockLayout) -> bool:
         """Sets the layout of the next blocks. Returns False if resident shards do not fit."""
-        self._rows = self._resident_rows() if blocks.is_resident else None
+        self._resident = self._resident_rows() if blocks.is_resident else None
         self._block = None
-        each = 4 * number_of(self.batch) if blocks.is_resident else num_bytes(self.batch)
-        each *= len(self._setups)
-        fitting = blocks.max_bytes // each or 1
-        self._length = min(blocks.max_steps, self._setup.updates_per_epoch, fitting)
-        return blocks.is_resident == (self._rows is not None)
+        # A batch of resident examples consists of their indices, as int32.
+        batch_bytes = 4 * number_of(self.batch) if blocks.is_resident else num_bytes(self.batch)
+        steps_that_fit = max(blocks.max_bytes // (batch_bytes * self._engine.runs_at_once), 1)
+        self._block_length = min(blocks.max_steps, self._engine.updates_per_epoch, steps_that_fit)
+        return blocks.is_resident == (self._resident is not None)
 
     def release(self) -> None:
         """Frees all examples on the devices."""
-        self._rows = self._block = None
-        self._setup.resident.drop(*self._batches)
+        self._resident = None
+        self._block = None
+        self._engine.resident.drop(*self._batches)
 
     def next(self, carry: Carry) -> Block:
         """Returns the block that holds the next step, and starts to prepare the block after it."""
         if self._block is None or carry.step not in self._block.steps or carry.shares != self._shares:
-            self._shares, self._block, sent, self._next = carry.shares, None, self._next, None
-            with self._setup.timesheet.during(DATA):
-                block = sent and sent.result()
+            sent_ahead = self._next_block
+            self._shares = carry.shares
+            self._block = None  # frees its memory first
+            self._next_block = None
+            with self._engine.timesheet.during(DATA):
+                block = None if sent_ahead is None else sent_ahead.result()
                 self._read_ahead(carry.step, carry.shares)
-                self._block = block or self._from(carry.step)
+                self._block = self._block_after(carry.step) if block is None else block
         # With --balance the shares may change before the next block, so it cannot be sent ahead.
-        if self._sender and self._next is None and self._shares is None:
+        if self._sender and self._next_block is None and self._shares is None:
             sender, end = self._sender
-            if self._block.steps.stop < end:
-                self._next = sender.submit(xla.as_here(self._from), self._block.steps.stop)
+            last_step = self._block.steps.stop
+            if last_step < end:
+                self._next_block = sender.submit(xla.as_here(self._block_after), last_step)
         return self._block
 
     def for_cohort(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
         """Returns the inputs of the workers that train together under --participation. See `Block`."""
-        with self._setup.timesheet.during(DATA):
+        with self._engine.timesheet.during(DATA):
             return self._send(steps, rows, trains)
 
     def _steps_done(self, step: int, shares: Shares | None) -> dict[int, int]:
         """Returns how many of the run's first steps each local worker takes: fewer, with --balance."""
-        (done,) = drawn_rounds.own_steps(self._setup, shares, np.array([step]))[:, self._local].tolist()
-        return dict(zip(self._setup.local_workers, done, strict=True))
+        (of_present,) = drawn_rounds.own_steps(self._engine, shares, np.array([step]))
+        of_local = of_present[self._local_rows].tolist()
+        return dict(zip(self._engine.local_workers, of_local, strict=True))
+
+    def _shuffle(self, steps_done: dict[int, int]) -> None:
+        """Shuffles each worker's shard for the epoch of that worker's next step."""
+        for batches in self._batches:
+            epoch_of = {worker: batches.order.epoch_of(done + 1) for worker, done in steps_done.items()}
+            for epoch in set(epoch_of.values()):
+                workers = [worker for worker in epoch_of if epoch_of[worker] == epoch]
+                batches.order.shuffle(workers, epoch)
 
     def _read_ahead(self, step: int, shares: Shares | None) -> None:
         if self._ahead is not None:
-            stop = step + _BLOCKS_AHEAD * max(self._length, 1)
+            stop = step + _BLOCKS_AHEAD * max(self._block_length, 1)
             self._ahead.advance(self._steps_done(step, shares), self._pieces(step, stop, shares))
 
     def _pieces(self, start: int, stop: int, shares: Shares | None) -> Iterator[PieceKey]:
         """Yields the pieces that the steps from `start` to `stop` read, in the order of those steps."""
-        setup = self._setup
-        workers = self._setup.local_workers
-        steps = np.arange(start, min(stop, setup.batches.num_steps) + 1)
-        own = drawn_rounds.own_steps(setup, shares, steps)[:, self._local]
-        reads = np.diff(own, axis=0) > 0
+        engine = self._engine
+        workers = engine.local_workers
+        steps = np.arange(start, min(stop, engine.num_steps) + 1)
+        own_steps = drawn_rounds.own_steps(engine, shares, steps)[:, self._local_rows]
+        reads = np.diff(own_steps, axis=0) > 0
         if self._is_sampled:
-            reads &= sampled(setup.config, setup.workers, steps[1:])[:, list(workers)]
-        rows = np.nonzero(reads)[1]
-        count = len(workers)
-        found = list[tuple[int, PieceKey]]()
+            reads &= sampled(self._group.only.config, engine.workers, steps[1:])[:, list(workers)]
+        _, row_of_read = np.nonzero(reads)
+        by_first_read = list[tuple[int, PieceKey]]()
         for run, batches in enumerate(self._batches):
-            numbers = batches.piece_of(own[1:][reads]) * count + rows
-            named, firsts = np.unique(numbers, return_index=True)
-            keys = (PieceKey(run, workers[one % count], one // count) for one in named.tolist())
-            found += zip(firsts.tolist(), keys, strict=True)
-        return (key for _, key in sorted(found))
+            # One number for each pair of a piece and a worker lets NumPy find the distinct pairs.
+            pairs = batches.piece_of(own_steps[1:][reads]) * len(workers) + row_of_read
+            distinct, first_reads = np.unique(pairs, return_index=True)
+            for pair, first_read in zip(distinct.tolist(), first_reads.tolist(), strict=True):
+                piece, row = divmod(pair, len(workers))
+                by_first_read.append((first_read, PieceKey(run, workers[row], piece)))
+        return (key for _, key in sorted(by_first_read))
 
-    def _from(self, step: int) -> Block:
+    def _block_after(self, step: int) -> Block:
         """Returns the block that begins after a number of steps."""
-        steps = range(step, self._end(step))
-        part = slice(1 + step - self.plans[0].first_step, None)
-        communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
-        trains = drawn_rounds.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
-        trains = trains.max(axis=0)[:, self._local]
-        rows = np.arange(len(self._local))
-        inputs = None if self._is_sampled else self._send(steps, rows, trains)
-        return Block(steps, communicates, trains, inputs)
+        rounds = self.rounds
+        steps = range(step, self._end_of_block(step))
+        start = 1 + step - rounds.first_step
+        part = slice(start, start + len(steps))
+        communicates = np.any([of_run.communicates[part] for of_run in rounds.of_runs], axis=0)
+        trains = drawn_rounds.trains(self._engine, rounds, self._shares, steps.start, steps.stop)
+        trains_in_any_run = trains.max(axis=0)[:, self._local_rows]
+        inputs = None  # with --participation, each cohort asks for its inputs
+        if not self._is_sampled:
+            inputs = self._send(steps, np.arange(len(self._local_rows)), trains_in_any_run)
+        return Block(steps, communicates, trains_in_any_run, inputs)
 
-    def _end(self, step: int) -> int:
+    def _end_of_block(self, step: int) -> int:
         """Returns the last step of the block that begins after a number of steps."""
-        setup = self._setup
-        end = min(step + self._length, self.plans[0].last_step)
+        engine = self._engine
+        end = min(step + self._block_length, self.rounds.last_step)
         if self._ahead is not None:  # blocks grow, so that the first steps need not wait for a long one
-            grows = self.is_stoppable or setup.batches.is_streamed  # or a signal would wait for one
+            grows = self.is_stoppable or engine.is_streamed  # or a signal would wait for one
             taken = step - (self._first_step or 0) if grows else 0
             end = min(end, step + max(taken, _FIRST_STEPS))
         if self._is_sampled:  # the next period has other cohorts
-            end = min(end, (step // setup.config.sync_period + 1) * setup.config.sync_period)
+            period = self._group.only.config.sync_period
+            end = min(end, (step // period + 1) * period)
         # A block ends before a slow worker's next epoch, which shuffles its shard anew.
-        own_steps = drawn_rounds.own_steps(setup, self._shares, np.arange(step, end + 1))
-        epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
+        own_steps = drawn_rounds.own_steps(engine, self._shares, np.arange(step, end + 1))
+        epoch_ends = (own_steps[0] // engine.updates_per_epoch + 1) * engine.updates_per_epoch
         return step + int((own_steps[1:] <= epoch_ends).all(axis=1).sum())
 
     def _send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
         """Puts the inputs of some of this process's workers on the devices. See `Block`."""
-        setup = self._setup
-        program = self._setup.program
-        (key, settings, common) = self._constants
-        numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)
-        at = numbers - self.plans[0].first_step
-        planned = [(one.rounds, one.absent, one.varying) for one in self.plans]
-        rounds, absent, varying = stack(jax.tree.map(lambda leaf: leaf[at], planned))
-        reads = np.zeros((self._length, len(rows)), bool)
+        engine = self._engine
+        program = engine.program
+        step_keys, traced, of_all_runs = self._constants
+        # All blocks have one length, so a shorter one repeats its last step.
+        padded_steps = np.minimum(steps.start + 1 + np.arange(self._block_length), steps.stop)
+        indices = padded_steps - self.rounds.first_step
+        of_runs = [(of_run.rounds, of_run.absent, of_run.varying) for of_run in self.rounds.of_runs]
+        rounds, absent, varying = stack(jax.tree.map(lambda leaf: leaf[indices], of_runs))
+        reads = np.zeros((self._block_length, len(rows)), bool)
         reads[: len(steps)] = True
         if self._shares is not None or self._is_sampled:  # one run, and a program for these workers
             reads[: len(steps)] = trains
             absent = ~reads
-        workers = np.array(setup.local_workers, np.int32)[rows]
-        own_steps = drawn_rounds.own_steps(setup, self._shares, numbers)[:, self._local[rows]]
-        batches = self._gather(workers, own_steps, reads)
+        workers = np.array(engine.local_workers, np.int32)[rows]
+        own_steps = drawn_rounds.own_steps(engine, self._shares, padded_steps)
+        batches = self._gather(workers, own_steps[:, self._local_rows[rows]], reads)
         if self._is_sampled:
             batches = program.cohorts.placement.scatter(batches)
-            common = common | {WORKERS: program.stepping.share(workers)}
+            of_all_runs = of_all_runs | {WORKERS: program.stepping.share(workers)}
         else:
             batches = self._scatter(batches)
-        batches = batches if self._rows is None else Indexed(self._rows, batches)
+        if self._resident is not None:
+            batches = Indexed(self._resident, batches)
         rounds, absent, varying = program.stepping.share((rounds, absent, varying))
-        shared = Shared(rounds, absent, key, settings=settings, common=common, varying=varying)
+        shared = Shared(rounds, absent, step_keys, settings=traced, common=of_all_runs, varying=varying)
         return Inputs(batches, shared)
 
     def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
         """Returns the batches, or their indices, of the workers' own steps [K, workers]."""
-        like = self.batch if self._rows is None else np.empty(number_of(self.batch), np.int32)
-        like, structure = jax.tree.flatten(like)
-        shape = len(workers), len(self._batches), len(steps)
-        leaves = [np.zeros((*shape, *one.shape), one.dtype) for one in like]
+        batch = self.batch if self._resident is None else np.empty(number_of(self.batch), np.int32)
+        batch_leaves, structure = jax.tree.flatten(batch)
+        shape = (len(workers), len(self._batches), len(steps))
+        leaves = [np.zeros((*shape, *leaf.shape), leaf.dtype) for leaf in batch_leaves]
         for row, worker in enumerate(workers.tolist()):
-            at = np.flatnonzero(reads[:, row])
-            for run, batches in enumerate(self._batches if len(at) else ()):
-                if self._rows is not None:
-                    places = batches.order.places(worker, steps[at, row])
-                    leaves[0][row, run, at] = self._layout[worker][1][run][places]
+            slots = np.flatnonzero(reads[:, row])  # the steps of the block in which the worker reads
+            if not len(slots):
+                continue
+            for run, batches in enumerate(self._batches):
+                if self._resident is not None:
+                    in_shard = batches.order.places(worker, steps[slots, row])
+                    leaves[0][row, run, slots] = self._shards[worker].places[run][in_shard]
                     continue
-                for chosen, found in self._read(run, worker, steps[at, row]):
-                    for leaf, values in zip(leaves, jax.tree.leaves(found), strict=True):
-                        leaf[row, run, at[chosen]] = values
-        if len(self._setups) == 1:
+                for chosen, examples in self._read(run, worker, steps[slots, row]):
+                    for leaf, values in zip(leaves, jax.tree.leaves(examples), strict=True):
+                        leaf[row, run, slots[chosen]] = values
+        if self._engine.runs_at_once == 1:
             return structure.unflatten(leaf[:, 0] for leaf in leaves)
-        return structure.unflatten(leaf[:, self._source_of_run] for leaf in leaves)
+        return structure.unflatten(leaf[:, self._batches_of_run] for leaf in leaves)
 
     def _read(
         self, run: int, worker: int, steps: np.ndarray
@@ -287,60 +328,61 @@ class Feed:
             return
         pieces = batches.piece_of(steps)
         for piece in np.unique(pieces).tolist():
-            found = self._ahead.get(PieceKey(run, worker, piece))
+            examples = self._ahead.get(PieceKey(run, worker, piece))
             chosen = pieces == piece
-            _require_like(self.batch, found)
-            yield chosen, data.take(found, steps[chosen] - batches.steps_of(piece).start)
+            _require_like(self.batch, examples)
+            yield chosen, data.take(examples, steps[chosen] - batches.steps_of(piece).start)
 
-    def _scatter(self, own: PyTree) -> PyTree:
-        program = self._setup.program
-        return layout.view(program.local.scatter(own), program.local, program.stepping)
+    def _scatter(self, local_rows: PyTree) -> PyTree:
+        program = self._engine.program
+        return layout.view(program.local.scatter(local_rows), program.local, program.stepping)
 
     def _resident_rows(self) -> Rows | None:
         """Returns the shards of this process's workers on the devices, if they can stay there."""
-        setup = self._setup
-        local = self._setup.program.local
-        rows = setup.resident.get(*self._batches)
+        engine = self._engine
+        local = engine.program.local
+        rows = engine.resident.get(*self._batches)
         if rows is not None:
             return rows
-        if self._ahead or self._is_sampled or setup.config.training.devices_per_worker > 1:
+        if self._ahead or self._is_sampled or engine.settings.devices_per_worker > 1:
             return None
-        length = max(len(examples) for examples, _ in self._layout.values())
-        states = len(self._setups) * local.workers_per_device * num_bytes(setup.worker_state)
-        used = 2 * states + num_bytes(setup.program.frozen)
+        length = max(len(shards.examples) for shards in self._shards.values())
+        state_bytes = engine.runs_at_once * local.workers_per_device * num_bytes(engine.worker_state)
+        used = 2 * state_bytes + num_bytes(engine.program.frozen)
         size = local.workers_per_device * length * num_bytes(self.batch) // number_of(self.batch)
-        if not resident.fits(size, capacity.free(local, setup.host, used)):
+        if not resident.fits(size, capacity.free(local, engine.host, used)):
             return None
-        padded = np.stack([np.resize(examples, length) for examples, _ in self._layout.values()])
-        rows = self._scatter(Rows.of(data.take(setup.batches.train, padded), 2))
-        setup.resident.put(rows, *self._batches)
+        padded = np.stack([np.resize(shards.examples, length) for shards in self._shards.values()])
+        rows = self._scatter(Rows.of(data.take(engine.train, padded), 2))
+        engine.resident.put(rows, *self._batches)
         return rows
 
     @functools.cached_property
-    def _layout(self) -> dict[int, tuple[np.ndarray, list[np.ndarray]]]:
-        """Each local worker's resident examples, and the places of each run's shard among them.
-
-        An example is held once, however many runs read it.
-        """
-        found = {}
-        for worker in self._setup.local_workers:
-            shards = [one.shards[worker] for one in self._batches if one.shards is not None]
+    def _shards(self) -> dict[int, _ResidentShards]:
+        """The examples that each local worker holds on its device."""
+        by_worker = {}
+        for worker in self._engine.local_workers:
+            shards = [batches.shards[worker] for batches in self._batches if batches.shards is not None]
             examples = np.unique(np.concatenate(shards))
-            found[worker] = examples, [np.searchsorted(examples, shard) for shard in shards]
-        return found
+            places = [np.searchsorted(examples, shard) for shard in shards]
+            by_worker[worker] = _ResidentShards(examples, places)
+        return by_worker
 
 
 def _require_like(batch: PyTree, batches: PyTree) -> None:
     """Raises ValueError unless each step's batch in `batches` has the shapes and dtypes of `batch`."""
     expected = jax.tree.leaves(batch)
-    found = jax.tree.leaves(batches)
-    if jax.tree.structure(batch) != jax.tree.structure(batches) or not all(
-        one.shape == other.shape[1:]
-        and (one.dtype == other.dtype or indexed.holds(one.dtype, other.dtype))
-        for one, other in zip(expected, found, strict=True)
-    ):
-        first = ", ".join(f"{one.dtype}{list(one.shape)}" for one in expected)
-        later = ", ".join(f"{one.dtype}{list(one.shape[1:])}" for one in found)
+    actual = jax.tree.leaves(batches)
+
+    def fits(wanted: jax.ShapeDtypeStruct, leaf: np.ndarray) -> bool:
+        if wanted.shape != leaf.shape[1:]:
+            return False
+        return wanted.dtype == leaf.dtype or indexed.holds(wanted.dtype, leaf.dtype)
+
+    has_structure = jax.tree.structure(batch) == jax.tree.structure(batches)
+    if not (has_structure and all(map(fits, expected, actual))):
+        first = ", ".join(f"{leaf.dtype}{list(leaf.shape)}" for leaf in expected)
+        later = ", ".join(f"{leaf.dtype}{list(leaf.shape[1:])}" for leaf in actual)
         raise UserCodeError(
             f"the task's stream gives batches of the shapes {first} and {later}: pad them to one shape "
             f"for all workers and all steps between two validations, and with {flag('balance', True)} "

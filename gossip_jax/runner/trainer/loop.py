@@ -20,11 +20,14 @@ import numpy as np
 
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.user.indexed import ReadingStopped, stoppable
-from gossip_jax.runner.trainer import drawn_rounds, evaluation, run_groups
+from gossip_jax.runner.trainer import drawn_rounds, evaluation, group_evaluation, run_groups
+from gossip_jax.runner.trainer.compilation import peers
 from gossip_jax.runner.trainer.compilation.compiler import Arguments, Compiler, stays_on_devices
 from gossip_jax.runner.trainer.compilation.memory_budget import MemoryBudget
 from gossip_jax.runner.trainer.devices import capacity, layout
 from gossip_jax.runner.trainer.devices.process_group import PauseRequest, Polls
+from gossip_jax.runner.trainer.drawn_rounds import GroupRounds
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.feed import Feed, stack
 from gossip_jax.runner.trainer.options import (
     balance,
@@ -37,9 +40,17 @@ from gossip_jax.runner.trainer.options import (
 from gossip_jax.runner.trainer.programs import participation, statistics
 from gossip_jax.runner.trainer.progress.exchange_state import InFlight
 from gossip_jax.runner.trainer.progress.results import COMPUTING, DATA
-from gossip_jax.runner.trainer.progress.state import Epoch, EpochLoss, Progress, WorkerLoss
+from gossip_jax.runner.trainer.progress.state import (
+    Epoch,
+    EpochLoss,
+    Progress,
+    WorkerLoss,
+    common,
+    position_of,
+)
 from gossip_jax.runner.trainer.progress.timesheet import Work
-from gossip_jax.runner.trainer.setup import Setup, infinite
+from gossip_jax.runner.trainer.run_groups import RunGroup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Carry, Steps
 from gossip_jax.runner.trainer.steps.observed import Observed
@@ -82,7 +93,7 @@ class Watch:
 
 
 def epochs(
-    setups: Sequence[Setup],
+    group: RunGroup,
     runs: Sequence[Progress],
     recover: Callable[[Position, list[Progress]], list[Progress]] = lambda began, after: after,
     hooks: Hooks = NO_HOOKS,
@@ -90,7 +101,7 @@ def epochs(
     """Trains, and yields the runs after each epoch and at each pause that the hooks ask for.
 
     Args:
-      setups: a run, or a group of runs that train in one program; see `run_groups`.
+      group: the runs.
       runs: their states, all after the same step. Their buffers are donated.
       recover: handles workers that became non-finite since the pause at `began`.
       hooks: follow the training, and pause it.
@@ -98,116 +109,140 @@ def epochs(
     Raises:
       ReadingStopped: a stop came before any step since the last pause, whose states are intact.
     """
-    timesheet = setups[0].timesheet
-    setups = [setup._replace(timesheet=timesheet) for setup in setups]
-    loop = Loop(setups, hooks, evaluates=True)
-    last = setups[0].config.training.epochs
-    while runs[0].epoch < last:
-        checkpoints = (one.config.next_kept(one.steps_done(runs[0])) for one in setups)
-        until = min(filter(None, checkpoints), default=None)
-        closed = [_closed(setup, run) for setup, run in zip(setups, runs, strict=True)]
-        if closed[0] is not runs[0]:
-            runs = closed  # only the epoch's validation is left to do
+    engine = group.engine
+    loop = Loop(group, hooks, evaluates=True)
+    while position_of(runs).epoch < engine.settings.epochs:
+        began = position_of(runs)
+        if _awaits_validation(engine, began):
+            runs = [_closed(engine, progress) for progress in runs]
         else:
-            runs = recover(runs[0].position, loop.train(runs, until))
-        if runs[0].offset:
+            until = _next_kept_checkpoint(group, engine.steps_done(began))
+            runs = recover(began, loop.train(runs, until))
+        if position_of(runs).offset:
             after = [Epoch(progress, None) for progress in runs]
         else:
-            hooks.on_phase("scoring")
-            is_open = runs[0].epoch == last and runs[0].exchange is not None
-            try:
-                with timesheet.during("scoring"), stoppable(hooks.must_stop, scored_at_once(setups[0])):
-                    after = [end(setups[0], runs[0])] if is_open else _validate(setups, runs)
-            except ReadingStopped:
-                after = [Epoch(progress, None) for progress in map(_reopened, setups, runs)]
+            after = _end_epoch(group, runs, hooks)
         runs = [epoch.progress._replace(mean=None) for epoch in after]
-        with timesheet.during("saving"):
+        with engine.timesheet.during("saving"):
             yield after
 
 
-def scored_at_once(setup: Setup) -> int:
+def _next_kept_checkpoint(group: RunGroup, step: int) -> int | None:
+    """Returns the first later step after which a run keeps a checkpoint, or None if there is none."""
+    steps = [setup.config.next_kept(step) for setup in group.members]
+    return min((kept for kept in steps if kept is not None), default=None)
+
+
+def _end_epoch(group: RunGroup, runs: Sequence[Progress], hooks: Hooks) -> list[Epoch]:
+    """Validates the runs after the last step of an epoch. After a stop, they remain in that epoch."""
+    engine = group.engine
+    hooks.on_phase("scoring")
+    is_last = position_of(runs).epoch == engine.settings.epochs
+    has_exchange = any(progress.exchange is not None for progress in runs)
+    try:
+        with engine.timesheet.during("scoring"), stoppable(hooks.must_stop, scored_at_once(engine)):
+            if is_last and has_exchange:
+                (progress,) = runs
+                return [end(group.only, progress)]
+            return _validate(group, runs)
+    except ReadingStopped:
+        return [Epoch(_reopened(engine, progress), None) for progress in runs]
+
+
+def scored_at_once(engine: Engine) -> int:
     """Returns the size of a batch that is read from a source for scoring."""
-    return setup.program.learner(setup.program.frozen).eval_batch_size or 1
+    return engine.program.learner(engine.program.frozen).eval_batch_size or 1
 
 
-def _reopened(setup: Setup, progress: Progress) -> Progress:
+def _reopened(engine: Engine, progress: Progress) -> Progress:
     """Returns a run whose validation was stopped: it is within its epoch, with all steps taken."""
     epoch = progress.epoch - 1
-    return progress._replace(epoch=epoch, offset=setup.steps_done(progress) - setup.steps_after(epoch))
+    offset = engine.steps_done(progress) - engine.steps_after(epoch)
+    return progress._replace(epoch=epoch, offset=offset)
 
 
-def _closed(setup: Setup, progress: Progress) -> Progress:
+def _awaits_validation(engine: Engine, position: Position) -> bool:
+    """Returns whether all steps of an epoch are taken, but the epoch does not count as complete."""
+    return position.offset > 0 and engine.steps_done(position) == engine.steps_after(position.epoch + 1)
+
+
+def _closed(engine: Engine, progress: Progress) -> Progress:
     """Counts a run's epoch as complete if all its steps are taken. This inverts `_reopened`."""
-    is_open = progress.offset and setup.steps_done(progress) == setup.steps_after(progress.epoch + 1)
-    return progress._replace(epoch=progress.epoch + 1, offset=0) if is_open else progress
+    if _awaits_validation(engine, progress.position):
+        return progress._replace(epoch=progress.epoch + 1, offset=0)
+    return progress
 
 
-def end(setup: Setup, progress: Progress) -> Epoch:
+def end(setup: RunSpec, progress: Progress) -> Epoch:
     """Ends a run after an epoch: completes its last exchange, and validates it."""
-    with setup.timesheet.waiting_for_peers():
+    with setup.engine.timesheet.waiting_for_peers():
         progress = exchanges.ended(setup, progress)
-    return _validate([setup], [progress])[0]
+    (epoch,) = _validate(RunGroup([setup]), [progress])
+    return epoch
 
 
-def _validate(setups: Sequence[Setup], runs: Sequence[Progress]) -> list[Epoch]:
-    if not evaluation.is_due(setups[0], runs[0].epoch):
+def _validate(group: RunGroup, runs: Sequence[Progress]) -> list[Epoch]:
+    if not group.engine.is_validated(position_of(runs).epoch):
         return [Epoch(progress, None) for progress in runs]
-    runs = [equal_replicas.restored(setup, run) for setup, run in zip(setups, runs, strict=True)]
-    found = run_groups.evaluate(setups, runs, [setup.validation for setup in setups])
+    members = group.members
+    runs = list(map(equal_replicas.restored, members, runs))
+    evaluated = group_evaluation.evaluate(group, runs, [setup.validation for setup in members])
     return [
         evaluation.measure(setup, progress, progress.loss, known=known)
-        for setup, progress, known in zip(setups, runs, found, strict=True)
+        for setup, progress, known in zip(members, runs, evaluated, strict=True)
     ]
 
 
-def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
+def epochs_of_one(setup: RunSpec, progress: Progress) -> Iterator[Epoch]:
     """Trains a single run, and yields it after each epoch."""
-    for (after,) in epochs([setup], [progress]):
+    for (after,) in epochs(RunGroup([setup]), [progress]):
         yield after
 
 
-def train_to(setup: Setup, progress: Progress, step: int) -> Progress:
+def train_to(setup: RunSpec, progress: Progress, step: int) -> Progress:
     """Replays a run up to a step, without validating. --balance uses the shares in `progress`."""
-    loop = Loop([setup], is_replay=True)
-    progress = _closed(setup, progress)
-    while setup.steps_done(progress) < step:
+    loop = Loop(RunGroup([setup]), is_replay=True)
+    progress = _closed(setup.engine, progress)
+    while setup.engine.steps_done(progress) < step:
         (progress,) = loop.train([progress], step)
     return progress
 
 
 class Loop:
-    """Trains a run, or a group of runs. All processes must make the same calls.
+    """Trains a group of runs. All processes must make the same calls.
 
     Attributes:
       feed: the inputs of the steps.
     """
 
     def __init__(
-        self,
-        setups: Sequence[Setup],
-        hooks: Hooks = NO_HOOKS,
-        is_replay: bool = False,
-        evaluates: bool = False,
+        self, group: RunGroup, hooks: Hooks = NO_HOOKS, is_replay: bool = False, evaluates: bool = False
     ):
         """Creates the loop. It compiles nothing until it trains.
 
         Args:
-          setups: the runs.
+          group: the runs.
           hooks: follow the training, and pause it.
           is_replay: makes --balance keep the recorded shares instead of following the measured speeds.
           evaluates: includes validation in the check that the programs fit in memory.
         """
-        self._setups = setups
-        self._setup = setups[0]
+        engine = group.engine
+        self._group = group
+        self._engine = engine
         self._hooks = hooks
-        self.feed, self._polls = Feed(setups), Polls(self._setup.group, hooks.pause_request)
-        on_compile = functools.partial(hooks.on_phase, "compiling")
-        self._budget = MemoryBudget(self._setup, evaluates)
-        self._compiler = Compiler(self._setup, len(setups), self._budget, on_compile)
-        self._balancer = balance.Balancer(self._setup, is_replay)
+        self._is_replay = is_replay
+        self.feed = Feed(group)
+        self._polls = Polls(engine.processes, hooks.pause_request)
+        self._budget = _budget_with_evaluations(group) if evaluates else MemoryBudget(engine)
+        self._compiler = Compiler(engine, self._budget, functools.partial(hooks.on_phase, "compiling"))
         self._has_prepared = False
         # Seconds in which examples were read and no step ran: before the steps, and after the last.
-        self._read_before = self._read_after = 0.0
+        self._read_before = 0.0
+        self._read_after = 0.0
+
+    @functools.cached_property
+    def _balancer(self) -> balance.Balancer:
+        return balance.Balancer(self._group.only, self._is_replay)
 
     def train(
         self, runs: Sequence[Progress], until: int | None = None, watch: Watch | None = None
@@ -218,27 +253,36 @@ class Loop:
           ValueError: the task's source or stream failed, or the programs do not fit in memory.
           ReadingStopped: see `epochs`.
         """
-        setup = self._setup
+        engine = self._engine
         runs = [progress.resumable for progress in runs]
-        last = setup.steps_after(runs[0].epoch + 1)
-        last = min(last, until or last)
+        first = engine.steps_done(position_of(runs))
+        last = engine.steps_after(position_of(runs).epoch + 1)
+        if until:
+            last = min(last, until)
+
+        def must_stop_reading() -> bool:
+            return self.feed.is_stoppable and self._hooks.must_stop()
+
+        step = first
         request = PauseRequest.NONE
-        first = setup.steps_done(runs[0])
-        size = setup.config.training.local_batch
-        while request is PauseRequest.NONE and (step := setup.steps_done(runs[0])) < last:
-            ready = [
-                corrections.after_departure(one, controller.after_decision(one, run))
-                for one, run in zip(self._setups, runs, strict=True)
-            ]
-            departures = map(corrections.next_departure, self._setups, ready)
-            end = min(last, setup.control.next_decision(step), *departures)
+        while request is PauseRequest.NONE and step < last:
+            # A controller's decision and a worker's departure change a run between two steps.
+            ready = list[Progress]()
+            end = last
+            for setup, progress in zip(self._group.members, runs, strict=True):
+                progress = controller.after_decision(setup, progress)
+                progress = corrections.after_departure(setup, progress)
+                ready.append(progress)
+                next_departure = corrections.next_departure(setup, progress)
+                end = int(min(end, setup.log.control.next_decision(step), next_departure))
             try:
-                with stoppable(lambda: self.feed.is_stoppable and self._hooks.must_stop(), size):
-                    runs, request = self._train_to(ready, int(end), watch)
+                with stoppable(must_stop_reading, engine.settings.local_batch):
+                    runs, request = self._train_to(ready, end, watch)
             except ReadingStopped:  # while the steps were prepared
                 if step == first:
                     raise
                 break
+            step = engine.steps_done(position_of(runs))
         return runs
 
     def _train_to(
@@ -249,39 +293,43 @@ class Loop:
         Returns:
           The runs, and whether the processes have requested a stop or a checkpoint.
         """
-        setup = self._setup
+        engine = self._engine
+        members = self._group.members
         hooks = self._hooks
         stopped = threading.Event()
-        counts = list(map(reported_traffic.counts, self._setups, runs))
+        traffic_before = list(map(reported_traffic.counts, members, runs))
         steps, carry, compiled = self.prepare(runs, watch)
-        plans = self.feed.plans
-        epoch = f"epoch {plans[0].epoch}"
-        with setup.group.synchronised_epoch(compiled, plans, epoch):
+        rounds = self.feed.rounds
+        epoch = f"epoch {rounds.epoch}"
+        with engine.processes.synchronised_epoch(compiled, rounds.of_runs, epoch):
             hooks.on_phase("training")
-            setup.timesheet.enter(COMPUTING)
+            engine.timesheet.enter(COMPUTING)
             began = awake_clock.seconds()
             take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
-            carry, stepped, request = self.feed.serve(take_steps, end, stopped, hooks.must_stop)
+            carry, steps_ended, request = self.feed.serve(take_steps, end, stopped, hooks.must_stop)
             ended = awake_clock.seconds()
-            setup.timesheet.enter(COMPUTING)
-            self._read_after, seconds = ended - stepped, self._read_before + ended - began
-            own = _local_totals(setup, carry).astype(str).tolist()
-            collect = setup.group.post([own, seconds], f"the losses of {epoch}")
+            engine.timesheet.enter(COMPUTING)
+            self._read_after = ended - steps_ended
+            seconds = self._read_before + ended - began
+            local_totals = _local_totals(engine, carry).astype(str).tolist()
+            collect = engine.processes.post([local_totals, seconds], f"the losses of {epoch}")
         request = max(request, PauseRequest.agreed(self._polls.read()))
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
-        setup.trim(setup.program.temporary_bytes)
-        rows, times = zip(*collect(), strict=True)
-        totals = np.array([row for of_process in rows for row in of_process], np.float32)
+        engine.trim(engine.program.temporary_bytes)
+        totals_by_process, seconds_by_process = zip(*collect(), strict=True)
+        totals = np.array([row for rows in totals_by_process for row in rows], np.float32)
         if watch is not None:
-            stacked = setup.program.from_steps(carry.tally.first_nonfinite)
-            found = setup.program.placement.gather(stacked)
-            earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
-            watch.first_nonfinite = np.where(earlier > 0, earlier, found)
+            stacked = engine.program.from_steps(carry.tally.first_nonfinite)
+            latest = engine.program.placement.gather(stacked)
+            earlier = latest if watch.first_nonfinite is None else watch.first_nonfinite
+            watch.first_nonfinite = np.where(earlier > 0, earlier, latest)
         # The run's time is the slowest process's, including the time in which that one only reads.
-        after = _progress_of(self._setups, runs, plans, carry, totals=totals, seconds=max(times))
-        for run, read in enumerate(self.feed.readings(carry)):
-            trained = after[run]._replace(readings=read)
-            after[run] = reported_traffic.corrected(self._setups[run], runs[run], trained, counts[run])
+        after = _progress_of(self._group, runs, rounds, carry, totals, max(seconds_by_process))
+        for run, readings in enumerate(self.feed.readings(carry)):
+            trained = after[run]._replace(readings=readings)
+            after[run] = reported_traffic.corrected(
+                members[run], runs[run], trained, traffic_before[run]
+            )
         return after, request
 
     def prepare(
@@ -292,77 +340,83 @@ class Loop:
         Returns:
           The steps with the wrappers of the run's options, the initial carry, and the unwrapped steps.
         """
-        setup = self._setup
-        self._hooks.on_phase("training" if setup.program.steps else "compiling")
-        setup.trim()
-        plans = drawn_rounds.of_next_epoch(self._setups, runs, watch and watch.muted)
-        before = setup.timesheet.spent[DATA]
-        with setup.timesheet.during(DATA):
-            self.feed.seek(plans, runs)
-        prepared = self._with_options(_carry_of(self._setups, runs, is_watched=watch is not None))
-        if self._has_prepared or not setup.batches.is_in_memory:  # the first shuffle mostly compiles
-            self._read_before = setup.timesheet.spent[DATA] - before
+        engine = self._engine
+        self._hooks.on_phase("training" if engine.program.steps else "compiling")
+        engine.trim()
+        muted = None if watch is None else watch.muted
+        rounds = drawn_rounds.of_next_epoch(engine, self._group.members, runs, muted)
+        waited_before = engine.timesheet.spent[DATA]
+        with engine.timesheet.during(DATA):
+            self.feed.seek(rounds, runs)
+        prepared = self._with_options(_carry_of(self._group, runs, is_watched=watch is not None))
+        if self._has_prepared or not engine.is_in_memory:  # the first shuffle mostly compiles
+            self._read_before = engine.timesheet.spent[DATA] - waited_before
         self._has_prepared = True
         return prepared
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
         """Compiles the steps, and adds a wrapper for each option, such as --overlap. See `prepare`."""
-        setup = self._setup
-        program = self._setup.program
+        engine = self._engine
+        settings = engine.settings
+        program = engine.program
         feed = self.feed
-        polls = self._polls
-        config = setup.config
-        planned = feed.plans[0]
+        rounds = feed.rounds
         state = carry.state
-        separate = averager = None
-        if config.exchanges_apart:
-            replicas, held = program.from_steps(exchanges.split(setup, state))
-            separate = exchanges.Exchanges(setup, planned, replicas, held, carry.shares)
-            opt_state = state.opt_state[0], program.for_steps(replicas.drift)
+        separate = None
+        if settings.exchanges_apart:
+            replicas, protocol_state = program.from_steps(exchanges.split(program, state))
+            separate = exchanges.Exchanges(
+                self._group.only, rounds.only, replicas, protocol_state, carry.shares
+            )
+            opt_state = (state.opt_state[0], program.for_steps(replicas.drift))
             carry = carry._replace(state=state._replace(opt_state=opt_state))
-        shares_statistics = config.communication.share_statistics and setup.turns
-        if shares_statistics and statistics.has_any(state.model_state):
+        averager = None
+        if settings.share_statistics and program.step.turns and statistics.has_any(state.model_state):
             averager = statistics.Averager(program, program.from_steps(state.model_state))
 
-        steps = compiled = self._compile(carry, separate and separate.memory)
-        if setup.group.size > 1:
-            steps = Observed(compiled, setup.timesheet)
-        if config.communication.participation < 1:
+        exchange_memory = None if separate is None else separate.memory
+        compiled = peers.until_matched(lambda: self._compile(carry, exchange_memory))
+        steps: Steps = compiled
+        if engine.processes.size > 1:
+            steps = Observed(compiled, engine.timesheet)
+        if settings.participation < 1:
             steps = participation.Sampling(steps, program.cohorts, feed.for_cohort)
-        if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
+        has_absences = any(of_run.absent is not None for of_run in rounds.of_runs)
+        if compiled.may_skip and (has_absences or carry.shares is not None):
             steps = balance.Skipping(steps)
-        is_timed = setup.group.size > 1 or carry.shares is not None
+        is_timed = engine.processes.size > 1 or carry.shares is not None
         if is_timed:
-            steps = balance.Timed(steps, self._balancer, polls)
+            steps = balance.Timed(steps, self._balancer, self._polls)
         if separate is not None:
-            steps = exchanges.Exchanging(steps, setup, planned, self._exchanging, separate)
+            steps = exchanges.Exchanging(steps, engine, rounds.only, self._exchanging, separate)
         if averager is not None:
-            steps = exchanges.Sharing(steps, setup, planned, self._exchanging, averager)
+            steps = exchanges.Sharing(steps, self._group, rounds, self._exchanging, averager)
         if is_timed:
-            steps = balance.Balancing(steps, self._balancer, polls, feed)
+            steps = balance.Balancing(steps, self._balancer, self._polls, feed)
         return steps, carry, compiled
 
     def _compile(self, carry: Carry, exchange: capacity.Exchange | None) -> Compiled:
         """Returns the fastest steps that fit in memory, and gives the feed's blocks their layout."""
+        engine = self._engine
         feed = self.feed
-        compiler = self._compiler
-        settings = self._setup.config.training
-        for launch in compiler.candidates(feed.batch, feed.plans[0].rounds):
+        for launch in self._compiler.candidates(feed.batch, feed.rounds):
             if not feed.use(launch.blocks):
                 continue
             shapes = jax.tree.map(jax.ShapeDtypeStruct.like, self._arguments(carry))
-            steps = compiler.compile(launch, feed.batch, shapes, exchange)
-            if steps:
-                if not self._has_prepared and len(self._setups) == 1 and stays_on_devices(settings):
-                    self._budget.place_validation()
-                return steps
-            feed.release()
-        raise AssertionError("the last plan is taken or refused")
+            steps = self._compiler.compile(launch, feed.batch, shapes, exchange)
+            if steps is None:
+                feed.release()
+                continue
+            is_single = engine.runs_at_once == 1  # `group_evaluation` places the sets of a group
+            if not self._has_prepared and is_single and stays_on_devices(engine.settings):
+                self._budget.place_validation(self._group.only.validation)
+            return steps
+        raise AssertionError("the last plan has no fallback, so it is compiled or raises")
 
     def _arguments(self, carry: Carry) -> Arguments:
-        """Returns what the next launch gets. With --participation, that is the first cohort's part."""
+        """Returns the next launch's arguments. With --participation, those of the first cohort."""
         block = self.feed.next(carry)
-        cohorts = self._setup.program.cohorts
+        cohorts = self._engine.program.cohorts
         if block.inputs is not None:
             return carry.state, carry.tally, block.inputs
         rows, block = next(participation.divided(block, cohorts, self.feed.for_cohort))
@@ -372,7 +426,7 @@ class Loop:
     @contextlib.contextmanager
     def _exchanging(self) -> Iterator[None]:
         """Times an exchange that runs outside the steps, for --balance and for the record."""
-        with self._polls.waiting(), self._setup.timesheet.waiting_for_peers():
+        with self._polls.waiting(), self._engine.timesheet.waiting_for_peers():
             yield
 
     def _take_steps(
@@ -388,7 +442,7 @@ class Loop:
         polls = self._polls
         feed = self.feed
         request = PauseRequest.NONE
-        report = _LossReport(self._setup, feed.plans, carry, self._hooks.on_step)
+        report = _LossReport(self._engine, feed.rounds, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
         while carry.step < end and not stopped.is_set():
             try:
@@ -412,7 +466,7 @@ class Loop:
         with self._exchanging():
             carry = steps.close(carry)
         polls.vote(carry.step)
-        self._setup.timesheet.enter(DATA)  # until the feed has finished the piece that it is reading
+        self._engine.timesheet.enter(DATA)  # until the feed has finished the piece that it is reading
         return carry, awake_clock.seconds(), request
 
 
@@ -421,27 +475,30 @@ class _LossReport:
 
     def __init__(
         self,
-        setup: Setup,
-        plans: Sequence[drawn_rounds.Plan],
+        engine: Engine,
+        rounds: GroupRounds,
         carry: Carry,
         on_step: Callable[[int, Sequence[float]], object],
     ):
-        self._setup = setup
-        self._plans = plans
+        self._engine = engine
+        self._rounds = rounds
         self._on_step = on_step
-        self._step, self._loss, self._sent_at = carry.step, self._total(carry), awake_clock.seconds()
+        # The step, the sums of the losses and the time at the last report.
+        self._step = carry.step
+        self._loss = self._total(carry)
+        self._sent_at = awake_clock.seconds()
 
     def send(self, carry: Carry, after: float = 0.0) -> None:
         """Reports the loss, unless the last report was less than `after` seconds ago."""
         if awake_clock.seconds() - self._sent_at < after:
             return
-        setup = self._setup
+        engine = self._engine
         loss = self._total(carry)
-        trains = drawn_rounds.trains(setup, self._plans, carry.shares, self._step, carry.step)
-        counts = trains[..., setup.rows(setup.local_workers)].sum(axis=(1, 2))
-        if counts.all():
+        trains = drawn_rounds.trains(engine, self._rounds, carry.shares, self._step, carry.step)
+        steps_by_run = trains[..., engine.rows(engine.local_workers)].sum(axis=(1, 2))
+        if steps_by_run.all():
             with np.errstate(invalid="ignore"):  # a loss may be infinite
-                losses = (loss - self._loss) / counts
+                losses = (loss - self._loss) / steps_by_run
             self._on_step(carry.step, losses.tolist())
         self._step = carry.step
         self._loss = loss
@@ -450,66 +507,81 @@ class _LossReport:
     def _total(self, carry: Carry) -> np.ndarray:
         """Returns the sum of each run's losses: float64 [runs]."""
         with np.errstate(invalid="ignore"):
-            return _local_totals(self._setup, carry)[..., Column.LOSS].sum(axis=0, dtype=np.float64)
+            return _local_totals(self._engine, carry)[..., Column.LOSS].sum(axis=0, dtype=np.float64)
 
 
-def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
-    """Returns the first carry of runs that train together. The steps will donate their states."""
-    assert len({progress.position for progress in runs}) == 1
-    setup = setups[0]
-    program = setups[0].program
-    first = runs[0]
-    rows = list(setup.workers)
-    totals = stack([_totals(setup, _loss_before(setup, one))[rows] for one in runs], axis=1)
-    tally = Tally(totals)
+def _budget_with_evaluations(group: RunGroup) -> MemoryBudget:
+    """Returns a memory budget that includes the validation and the test of each run."""
+    scored_sets = []
+    for setup in group.members:
+        scored_sets += [examples for examples in (setup.validation, setup.test) if examples is not None]
+    scores_initial = any(setup.scores_initial for setup in group.members)
+    return MemoryBudget(group.engine, scored_sets, scores_initial)
+
+
+def _carry_of(group: RunGroup, runs: Sequence[Progress], is_watched: bool) -> Carry:
+    """Returns the first carry of a group. The steps will donate its runs' states."""
+    engine = group.engine
+    program = engine.program
+    present = list(engine.workers)
+    totals_by_run = [_totals(engine, _loss_before(engine, progress))[present] for progress in runs]
+    tally = Tally(stack(totals_by_run, axis=1))
     if is_watched:
-        never = np.zeros(totals.shape[:-1], np.int32)
-        tally = tally._replace(first_nonfinite=never, infinite=infinite(setup))
-    state = run_groups.stacked(setup, runs)
+        never = np.zeros(tally.totals.shape[:-1], np.int32)
+        tally = tally._replace(first_nonfinite=never, infinite=group.infinite())
+    state = run_groups.stacked(engine, runs)
     state, tally = program.for_steps(program.placement.scatter((state, tally)))
-    return Carry(state, tally, setup.steps_done(first), first.shares, first.exchange)
+    shares = common(progress.shares for progress in runs)
+    exchange = common(progress.exchange for progress in runs)
+    return Carry(state, tally, engine.steps_done(position_of(runs)), shares, exchange)
 
 
-def _local_totals(setup: Setup, carry: Carry) -> np.ndarray:
+def _local_totals(engine: Engine, carry: Carry) -> np.ndarray:
     """Waits for the steps, and returns this process's `Tally.totals`: [workers, runs, columns]."""
-    program = setup.program
-    found = program.local.gather(layout.view(carry.tally.totals, program.stepping, program.local))
-    return found.reshape(len(found), -1, found.shape[-1])
+    program = engine.program
+    totals = program.local.gather(layout.view(carry.tally.totals, program.stepping, program.local))
+    return totals.reshape(len(totals), -1, totals.shape[-1])
 
 
 def _progress_of(
-    setups: Sequence[Setup],
+    group: RunGroup,
     runs: Sequence[Progress],
-    plans: Sequence[drawn_rounds.Plan],
+    rounds: GroupRounds,
     carry: Carry,
     totals: np.ndarray,
     seconds: float,
 ) -> list[Progress]:
     """Returns the runs after their steps, given the present workers' `_local_totals`."""
-    program = setups[0].program
-    after = list[Progress]()
-    states = run_groups.unstacked(setups[0], program.from_steps(carry.state), len(runs))
-    start = setups[0].steps_done(runs[0])
-    taken = drawn_rounds.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
+    engine = group.engine
+    states = run_groups.unstacked(engine, engine.program.from_steps(carry.state))
+    began = position_of(runs)
+    start = engine.steps_done(began)
+    if carry.step == engine.steps_after(rounds.epoch):
+        reached = Position(began.epoch + 1)
+    else:
+        reached = Position(began.epoch, began.offset + carry.step - start)
+    trains = drawn_rounds.trains(engine, rounds, carry.shares, start, carry.step)
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
-    is_complete = carry.step == setups[0].steps_after(plans[0].epoch)
-    for run, (setup, before) in enumerate(zip(setups, runs, strict=True)):
-        earlier = _loss_before(setup, before)
-        of_all = _totals(setup, earlier)  # a lost worker keeps its row
-        of_all[list(setup.workers)] = totals[:, run]
-        examples = int(taken[run]) * number_of(setup.batches.batch)
-        units = float(of_all[:, Column.UNITS].sum())
+
+    after = list[Progress]()
+    for run, (setup, before) in enumerate(zip(group.members, runs, strict=True)):
+        earlier = _loss_before(engine, before)
+        of_all_workers = _totals(engine, earlier)  # a lost worker keeps its row
+        of_all_workers[list(engine.workers)] = totals[:, run]
+        worker_steps = int(trains[run].sum())
+        examples = worker_steps * number_of(engine.batch)
+        units = float(of_all_workers[:, Column.UNITS].sum())
         work = Work(carry.step - start, examples, units, seconds / len(runs))
-        setup.timesheet.add(id(setup.config), work)
+        setup.log.speed.add(work)
         after.append(
             before._replace(
                 state=states[run],
-                epoch=before.epoch + 1 if is_complete else before.epoch,
-                offset=0 if is_complete else before.offset + carry.step - start,
-                loss=loss_of(setup, of_all, earlier.steps + int(taken[run])),
+                epoch=reached.epoch,
+                offset=reached.offset,
+                loss=loss_of(engine, of_all_workers, earlier.steps + worker_steps),
                 exchange=carry.exchange,
                 shares=carry.shares,
-                traffic=before.traffic + drawn_rounds.sent(setup, plans[run], exchanged),
+                traffic=before.traffic + drawn_rounds.sent(setup, rounds.of_runs[run], exchanged),
                 seconds=before.seconds + work.seconds,
                 examples=None if before.examples is None else before.examples + examples,
                 units=None if before.units is None else before.units + units,
@@ -520,29 +592,33 @@ def _progress_of(
     return after
 
 
-def _loss_before(setup: Setup, progress: Progress) -> EpochLoss:
+def _loss_before(engine: Engine, progress: Progress) -> EpochLoss:
     """Returns the sums that the next steps add to. An epoch or a validation starts them again."""
     if progress.offset:
         return progress.loss
-    of_workers = () if evaluation.is_due(setup, progress.epoch) else progress.loss.of_workers
-    return EpochLoss(("0",) * setup.config.training.workers, of_workers=of_workers)
+    of_workers = () if engine.is_validated(progress.epoch) else progress.loss.of_workers
+    return EpochLoss(("0",) * engine.settings.num_workers, of_workers=of_workers)
 
 
-def _totals(setup: Setup, loss: EpochLoss) -> np.ndarray:
+def _totals(engine: Engine, loss: EpochLoss) -> np.ndarray:
     """Returns the `Tally.totals` of all W workers, with the units at 0: float32 [W, columns].
 
     A measurement is NaN if the task was edited to add it within this epoch.
     """
-    count = len(loss.sums)
-    own = zip(*loss.of_workers or [WorkerLoss()] * count, strict=True)
-    missing = ("nan" if loss.steps else "0",) * count
-    measured = ((loss.measurements or {}).get(name, missing) for name in setup.program.measured)
-    return np.array([loss.sums, ("0",) * count, *own, *measured], np.float32).T
+    num_workers = len(loss.sums)
+    units = ("0",) * num_workers
+    of_workers = loss.of_workers or [WorkerLoss()] * num_workers
+    worker_columns = zip(*of_workers, strict=True)
+    missing = ("nan" if loss.steps else "0",) * num_workers
+    recorded = loss.measurements or {}
+    measured = [recorded.get(name, missing) for name in engine.program.measured]
+    return np.array([loss.sums, units, *worker_columns, *measured], np.float32).T
 
 
-def loss_of(setup: Setup, totals: np.ndarray, steps: int) -> EpochLoss:
+def loss_of(engine: Engine, totals: np.ndarray, steps: int) -> EpochLoss:
     """Returns the loss in the `Tally.totals` of all W workers, who together took so many steps."""
     columns = [tuple(column) for column in totals.T.astype(str).tolist()]
-    measured = dict(zip(setup.program.measured, columns[len(Column) :], strict=True))
-    of_workers = map(WorkerLoss, *columns[Column.OWN_LOSS : len(Column)])
-    return EpochLoss(columns[Column.LOSS], steps, measured or None, tuple(of_workers))
+    measured = dict(zip(engine.program.measured, columns[len(Column) :], strict=True))
+    worker_columns = columns[Column.OWN_LOSS : len(Column)]
+    of_workers = tuple(WorkerLoss(*row) for row in zip(*worker_columns, strict=True))
+    return EpochLoss(columns[Column.LOSS], steps, measured or None, of_workers)

@@ -27,70 +27,88 @@ from gossip_jax._training import metrics
 from gossip_jax._training.training import WorkerState
 from gossip_jax.exchange import _lattice, _lattice_mean
 from gossip_jax.runner.trainer.devices import layout
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.programs.scoring import Model
 from gossip_jax.runner.trainer.progress.state import (
     MeanReplica,
     Progress,
     bytes_of_mean,
 )
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.update import measurements
 from gossip_jax.runner.util.packing import digest
 
 _PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
 
 
-def of(setup: Setup, progress: Progress) -> MeanReplica:
+def of(setup: RunSpec, progress: Progress) -> MeanReplica:
     """Returns the mean at a run's end, and forms it if necessary. All processes must call it."""
     mean = progress.mean or _form(setup, progress, is_final=True)
     assert mean is not None
     return mean
 
 
-def to_validate(setup: Setup, progress: Progress) -> MeanReplica | None:
+def to_validate(setup: RunSpec, progress: Progress) -> MeanReplica | None:
     """Returns the mean after an epoch, or None if it costs too much. All processes must call it."""
     return _form(setup, progress, is_final=progress.epoch == setup.config.training.epochs)
 
 
-def is_final_coded(setup: Setup) -> bool:
+def is_final_coded(setup: RunSpec) -> bool:
     """Returns whether the final mean is sent in the code of `--wire-bits`, if the replicas allow it.
 
     The code joins all arrays, which would gather those of a worker with several devices.
     """
     has_code = bool(setup.config.protocol_options.get("wire_bits"))
-    return has_code and setup.group.spans_hosts and setup.config.training.devices_per_worker == 1
+    return (
+        has_code
+        and setup.engine.processes.spans_hosts
+        and setup.config.training.devices_per_worker == 1
+    )
 
 
-def _form(setup: Setup, progress: Progress, is_final: bool) -> MeanReplica | None:
+def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | None:
     """Forms the mean replica. Before the run's end, returns None if the run cannot afford its bytes."""
-    may_skip = not is_final and setup.config.training.evaluate_mean == "auto"
-    placement = setup.program.placement
+    engine = setup.engine
+    placement = engine.program.placement
     state = progress.state
-    rows = setup.rows(progress.workers)
-    compare = _common_on_host if _uses_host(setup) else _common
-    common, are_states_equal = compare(setup, (state.params, state.model_state), progress.workers)
-    is_first_state = are_states_equal or not setup.config.averages_statistics
-    sent = setup.worker_state if common is None else setup.worker_state._replace(params=())
-    cost = bytes_of_mean(sent, len(setup.workers), setup.group.size) if setup.group.spans_hosts else 0
-    if may_skip and cost and not setup.other_bytes.can_afford(cost, progress.traffic):
-        return None
+    rows = engine.rows(progress.workers)
+    compare = _common_on_host if _uses_host(engine) else _common
+    models = (state.params, state.model_state)
+    common_params, are_states_equal = compare(engine, models, progress.workers)
+    sent = engine.worker_state  # the parts of a worker's state that must travel
+    if common_params is not None:
+        sent = sent._replace(params=())
+    may_skip = not is_final and setup.config.training.evaluate_mean == "auto"
+    if may_skip and engine.processes.spans_hosts:
+        cost = bytes_of_mean(sent, len(engine.workers), engine.processes.size)
+        if cost and not setup.log.other_bytes.can_afford(cost, progress.traffic):
+            return None
+
     count_bytes(setup, sent._replace(params=()))
-    model_state = state.model_state
     weights = setup.mean_weights(progress)
-    weights = None if weights is None else weights[progress.workers]
+    if weights is not None:
+        weights = weights[progress.workers]
+    model_state = state.model_state
     if placement.has_several_processes:  # in a few messages, however many leaves it has
         model_state = placement.gather(model_state)
-    if is_first_state or not jax.tree.leaves(model_state):
-        model_state = row_of(setup, model_state, rows[0])
+    takes_first_state = are_states_equal or not engine.settings.averages_statistics
+    if takes_first_state or not jax.tree.leaves(model_state):
+        model_state = row_of(engine, model_state, rows[0])
     else:
         model_state = metrics.mean_replica(select(model_state, rows), weights)
-    model_state = _placed(setup, setup.program.local, model_state)
-    if common is not None:
-        equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
-        return MeanReplica(common, model_state, 0.0, tuple(equals))
-    # An isolated worker's replica may be too far from the mean to decode it.
-    may_code = is_final and is_final_coded(setup) and len(rows) == len(setup.workers)
-    return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
+    model_state = _placed(engine, engine.program.local, model_state)
+
+    if common_params is None:
+        # An isolated worker's replica may be too far from the mean to decode it.
+        may_code = is_final and is_final_coded(setup) and len(rows) == len(engine.workers)
+        return _averaged(setup, progress, weights, may_code)._replace(model_state=model_state)
+    if are_states_equal:
+        equal_to_mean = tuple(progress.workers)
+    elif takes_first_state:
+        equal_to_mean = tuple(progress.workers[:1])
+    else:
+        equal_to_mean = ()
+    return MeanReplica(common_params, model_state, 0.0, equal_to_mean)
 
 
 class Formed(NamedTuple):
@@ -115,71 +133,80 @@ def in_program(models: Model, averages_statistics: bool) -> Formed:
     return Formed((mean, mean_state), jnp.where(are_params_equal, 0, distance), are_equal)
 
 
-def count_bytes(setup: Setup, sent: WorkerState, is_coded: bool = False) -> None:
+def count_bytes(setup: RunSpec, sent: WorkerState, is_coded: bool = False) -> None:
     """Counts the bytes of a mean between hosts, given what it reads of one worker's state."""
-    if setup.group.spans_hosts:
-        setup.other_bytes.add(bytes_of_mean(sent, len(setup.workers), setup.group.size, is_coded))
+    engine = setup.engine
+    if engine.processes.spans_hosts:
+        size = bytes_of_mean(sent, len(engine.workers), engine.processes.size, is_coded)
+        setup.log.other_bytes.add(size)
 
 
-def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
+def distances_by_layer(setup: RunSpec, progress: Progress) -> dict[str, float]:
     """Returns each layer's consensus distance. All processes must call it."""
-    shapes = setup.worker_state._replace(model_state={})
+    shapes = setup.engine.worker_state._replace(model_state={})
     weights = setup.mean_weights(progress)
-    active = select(progress.state.params, setup.rows(progress.workers))
+    if weights is not None:
+        weights = weights[progress.workers]
+    active = select(progress.state.params, setup.engine.rows(progress.workers))
     count_bytes(setup, shapes)
-    found = {}
+    distances = {}
     stacked = setup.config.task.stacked(shapes.params)
     for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
-        center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
-        found[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))
-    return found
+        center = metrics.mean_replica(layer, weights)
+        distances[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))
+    return distances
 
 
-def row_of(setup: Setup, stacked: PyTree, row: int) -> PyTree:
+def row_of(engine: Engine, stacked: PyTree, row: int) -> PyTree:
     """Returns a copy of one row of stacked values, which are this process's or on its host."""
-    if _uses_host(setup):
-        return jax.tree.map(lambda leaf: _on_host(setup, leaf)[row, ...].copy(), stacked)
-    of_row = setup.program.jit(_row, static_argnums=1)
-    return of_row(stacked, row) if jax.tree.leaves(stacked) else stacked
+    if _uses_host(engine):
+        return jax.tree.map(lambda leaf: _on_host(engine, leaf)[row, ...].copy(), stacked)
+    select_row = engine.program.jit(_row, static_argnums=1)
+    return select_row(stacked, row) if jax.tree.leaves(stacked) else stacked
 
 
 def _averaged(
-    setup: Setup, progress: Progress, weights: np.ndarray | None, may_code: bool
+    setup: RunSpec, progress: Progress, weights: np.ndarray | None, may_code: bool
 ) -> MeanReplica:
     """Returns the mean of the active workers' parameters, without a model state."""
+    engine = setup.engine
     leaves, structure = jax.tree.flatten(progress.state.params)
-    shapes = jax.tree.leaves(setup.worker_state.params)
-    size = _buckets.part_bytes(leaves, _PART_BYTES * len(setup.workers))
+    shapes = jax.tree.leaves(engine.worker_state.params)
+    part_bytes = _buckets.part_bytes(leaves, _PART_BYTES * len(engine.workers))
     means = dict[int, Array]()
     distances = list[float]()
     is_coded = False
-    for part in map(sorted, _buckets.parts(leaves, size)):
-        active = select([leaves[index] for index in part], setup.rows(progress.workers))
-        sent = WorkerState([shapes[index] for index in part], (), ())
-        found = None
-        if may_code and any(map(_lattice.is_coded, sent.params)):
+    for part in _buckets.parts(leaves, part_bytes):
+        indices = sorted(part)
+        active = select([leaves[index] for index in indices], engine.rows(progress.workers))
+        sent = WorkerState([shapes[index] for index in indices], (), ())
+        averaged = None
+        if may_code and any(_lattice.is_coded(leaf) for leaf in sent.params):
             count_bytes(setup, sent, is_coded=True)
-            found = _coded_mean(setup, active, weights)
-            is_coded |= found is not None
-        if found is None:
+            averaged = _coded_mean(engine, active, weights)
+        if averaged is None:
             count_bytes(setup, sent)
-            found = _exact_mean(setup, active, weights)
-        means.update(zip(part, found[0], strict=True))
-        distances.append(found[1])
-        setup.trim()
+            averaged = _exact_mean(engine, active, weights)
+        else:
+            is_coded = True
+        mean, distance = averaged
+        means.update(zip(indices, mean, strict=True))
+        distances.append(distance)
+        engine.trim()
     params = structure.unflatten([means[index] for index in range(len(leaves))])
     return MeanReplica(params, None, math.hypot(*distances), is_coded=is_coded)
 
 
 def _exact_mean(
-    setup: Setup, stacked: list[Array], weights: np.ndarray | None
+    engine: Engine, stacked: list[Array], weights: np.ndarray | None
 ) -> tuple[list[Array], float]:
     """Returns the mean of stacked arrays, and their consensus distance."""
-    placement = setup.program.placement
+    placement = engine.program.placement
     # Across processes, the metrics join arrays into few messages, for which they must not be traced.
     measure = _mean_and_distance if placement.has_several_processes else _in_one_program
-    mean, distance = measure(stacked, weights, setup.group.spans_hosts or weights is not None)
-    return _placed(setup, placement, mean), float(distance)
+    reuses_mean = engine.processes.spans_hosts or weights is not None
+    mean, distance = measure(stacked, weights, reuses_mean)
+    return _placed(engine, placement, mean), float(distance)
 
 
 def _mean_and_distance(
@@ -193,48 +220,57 @@ _in_one_program = jax.jit(_mean_and_distance, static_argnums=2)
 
 
 def _coded_mean(
-    setup: Setup, stacked: list[Array], weights: np.ndarray | None
+    engine: Engine, stacked: list[Array], weights: np.ndarray | None
 ) -> tuple[list[Array], float] | None:
     """Like `_exact_mean`, with fewer bytes. Returns None unless all workers decode the same bits."""
-    program = setup.program
-    count = len(setup.workers)
+    program = engine.program
+    count = len(engine.workers)
     weights = np.ones(count, np.float32) if weights is None else weights / weights.mean()
     mapped = program.placement.map(program.step.portable(_estimate), in_axes=(0, None))
     estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
-    mean, _ = _common_on_host(setup, (estimates, ()), setup.workers)
-    return mean and (mean, float(program.local.gather(program.to_local(distances))[0]))
+    mean, _ = _common_on_host(engine, (estimates, ()), engine.workers)
+    if not mean:
+        return None
+    return mean, float(program.local.gather(program.to_local(distances))[0])
 
 
 def _estimate(leaves: list[Array], weights: Array) -> tuple[list[Array], Array]:
     """Returns a worker's estimate of the mean, and the consensus distance. Small arrays are exact."""
-    floats = {index: x for index, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.inexact)}
+    floats = {
+        index: leaf for index, leaf in enumerate(leaves) if jnp.issubdtype(leaf.dtype, jnp.inexact)
+    }
     large = {index: leaf for index, leaf in floats.items() if _lattice.is_coded(leaf)}
     small = {index: at_least_float32(leaf) for index, leaf in floats.items() if index not in large}
     coded = _lattice_mean.estimate(list(large.values()), weights[axis.worker_index()], "workers")
-    found = exchange.mean(small, "workers", weights=weights) | dict(zip(large, coded, strict=True))
-    mean = [found.get(index, leaf).astype(leaf.dtype) for index, leaf in enumerate(leaves)]
+    means = exchange.mean(small, "workers", weights=weights) | dict(zip(large, coded, strict=True))
+    mean = [means.get(index, leaf).astype(leaf.dtype) for index, leaf in enumerate(leaves)]
     return mean, metrics.consensus_distance(leaves, mean, axis_name="workers")
 
 
-def _uses_host(setup: Setup) -> bool:
-    return axis.is_on_cpu() or setup.group.size > 1
+def _uses_host(engine: Engine) -> bool:
+    return axis.is_on_cpu() or engine.processes.size > 1
 
 
-def _placed(setup: Setup, placement: gj.Placement, tree: PyTree) -> PyTree:
-    return (layout.on_local_worker if _uses_host(setup) else layout.for_all_workers)(placement, tree)
+def _placed(engine: Engine, placement: gj.Placement, tree: PyTree) -> PyTree:
+    if _uses_host(engine):
+        return layout.on_local_worker(placement, tree)
+    return layout.for_all_workers(placement, tree)
 
 
-def _common(setup: Setup, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
+def _common(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
     """Returns the active workers' parameters if all are equal, and whether their model states are."""
-    rows = setup.rows(active)
+    rows = engine.rows(active)
     is_active = None
-    if len(rows) < len(setup.workers):
-        is_active = np.isin(np.arange(len(setup.workers)), rows)
-    compare = setup.program.jit(_are_equal, static_argnums=2)
-    params, model_state = jax.device_get(compare(models, is_active, rows[0]))
-    if not params:
+    if len(rows) < len(engine.workers):
+        is_active = np.isin(np.arange(len(engine.workers)), rows)
+    compare = engine.program.jit(_are_equal, static_argnums=2)
+    are_params_equal, are_states_equal = jax.device_get(compare(models, is_active, rows[0]))
+    if not are_params_equal:
         return None, False
-    return _placed(setup, setup.program.local, row_of(setup, models[0], rows[0])), bool(model_state)
+    params, _ = models
+    return _placed(engine, engine.program.local, row_of(engine, params, rows[0])), bool(
+        are_states_equal
+    )
 
 
 def _are_equal(models: Model, is_active: Array | None = None, first: int = 0) -> list[Array]:
@@ -252,54 +288,58 @@ def _are_equal(models: Model, is_active: Array | None = None, first: int = 0) ->
         matches = (leaf == leaf[first][None]) & jnp.isfinite(leaf)
         return matches.all(axis=range(1, leaf.ndim)).all(where=is_active)
 
-    return [jnp.array([of_leaf(leaf) for leaf in jax.tree.leaves(tree)], bool).all() for tree in models]
+    def of_tree(tree: PyTree) -> Array:
+        return jnp.array([of_leaf(leaf) for leaf in jax.tree.leaves(tree)], bool).all()
+
+    return [of_tree(tree) for tree in models]
 
 
 def _row(stacked: PyTree, row: int) -> PyTree:
     return jax.tree.map(lambda leaf: leaf[row], stacked)
 
 
-def _common_on_host(setup: Setup, models: Model, active: Sequence[int]) -> tuple[Any, bool]:
+def _common_on_host(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
     """Like `_common`, with NumPy."""
-    rows = [row for row, worker in enumerate(setup.local_workers) if worker in active]
-    params, model_state = local = [
-        _equal_rows(setup, tree, rows) for tree in setup.program.to_local(models)
-    ]
-    if setup.group.size > 1:
-        digests = [None if leaves is None else digest(leaves) for leaves in local]
-        every = zip(*setup.group.barrier("the checksums of the replicas", digests), strict=True)
-        params, model_state = (
-            one if len(set(of)) == 1 else None for one, of in zip(local, every, strict=True)
-        )
+    rows = [row for row, worker in enumerate(engine.local_workers) if worker in active]
+    params, model_state = (_equal_rows(engine, tree, rows) for tree in engine.program.to_local(models))
+    if engine.processes.size > 1:
+        digests = [None if leaves is None else digest(leaves) for leaves in (params, model_state)]
+        of_processes = engine.processes.barrier("the checksums of the replicas", digests)
+        params_digests, state_digests = zip(*of_processes, strict=True)
+        if len(set(params_digests)) > 1:
+            params = None
+        if len(set(state_digests)) > 1:
+            model_state = None
     if params is None:
         return None, False
     copies = [  # training overwrites the devices' buffers
-        jax.block_until_ready(layout.on_local_worker(setup.program.local, np.array(leaf)))
+        jax.block_until_ready(layout.on_local_worker(engine.program.local, np.array(leaf)))
         for leaf in params
     ]
     return jax.tree.structure(models[0]).unflatten(copies), model_state is not None
 
 
-def _equal_rows(setup: Setup, stacked: Any, rows: list[int]) -> list[np.ndarray] | None:
+def _equal_rows(engine: Engine, stacked: PyTree, rows: list[int]) -> list[np.ndarray] | None:
     """Returns the leaves that some rows have in common; None if they differ, or are not finite."""
-    found = []
-    for leaf in (_on_host(setup, leaf) for leaf in jax.tree.leaves(stacked)):
+    common_leaves = []
+    for on_devices in jax.tree.leaves(stacked):
+        leaf = _on_host(engine, on_devices)
         if not (rows and isinstance(leaf, np.ndarray)):
             return None
         first = leaf[rows[0], ...]
         others = rows[1 : len(leaf)]  # fewer, if the workers of a device share a row
         if not (all(np.array_equal(first, leaf[row]) for row in others) and np.isfinite(first).all()):
             return None
-        found.append(first)
-    return found
+        common_leaves.append(first)
+    return common_leaves
 
 
-def _on_host(setup: Setup, leaf: Any) -> Any:
+def _on_host(engine: Engine, leaf: Any) -> Any:
     """Returns a NumPy array, whose indexing compiles nothing. Random keys stay as they are."""
-    is_key = jax.numpy.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-    return leaf if is_key else setup.program.local.gather(leaf)
+    is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+    return leaf if is_key else engine.program.local.gather(leaf)
 
 
-def select(stacked: Any, rows: list[int]) -> Any:
+def select(stacked: PyTree, rows: list[int]) -> PyTree:
     """Returns the rows of some workers. Workers that share rows are always selected together."""
     return jax.tree.map(lambda leaf: leaf if len(leaf) <= len(rows) else leaf[np.array(rows)], stacked)

@@ -1,5 +1,6 @@
 """Refuses a task whose scores depend on how its examples are grouped into batches."""
 
+import itertools
 from collections.abc import Callable
 
 from jaxtyping import PyTree
@@ -12,15 +13,13 @@ from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.checks import batch_dependence, inspection
 from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.scoring import Model
-from gossip_jax.runner.trainer.progress.state import (
-    Progress,
-)
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.progress.state import Progress
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
 
-def after_validation(setup: Setup, progress: Progress, count: int) -> None:
+def after_validation(setup: RunSpec, progress: Progress, count: int) -> None:
     """Checks the task's scores after the validations 1, 2, 4, 8 and so on. All processes must call it.
 
     A model may reveal only late that a score is no mean: its F1 is 0 in any grouping until it predicts
@@ -35,23 +34,25 @@ def after_validation(setup: Setup, progress: Progress, count: int) -> None:
       ValueError: a score depends on how examples are grouped into batches.
     """
     is_last = progress.epoch == setup.config.training.epochs
-    if count.bit_count() > 1 or progress.state is None or is_last:
+    is_power_of_two = count.bit_count() <= 1
+    if not is_power_of_two or progress.state is None or is_last:
         return
-    models = setup.program.to_local((progress.state.params, progress.state.model_state))
-    with setup.timesheet.during("scoring"):
-        require_means(setup, lambda: mean_replica.row_of(setup, models, 0), seed=count)
+    models = setup.engine.program.to_local((progress.state.params, progress.state.model_state))
+    with setup.engine.timesheet.during("scoring"):
+        require_means(setup, lambda: mean_replica.row_of(setup.engine, models, 0), seed=count)
 
 
-def require_means(setup: Setup, model: Callable[[], Model], seed: int) -> None:
+def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None:
     """Raises UserCodeError in all processes if one finds that a score depends on the batches."""
     config = setup.config
     if registry.is_built_in(config.data.task):
         return
     examples = max(setup.validation, setup.test, key=data.number_of)
-    share = batch_dependence.share_of(setup.group.rank, setup.group.size)
-    own = _dependent(config.task.own(), setup.program, model, examples, seed, share)
-    every = setup.group.barrier("the check of the scores", own)
-    names = list(dict.fromkeys(name for names in every for name in names))
+    processes = setup.engine.processes
+    share = batch_dependence.share_of(processes.rank, processes.size)
+    local_names = _dependent(config.task.own(), setup.engine.program, model, examples, seed, share)
+    of_processes = processes.barrier("the check of the scores", local_names)
+    names = list(dict.fromkeys(itertools.chain.from_iterable(of_processes)))
     if not names:
         return
     text = _explanation(config.task.own(), names)
@@ -87,16 +88,18 @@ def _dependent(
 
 def _explanation(task: Task, dependent: list[str]) -> str:
     names = ", ".join(dependent)
-    text = (
-        f"the task's score {names} depends on how examples are grouped into batches, so its mean over "
-        f"batches is not its value on the whole set: let score return sums, and compute it from their "
-        f"totals in Task(finish=...). A mean over tokens or unmasked entries needs Task(count=...)"
-    )
     if task.finish:
         text = (
             f"the task's finish gets totals over all batches, but {names} is no sum over a batch: "
             f"return a sum and the number of examples, and divide them in finish"
         )
-    elif inspection.is_loss_default_score(task):
-        text += ". If the loss's mean over batches is the right score, give score=loss"
+    else:
+        text = (
+            f"the task's score {names} depends on how examples are grouped into batches, so its mean "
+            f"over batches is not its value on the whole set: let score return sums, and compute it "
+            f"from their totals in Task(finish=...). A mean over tokens or unmasked entries needs "
+            f"Task(count=...)"
+        )
+        if inspection.is_loss_default_score(task):
+            text += ". If the loss's mean over batches is the right score, give score=loss"
     return f"{text}. A score that is defined within a batch needs Metric(is_in_batch=True)"

@@ -94,7 +94,7 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path, monkeypatch):
     workers = {f"worker-{i}": i for i in range(3)}
     states = {name: first_state(setup) for name in workers}
     batches = {name: batches_of(local, i, 0) for name, i in workers.items()}
-    frozen = jax.device_get(setup.program.frozen)
+    frozen = jax.device_get(setup.engine.program.frozen)
 
     def step(name, index, params):
         state = jax.device_get(states[name]._replace(params=params))
@@ -144,8 +144,8 @@ def test_a_worker_on_ray_sets_up_only_itself_and_steps_and_scores_like_a_thread(
     config = Config(ray="auto", workers=3, batch_size=6, cache=False)
     config = resolve(config.replace(task="line", task_object=line.task(frozen=True)))
     alone, among = pool._load(config, {}, {}, True, 2), LocalTraining(set_up(config))
-    assert alone.setup.workers == (2,)
-    frozen, params = jax.device_get(alone.setup.program.frozen), []
+    assert alone.setup.engine.workers == (2,)
+    frozen, params = jax.device_get(alone.setup.engine.program.frozen), []
     for local in (among, alone):
         state, _ = local.step(first_state(among.setup), frozen, next(batches_of(local, 2, 5)), 2, 6, 6)
         params.append(state.params["w"])

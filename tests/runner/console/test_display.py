@@ -14,6 +14,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.run import display as console
 from gossip_jax.runner.run.display import EpochProgress
 from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer.engine import SharedSettings
 from gossip_jax.runner.trainer.progress.state import Epoch
 
 
@@ -24,13 +25,21 @@ class Clock:
         return self.now
 
 
+def engine_of(config: Config) -> Any:
+    """What the display reads of a run with ten steps in an epoch."""
+    return SimpleNamespace(
+        settings=SharedSettings.of(resolve(config)),
+        steps_after=lambda epoch: 10 * epoch,
+        processes=SimpleNamespace(size=1),
+    )
+
+
 def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypatch):
     clock, terminal = Clock(), io.StringIO()
     monkeypatch.setattr(console, "awake", clock)
-    setup: Any = SimpleNamespace(config=Config(epochs=4), steps_after=lambda epoch: 10 * epoch)
-    setup.group = SimpleNamespace(size=1)
+    engine = engine_of(Config(epochs=4))
     shown = EpochProgress(
-        Console(file=terminal, force_terminal=True, width=120), "elastic_gossip", setup
+        Console(file=terminal, force_terminal=True, width=120), "elastic_gossip", engine
     )
 
     def line() -> str:
@@ -61,11 +70,8 @@ def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypat
 def test_the_line_of_a_group_gives_ranges_over_its_runs(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(console, "awake", clock)
-    config = resolve(Config(dataset="quadratic", epochs=2))
-    setup: Any = SimpleNamespace(
-        config=config, steps_after=lambda epoch: 10 * epoch, group=SimpleNamespace(size=1)
-    )
-    shown = EpochProgress(Console(quiet=True), "group", setup)
+    engine = engine_of(Config(dataset="quadratic", epochs=2))
+    shown = EpochProgress(Console(quiet=True), "group", engine)
     clock.now += 1
     shown.step(10, [2e14, 0.5, 3.0])
     progress: Any = SimpleNamespace(epoch=1)
@@ -81,8 +87,8 @@ def test_the_line_of_a_group_gives_ranges_over_its_runs(monkeypatch):
 def test_the_remaining_time_excludes_compilation(monkeypatch):
     clock, log = Clock(), io.StringIO()
     monkeypatch.setattr(console, "awake", clock)
-    setup: Any = SimpleNamespace(config=Config(epochs=300), steps_after=lambda epoch: 10 * epoch)
-    with EpochProgress(Console(file=log, width=120), "dpsgd", setup, done=1000) as shown:
+    engine = engine_of(Config(epochs=300))
+    with EpochProgress(Console(file=log, width=120), "dpsgd", engine, done=1000) as shown:
         shown.enter("compiling")
         clock.now += 90
         for epoch, took in ((101, 4), (102, 3), (103, 3)):  # it also compiles the evaluation
@@ -105,9 +111,8 @@ def test_a_log_gets_lines_during_a_long_evaluation(monkeypatch):
                 printed.set()
 
     log = Log()
-    setup: Any = SimpleNamespace(config=Config(epochs=4), steps_after=lambda epoch: 10 * epoch)
-    setup.group = SimpleNamespace(size=1)
-    with EpochProgress(Console(file=log, width=120), "dpsgd", setup) as shown:
+    engine = engine_of(Config(epochs=4))
+    with EpochProgress(Console(file=log, width=120), "dpsgd", engine) as shown:
         shown.enter("scoring")
         clock.now += 90
         assert printed.wait(60)

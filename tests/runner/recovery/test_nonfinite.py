@@ -34,7 +34,7 @@ from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.programs import program
 from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress
 from gossip_jax.runner.trainer.update.optimizer import make_optimizer
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.spec._delayed import InFlight
@@ -101,13 +101,13 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
         for number, (worker, step) in enumerate(where):
             keys[number] = jax.random.key_data(gj.keys.derive(key, Purpose.MODEL, step, worker))
 
-        def start_poisoned(setup: Setup) -> Progress:
+        def start_poisoned(setup: RunSpec) -> Progress:
             progress = start(setup)
             state = jax.tree.map(
                 lambda leaf: np.broadcast_to(leaf, (CONFIG.training.workers, *leaf.shape)),
                 {"keys": keys, "bits": np.asarray(_bits(value))},
             )
-            model_state = setup.program.placement.scatter(state)
+            model_state = setup.engine.program.placement.scatter(state)
             return progress._replace(state=progress.state._replace(model_state=model_state))
 
         for module in ("journal", "states", "recovery.restore"):
@@ -226,7 +226,7 @@ def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digit
     assert of_worker(last.state, 2) == of_worker(first.state, 2)
     assert of_worker(last.state, 1) != of_worker(first.state, 1)
     setup = set_up(dataclasses.replace(CONFIG, p=1.0, backend=backend), digits)
-    score = jax.jit(jax.vmap(setup.program.learner(None).score, (0, 0, None)))
+    score = jax.jit(jax.vmap(setup.engine.program.learner(None).score, (0, 0, None)))
     scored = score(last.state.params, last.state.model_state, digits.test)
     right = np.asarray(scored["accuracy"])
     assert result(tmp_path)["worker_accuracy"] == (right / len(digits.test.label)).tolist()
@@ -366,7 +366,7 @@ def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poi
     setups = [set_up(config, digits) for config in configs]
     checkpoints = [RunDirectory(tmp_path / str(seed)).checkpoints for seed in (0, 1)]
     said, seen = list[str](), []
-    shown = EpochProgress(Console(quiet=True), "seeds", setups[0])
+    shown = EpochProgress(Console(quiet=True), "seeds", setups[0].engine)
     shown.update = lambda after: seen.append([epoch.progress.epoch for epoch in after])
     with redirected(log, said.append):
         Run.of_table(setups, checkpoints).train(shown)
@@ -390,7 +390,7 @@ def test_a_worker_restarts_at_the_end_of_its_epoch_wherever_the_run_pauses(
     take_steps = Loop.train
 
     def four_steps(self, runs, until=None, watch=None):
-        return take_steps(self, runs, until or self._setup.steps_done(runs[0]) + 4, watch)
+        return take_steps(self, runs, until or self._engine.steps_done(runs[0]) + 4, watch)
 
     monkeypatch.setattr(Loop, "train", four_steps)
     assert "step 12, in epoch 2: restarted" in train(
@@ -416,7 +416,7 @@ def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
     setup = set_up(dataclasses.replace(CONFIG, epochs=1), digits, Programs(digits))
     list(loop.epochs_of_one(setup, initial_progress(setup)))
     nonfinite.watched_epoch(setup, initial_progress(setup))
-    plain, watched = (opcodes(one.programs["steps"]) for one in setup.program.steps.values())
+    plain, watched = (opcodes(one.programs["steps"]) for one in setup.engine.program.steps.values())
 
     task = program.make_learner(resolve(CONFIG), digits)
 
@@ -425,11 +425,13 @@ def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
         return value, model_state
 
     def epoch(state: Any, shard: Any, rounds: Any, key: Any, traced: Any) -> Any:
-        optimizer = make_optimizer(resolve(CONFIG), traced, setup.updates_per_epoch)
+        optimizer = make_optimizer(resolve(CONFIG), traced, setup.engine.updates_per_epoch)
         return training.train_epoch(loss, optimizer, 32)(state, shard, rounds, key)
 
-    placed: Any = setup.program.placement.map(epoch, (0, 0, None, None, None), donate_argnums=(0,))
-    rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
+    placed: Any = setup.engine.program.placement.map(
+        epoch, (0, 0, None, None, None), donate_argnums=(0,)
+    )
+    rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.engine.updates_per_epoch)
     arguments = initial_progress(setup).state, shards_of(setup), rounds, setup.key, setup.traced
     assert plain["is-finite"] == opcodes(placed.lower(*arguments).compile())["is-finite"]
     assert watched["is-finite"] > plain["is-finite"]

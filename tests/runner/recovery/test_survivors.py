@@ -85,13 +85,13 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     programs = Programs(digits)
     whole = set_up(config, digits, programs)
     (first, _) = next(loop.epochs_of_one(whole, initial_progress(whole)))
-    first = first._replace(isolated={GONE: whole.updates_per_epoch + 1})
+    first = first._replace(isolated={GONE: whole.engine.updates_per_epoch + 1})
     state = jax.tree.map(lambda leaf: np.array(leaf), first.state)
     *_, (isolated, metrics) = loop.epochs_of_one(whole, first)
 
     three = set_up(config, digits, programs, LEFT)
     rows = jax.tree.map(lambda leaf: leaf[list(LEFT)], state)
-    begun = first._replace(state=three.program.placement.scatter(rows))
+    begun = first._replace(state=three.engine.program.placement.scatter(rows))
     *_, (left, own) = loop.epochs_of_one(three, begun)
     theirs = jax.tree.map(lambda leaf: leaf[np.array(LEFT)], isolated.state)
     same = functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-6)
@@ -124,14 +124,17 @@ def test_an_outer_step_protocol_continues_like_a_run_that_has_only_the_survivors
     config = resolve(Config(workers=3, batch_size=96, **settings))
     assert config.spec.survives_process_loss
     three, survivors = (set_up(config, digits, workers=these) for these in ([0, 1, 2], [0, 1]))
-    assert three.updates_per_epoch % 8
+    assert three.engine.updates_per_epoch % 8
     first, _ = next(loop.epochs_of_one(three, initial_progress(three)))
     state = jax.tree.map(lambda leaf: np.array(leaf)[:2], first.state)
     two = set_up(Config(workers=2, batch_size=64, **settings), digits)
-    two = two._replace(batches=survivors.batches, updates_per_epoch=three.updates_per_epoch)
+    engine = two.engine._replace(updates_per_epoch=three.engine.updates_per_epoch)
+    two = two._replace(batches=survivors.batches, engine=engine)
     outcomes = []
     for setup in (survivors, two):
-        start = initial_progress(setup)._replace(state=setup.program.placement.scatter(state), epoch=1)
+        start = initial_progress(setup)._replace(
+            state=setup.engine.program.placement.scatter(state), epoch=1
+        )
         outcomes.append(next(loop.epochs_of_one(setup, start)).progress)
     found, expected = outcomes
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), found.state, expected.state)
@@ -160,5 +163,5 @@ def test_lost_workers_send_and_receive_nothing(graph, left, replicas, digits):
     config = Config(protocol="dpsgd", graph=graph, width=8, backend="vmap")
     setup = set_up(config, digits, workers=left)
     rounds = absence.restrict_to(training.draw_rounds(setup.draw, setup.key, 1, 5), left)
-    found, size = count_traffic(setup, rounds), traffic.num_bytes(setup.worker_state.params)
+    found, size = count_traffic(setup, rounds), traffic.num_bytes(setup.engine.worker_state.params)
     np.testing.assert_array_equal(found.bytes_sent, 5 * size * np.array(replicas))

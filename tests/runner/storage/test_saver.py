@@ -7,14 +7,20 @@ import numpy as np
 import pytest
 
 from gossip_jax import runner
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, Resolved
 from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.engine import SharedSettings
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.util.position import Position
 from tests.support.commands import PATIENCE
+
+
+def engine_of(config: Config, processes: ProcessGroup, local_bytes: float = 0):
+    settings = SharedSettings.of(Resolved.unchecked(config))
+    return SimpleNamespace(settings=settings, processes=processes, local_bytes=local_bytes)
 
 
 class Clock:
@@ -25,11 +31,11 @@ class Clock:
         monkeypatch.setattr(saver.time, "monotonic", lambda: self.now)
         config = {"epochs": 200, "checkpoint_every": None, "checkpoint_seconds": None} | settings
         self.epoch, self.faults, self.metrics, self.until = 0, [], [], 0.0
-        self.setup = SimpleNamespace(config=Config(**config), group=SINGLE_PROCESS, local_bytes=size)
+        engine = engine_of(Config(**config), SINGLE_PROCESS, size)
         self.checkpoints = self
         self.ranking = SimpleNamespace(worth_keeping=lambda epochs: set())
         self.seconds = 0.0
-        self.saver = Saver([self])  # type: ignore[list-item]
+        self.saver = Saver(engine, [self])  # type: ignore[list-item]
         while self.epoch < config["epochs"]:
             self.now += 1
             self.epoch += 1
@@ -110,7 +116,6 @@ def test_a_process_that_lacks_the_best_checkpoint_does_not_save_alone():
 
     config, saved = Config(epochs=9, checkpoint_every=9), []
     journal = SimpleNamespace(
-        setup=SimpleNamespace(config=config, group=Joined(), local_bytes=0),
         checkpoints=SimpleNamespace(epochs=list, when_saved=id),
         ranking=SimpleNamespace(worth_keeping=lambda epochs: {min(epochs)}),
         hold=lambda progress: False,
@@ -119,7 +124,9 @@ def test_a_process_that_lacks_the_best_checkpoint_does_not_save_alone():
         is_unsaved=False,
         is_kept=lambda position: False,
     )
-    Saver([journal])([SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())])
+    Saver(engine_of(config, Joined()), [journal])(
+        [SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())]
+    )
     assert not saved
 
 
@@ -137,7 +144,6 @@ def test_an_epoch_that_only_another_process_finds_best_is_saved_by_all():
 
         config, saved, votes = Config(epochs=9, checkpoint_every=9), [], []
         journal = SimpleNamespace(
-            setup=SimpleNamespace(config=config, group=Pair(), local_bytes=0),
             checkpoints=SimpleNamespace(epochs=list, when_saved=id),
             ranking=SimpleNamespace(worth_keeping=lambda epochs: {best}),
             hold=lambda progress: False,
@@ -146,7 +152,9 @@ def test_an_epoch_that_only_another_process_finds_best_is_saved_by_all():
             is_unsaved=False,
             is_kept=lambda position: False,
         )
-        Saver([journal])([SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())])
+        Saver(engine_of(config, Pair()), [journal])(
+            [SimpleNamespace(epoch=4, offset=0, position=Position(4), state=())]
+        )
         return bool(saved), votes
 
     has_saved, votes = saves(4, [])

@@ -20,8 +20,11 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.sweep.outlook import Failed
 from gossip_jax.runner.trainer import drawn_rounds, feed, run_groups
 from gossip_jax.runner.trainer.compilation import compiler
+from gossip_jax.runner.trainer.engine import SharedSettings
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.errors import DoesNotFitError
+from tests.support import regression
 
 INPUTS = np.random.default_rng(0).normal(size=(176, 3)).astype("f")
 EXAMPLES = INPUTS, np.tanh(INPUTS.sum(axis=1))
@@ -190,9 +193,9 @@ def test_a_group_with_many_schedules_compiles_nothing_in_later_epochs(
     epochs, of_next_epoch = [], drawn_rounds.of_next_epoch
     lowered_in = collections.Counter()
 
-    def planned(setups, runs, *rest):
+    def planned(engine, setups, runs, *rest):
         epochs.append(runs[0].epoch + 1)
-        return of_next_epoch(setups, runs, *rest)
+        return of_next_epoch(engine, setups, runs, *rest)
 
     def count(event, seconds, **_):
         if epochs and event.endswith("jaxpr_to_mlir_module_duration"):
@@ -207,6 +210,47 @@ def test_a_group_with_many_schedules_compiles_nothing_in_later_epochs(
     assert sizes(found) == [9] * 9
     assert 3 in epochs
     assert lowered_in[3] == 0
+
+
+def test_the_members_of_a_group_share_an_engine_and_keep_their_settings():
+    settings = [{"seed": 0, "p": 0.5}, {"seed": 1, "p": 0.25, "learning_rate": 0.5}]
+    setups = [regression.set_up(**of_run) for of_run in settings]
+    group = RunGroup(setups)
+    assert group.engine.runs_at_once == 2
+    for member, setup in zip(group.members, setups, strict=True):
+        assert member.config is setup.config
+        assert member.log is setup.log
+        assert member.engine.timesheet is group.engine.timesheet
+    with pytest.raises(ValueError, match="too many values"):
+        _ = group.only
+
+
+@pytest.mark.parametrize(
+    ("settings", "trait"),
+    [
+        ({"validate_every": 2}, "settings"),
+        ({"checkpoint_every": 7}, "settings"),
+        ({"optimizer": "adam"}, "program"),
+        ({"peers": "pairing"}, "form of rounds"),
+    ],
+)
+def test_runs_that_disagree_form_no_group(settings, trait):
+    setups = [regression.set_up(), regression.set_up(**settings)]
+    assert run_groups.kind_of(setups[0]) != run_groups.kind_of(setups[1])
+    with pytest.raises(ValueError, match=f"differ in .*{trait}"):
+        RunGroup(setups)
+
+
+def test_a_run_with_separate_exchanges_is_only_in_a_group_of_one():
+    setup = regression.set_up(overlap=1)
+    assert RunGroup([setup]).only.config is setup.config
+    with pytest.raises(ValueError, match="must train alone"):
+        RunGroup([setup, setup])
+
+
+def test_no_shared_setting_may_differ_between_the_runs_of_a_group():
+    traced = resolve(Config()).traced
+    assert not set(SharedSettings._fields) & {*run_groups._MAY_DIFFER, *traced}
 
 
 @pytest.mark.slow

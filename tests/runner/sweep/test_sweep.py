@@ -33,7 +33,8 @@ from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.progress.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.progress.state import Epoch, Progress
-from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.run_groups import RunGroup
+from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from tests.support.commands import wait_for
 from tests.support.fabricated import write_run
@@ -276,9 +277,9 @@ def test_a_run_wanted_twice_trains_once(monkeypatch, tmp_path):
     trained = collections.Counter()
     epochs = loop.epochs
 
-    def counted(setups: Sequence[Setup], *arguments: Any) -> Any:
-        trained.update(setup.config.training.seed for setup in setups)
-        return epochs(setups, *arguments)
+    def counted(group: RunGroup, *arguments: Any) -> Any:
+        trained.update(setup.config.training.seed for setup in group.members)
+        return epochs(group, *arguments)
 
     monkeypatch.setattr(loop, "epochs", counted)
     (run,) = runs(ROWS["no_communication"])

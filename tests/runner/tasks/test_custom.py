@@ -91,7 +91,7 @@ def test_frozen_parameters_may_be_arrays_of_another_library():
             return X
 
     config = resolve(with_task(dataclasses.replace(SLOPE, frozen=lambda: {"base": Tensor()})))
-    np.testing.assert_array_equal(set_up_run(config).program.frozen["base"], X)
+    np.testing.assert_array_equal(set_up_run(config).engine.program.frozen["base"], X)
 
 
 def with_state(change):

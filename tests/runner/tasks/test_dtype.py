@@ -32,7 +32,7 @@ def test_only_the_gradient_multiplies_in_bfloat16(settings, platform, monkeypatc
     config = resolve(Config(dtype="bfloat16", backend="vmap", **settings))
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):  # as flax needs
         setup = set_up(config, config.load())
-        program, batch = setup.program, setup.batches.batch
+        program, batch = setup.engine.program, setup.batches.batch
         gradient, model = program.gradient(batch), program.initial_model.result
         assert operand_types(gradient) == {"bf16"}
         assert operand_types(program.trace("score", *model, batch)) == {"f32"}

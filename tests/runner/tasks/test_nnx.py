@@ -110,7 +110,7 @@ def test_statistics_that_a_transformation_only_writes_back_are_no_training_mode(
 
     setup = set_up(from_nnx(stacked, lambda model, x: apply(model, x).mean()), protocol="all_reduce")
     assert not setup.warnings
-    assert not setup.program.step.shared
+    assert not setup.engine.program.step.shared
 
 
 class Penalty(nnx.Variable):

@@ -15,7 +15,7 @@ from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from tests.support.trainer import set_up as set_up_run
 from tests.support.trainer import shards_of
 
@@ -29,7 +29,7 @@ def divided(kind: Any, num_workers: int = 16, alpha: float = 0.1, seed: int = 0)
     return shards.divide(numbers, numbers % 10, num_workers, kind, alpha, keys.run_key(seed))
 
 
-def set_up(**settings: Any) -> Setup:
+def set_up(**settings: Any) -> RunSpec:
     config = Config(width=8, **({"backend": "vmap"} | settings))
     return set_up_run(config, DIGITS)
 

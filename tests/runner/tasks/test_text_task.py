@@ -24,7 +24,7 @@ from gossip_jax.runner.tasks.records import containers, decoding
 from gossip_jax.runner.tasks.text import corpus, language
 from gossip_jax.runner.tasks.text import language as text
 from gossip_jax.runner.tasks.text.transformer import Transformer
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util import cache, memory
 from tests.support.prepared import write_tfds
 from tests.support.skips import import_if_built
@@ -299,12 +299,14 @@ def test_validation_and_test_use_their_own_windows(file):
 def test_processes_that_read_different_texts_get_an_error():
     group = SimpleNamespace(broadcast=lambda text, name: text)
     setup = SimpleNamespace(
-        about={"sha256": "a"}, batches=SimpleNamespace(is_streamed=False), group=group
+        about={"sha256": "a"},
+        batches=SimpleNamespace(is_streamed=False),
+        engine=SimpleNamespace(processes=group),
     )
-    frontend.require_same_data(cast(Setup, setup))
+    frontend.require_same_data(cast(RunSpec, setup))
     group.broadcast = lambda text, name: text.replace('"a"', '"b"')
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
-        frontend.require_same_data(cast(Setup, setup))
+        frontend.require_same_data(cast(RunSpec, setup))
 
 
 def test_unprintable_bytes_are_shown_as_question_marks():

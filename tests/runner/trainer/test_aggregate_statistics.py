@@ -17,7 +17,7 @@ from gossip_jax.runner.tasks.images import datasets, models
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress
 from tests.support.trainer import set_up as set_up_run
 
 
@@ -37,13 +37,13 @@ def programs() -> Programs:
     return Programs(datasets.load("digits"))
 
 
-def set_up(programs: Programs, monkeypatch, **settings: Any) -> Setup:
+def set_up(programs: Programs, monkeypatch, **settings: Any) -> RunSpec:
     monkeypatch.setattr(models, "make_model", lambda *_, **__: Normed())
     config = Config(epochs=1, backend="vmap", **settings)
     return set_up_run(config, datasets.load("digits"), programs)
 
 
-def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]) -> Progress:
+def progress_of(setup: RunSpec, rng: np.random.Generator, isolated: dict[int, int]) -> Progress:
     """A run whose workers saw different data, so that their statistics differ widely."""
 
     def disturb(path: Any, leaf: Any) -> np.ndarray:
@@ -74,7 +74,7 @@ def test_the_mean_replica_is_evaluated_with_one_workers_statistics_or_their_mean
     scored = {}
     for of, setup in setups.items():
         scored[of] = evaluation.result(setup, progress).scores["aggregate_accuracy"]
-        right = setup.program.learner(None).score(params, statistics[of], setup.test)
+        right = setup.engine.program.learner(None).score(params, statistics[of], setup.test)
         assert scored[of] == int(right["accuracy"]) / len(setup.test.label)
     assert scored["rank0"] != scored["mean"]
 

@@ -55,7 +55,7 @@ def trained(pauses=(), **settings):
     progress = initial_progress(setup)
     for step in (*pauses, STEPS):
         progress = loop.train_to(setup, progress, step)
-    return np.asarray(progress.state.params)[:, 0], progress.traffic, setup.control.decisions
+    return np.asarray(progress.state.params)[:, 0], progress.traffic, setup.log.control.decisions
 
 
 def replayed(p, alpha):
@@ -273,7 +273,7 @@ def test_a_schedule_may_miss_its_end_by_rounding(value, right):
 def test_a_controlled_plan_ends_at_the_next_decision():
     settings = SETTINGS | {"steps": 10_000, "eval_every": 10_000, "control_every": 5}
     setup = set_up(Config(**settings, target_distance=1.0, task=TASK.name, task_object=TASK))
-    (planned,) = drawn_rounds.of_next_epoch([setup], [initial_progress(setup)._replace(offset=7)])
+    planned = drawn_rounds.of_single_run(setup, initial_progress(setup)._replace(offset=7))
     assert (planned.first_step, planned.last_step, len(planned.communicates)) == (7, 10, 6)
 
 

@@ -19,7 +19,7 @@ from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.progress.state import EpochLoss, Progress, Shares
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util.files import utf8_path
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic
@@ -79,7 +79,7 @@ def upgrade_notes(
     return lacking | {"confirmed": previous(), "loss": msgspec.to_builtins(EpochLoss())} | notes
 
 
-def upgrade_progress(setup: Setup, progress: Progress, notes: Mapping[str, Any]) -> Progress:
+def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any]) -> Progress:
     """Adds the loop's state from the note `cursor` of format 4, which takes the run to interpret."""
     cursor = notes.get("cursor")
     if cursor is None:
@@ -90,15 +90,15 @@ def upgrade_progress(setup: Setup, progress: Progress, notes: Mapping[str, Any])
     if "shares" in cursor:
         history = tuple((step, tuple(shares)) for step, shares in cursor["shares"])
         progress = progress._replace(shares=Shares(history, weigh_mean=False))
-    step = setup.steps_done(progress)
+    step = setup.engine.steps_done(progress)
     delay = setup.config.communication.overlap
     if delay and cursor["is_pending"]:
         return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
     if delay and step > cursor["exchanged"]:
-        (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
-        if planned.communicates_at(step):  # it was counted before it had started
+        rounds = drawn_rounds.of_single_run(setup, progress)
+        if rounds.communicates_at(step):  # it was counted before it had started
             total = progress.traffic
-            early = drawn_rounds.sent(setup, planned, [step])
+            early = drawn_rounds.sent(setup, rounds, [step])
             sent = Traffic(
                 total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
             )

@@ -23,7 +23,7 @@ from gossip_jax.runner.storage.recovery import agreement, optimizer_state
 from gossip_jax.runner.storage.recovery.parent_run import Source
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup, init_arguments
+from gossip_jax.runner.trainer.setup import RunSpec, init_arguments
 from gossip_jax.runner.trainer.tracing import worker_keys
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
@@ -40,7 +40,7 @@ _NOT_SHOWN = {"origin", "epochs", "steps", "total_examples", "eval_every", "vali
 _NOT_SHOWN |= {"derived_defaults", "reader", "holds_out_tenth"}
 
 
-def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
+def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     """Returns the run before its first step, and what it has kept. All processes must call it.
 
     Args:
@@ -52,20 +52,22 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
       OSError: a file cannot be read.
     """
     layout.release(initial.state)
-    source = Source(setup.config, setup.group)
+    source = Source(setup.config, setup.engine.processes)
     config = setup.config
     divided = optimizer_state.divided(setup)
-    params = leaves.by_name(setup.worker_state.params)
+    params = leaves.by_name(setup.engine.worker_state.params)
     lasting = [name for name in divided.protocol if not _RESTARTED.search(_fields_of(name, params))]
     of_optimizer = _shapes_of(setup, divided.optimizer)
     of_protocol = _shapes_of(setup, lasting)
     # All-reduce never brings replicas together.
     needs_equal = config.spec.averages_gradients and source.config["protocol"] != "all_reduce"
     keeps_replicas = source.config["workers"] == config["workers"] and not needs_equal
-    keepers = [one for one in setup.workers if keeps_replicas and one in source.active]
-    own, mean = _collect(setup, source, keepers, bool(of_protocol) or keepers != list(setup.workers))
-    stored = {worker: own.get(worker, mean) for worker in setup.local_workers}
-    sample = stored[setup.local_workers[0]]
+    keepers = [one for one in setup.engine.workers if keeps_replicas and one in source.active]
+    own, mean = _collect(
+        setup, source, keepers, bool(of_protocol) or keepers != list(setup.engine.workers)
+    )
+    stored = {worker: own.get(worker, mean) for worker in setup.engine.local_workers}
+    sample = stored[setup.engine.local_workers[0]]
     _require_same_model(setup, source, sample)
 
     found = _initialised(setup, stored)
@@ -80,9 +82,9 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     started = states.States()
     for worker, arrays in found.items():
         arrays |= {name: stored[worker][old].astype(arrays[name].dtype) for name, old in names.items()}
-        state = leaves.to_tree(arrays, setup.worker_state)
+        state = leaves.to_tree(arrays, setup.engine.worker_state)
         continued = {*names, *_of_model(sample)} if worker in keepers else set[str]()
-        copied = worker_keys.select(state, setup.own_keys - continued)
+        copied = worker_keys.select(state, setup.engine.own_keys - continued)
         started[worker] = worker_keys.replaced(state, worker_keys.derived(copied, worker))
     note = {
         "folder": source.folder,
@@ -96,9 +98,9 @@ def start(setup: Setup, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     return initial._replace(state=states.to_devices(setup, started)), note
 
 
-def _shapes_of(setup: Setup, names: Collection[str]) -> Shapes:
+def _shapes_of(setup: RunSpec, names: Collection[str]) -> Shapes:
     """Returns the stored leaves of the optimizer's state that have these names, in the tree's order."""
-    like = setup.worker_state
+    like = setup.engine.worker_state
     names = set(names)
     stored = jax.eval_shape(leaves.raw, WorkerState((), like.opt_state, ()))
     return {name: stored[name] for name in leaves.by_name(like) if name in names and name in stored}
@@ -139,7 +141,7 @@ def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str,
     return found
 
 
-def _match_protocol(setup: Setup, source: Source, wanted: Shapes, stored: Arrays) -> dict[str, str]:
+def _match_protocol(setup: RunSpec, source: Source, wanted: Shapes, stored: Arrays) -> dict[str, str]:
     """Like `_match`, for the state of the protocol."""
     config = setup.config
     then = source.config
@@ -147,7 +149,7 @@ def _match_protocol(setup: Setup, source: Source, wanted: Shapes, stored: Arrays
     # An invariant need not hold for other workers or weights, and a momentum would carry on the rate.
     if not is_same or config.spec.conserved or config.spec.follows_learning_rate:
         return {}
-    params = leaves.by_name(setup.worker_state.params)
+    params = leaves.by_name(setup.engine.worker_state.params)
     # The point of the gradients, in `Trained`, has the name that outer parameters have in a chain.
     others = {name: one for name, one in stored.items() if not name.startswith(".opt_state.params")}
     found = _match(wanted, others, params)
@@ -166,11 +168,11 @@ def _of_model(arrays: Arrays) -> Arrays:
     return {name: one for name, one in arrays.items() if name.startswith((PARAMS, MODEL_STATE))}
 
 
-def _model_shapes(setup: Setup) -> Shapes:
-    return jax.eval_shape(leaves.raw, setup.worker_state._replace(opt_state=()))
+def _model_shapes(setup: RunSpec) -> Shapes:
+    return jax.eval_shape(leaves.raw, setup.engine.worker_state._replace(opt_state=()))
 
 
-def _require_same_model(setup: Setup, source: Source, stored: Arrays) -> None:
+def _require_same_model(setup: RunSpec, source: Source, stored: Arrays) -> None:
     there = _of_model(stored)
     here = _model_shapes(setup)
     for name in sorted({*there, *here}):
@@ -183,31 +185,31 @@ def _require_same_model(setup: Setup, source: Source, stored: Arrays) -> None:
                 f"{flag('init_from')}: the run in {source.folder} has another model: {name} is {old} "
                 f"there, and {new} here. Give the task and the model of that run"
             )
-            agreement.refuse(setup.group, message, ())
+            agreement.refuse(setup.engine.processes, message, ())
 
 
-def _initialised(setup: Setup, stored: Mapping[int, Arrays]) -> dict[int, Arrays]:
+def _initialised(setup: RunSpec, stored: Mapping[int, Arrays]) -> dict[int, Arrays]:
     """Returns the states that this process's workers have if they begin with these models."""
     shapes = _model_shapes(setup)
-    like = setup.worker_state._replace(opt_state=())
+    like = setup.engine.worker_state._replace(opt_state=())
 
     def model_of(arrays: Arrays) -> WorkerState:
         return leaves.to_tree({name: arrays[name].astype(shapes[name].dtype) for name in shapes}, like)
 
     models = states.to_devices(setup, {worker: model_of(one) for worker, one in stored.items()})
-    init = setup.program.holders.map(setup.program.step.init, in_axes=(0, None, None))
+    init = setup.engine.program.holders.map(setup.engine.program.step.init, in_axes=(0, None, None))
     state = init(models.params, (), init_arguments(setup)[1])._replace(model_state=models.model_state)
     return {worker: leaves.views(one) for worker, one in states.to_host(setup, state).items()}
 
 
 def _collect(
-    setup: Setup, source: Source, keepers: Collection[int], needs_mean: bool
+    setup: RunSpec, source: Source, keepers: Collection[int], needs_mean: bool
 ) -> tuple[dict[int, Arrays], Arrays]:
     """Returns the stored states of this process's `keepers`, and the mean state if it is needed.
 
     The first process adds up the states one at a time, so it never holds all of them.
     """
-    homes = {worker: setup.rank_of(worker) for worker in keepers}
+    homes = {worker: setup.engine.rank_of(worker) for worker in keepers}
     own = dict[int, Arrays]()
     weights = np.array(source.notes.get("mean_weights") or [1] * source.config["workers"], np.float32)
     weights = weights if weights[source.active].any() else np.ones_like(weights)
@@ -227,7 +229,7 @@ def _collect(
                 difference = _difference(state[name], first[name])
                 shift[name] = shift.get(name, 0) + weights[worker] * difference
     mean = first | {name: np.asarray(first[name] + shift[name], first[name].dtype) for name in shift}
-    for rank in range(1, setup.group.size) if needs_mean else ():
+    for rank in range(1, setup.engine.processes.size) if needs_mean else ():
         mean = states.send(setup, mean, 0, rank) or mean
     return own, mean
 

@@ -10,14 +10,14 @@ import numpy as np
 from gossip_jax.runner.storage.recovery.history import Part, end_of
 from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.tasks.user.loading import user_code
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.flag_names import flag
 
 _SAMPLED_STEPS = 2**16
 
 
-def cut_short(setup: Setup, parts: Mapping[Part, Mapping[str, Any]]) -> list[Part]:
+def cut_short(setup: RunSpec, parts: Mapping[Part, Mapping[str, Any]]) -> list[Part]:
     """Returns the parts that end a shorter run in the middle of one of this run's intervals.
 
     They are named after the end of that interval, which they have not reached. So the longer run
@@ -29,7 +29,7 @@ def cut_short(setup: Setup, parts: Mapping[Part, Mapping[str, Any]]) -> list[Par
         if position.offset or setup.config["steps"] is None:
             return False
         steps = parts[part]["settings"].get("steps")
-        return steps is not None and steps < setup.steps_after(position.epoch)
+        return steps is not None and steps < setup.engine.steps_after(position.epoch)
 
     return list(filter(is_cut_short, parts))
 
@@ -39,16 +39,16 @@ def how_to_branch(run: Path) -> str:
     return f"start a new run from it with {flag('init_from', str(run))}"
 
 
-def _steps_before(setup: Setup, stored: Mapping[str, Any]) -> int:
-    return stored.get("steps") or stored["epochs"] * setup.updates_per_epoch
+def _steps_before(setup: RunSpec, stored: Mapping[str, Any]) -> int:
+    return stored.get("steps") or stored["epochs"] * setup.engine.updates_per_epoch
 
 
-def is_extended(setup: Setup, stored: Mapping[str, Any]) -> bool:
+def is_extended(setup: RunSpec, stored: Mapping[str, Any]) -> bool:
     """Returns whether the run is now longer than by its `stored` settings."""
     return setup.batches.num_steps > _steps_before(setup, stored)
 
 
-def refusal(setup: Setup, stored: Mapping[str, Any]) -> str | None:
+def refusal(setup: RunSpec, stored: Mapping[str, Any]) -> str | None:
     """Returns why the steps that were added to a run with the `stored` settings are useless, if so."""
     config = setup.config
     before = _steps_before(setup, stored)

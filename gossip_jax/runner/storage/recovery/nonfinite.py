@@ -14,6 +14,7 @@ from typing import NamedTuple, NoReturn
 import jax
 import numpy as np
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import parts, states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
@@ -22,10 +23,12 @@ from gossip_jax.runner.storage.states import donor_of
 from gossip_jax.runner.trainer import loop, run_groups
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.drawn_rounds import Muted
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.loop import Watch
 from gossip_jax.runner.trainer.options import corrections
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
-from gossip_jax.runner.trainer.setup import Setup, infinite
+from gossip_jax.runner.trainer.run_groups import RunGroup
+from gossip_jax.runner.trainer.setup import RunSpec, infinite
 from gossip_jax.runner.trainer.update import measurements
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.messages import log
@@ -58,29 +61,40 @@ class Fault(NamedTuple):
         )
 
 
-def recover(journals: Sequence[Journal], began: Position, after: list[Progress]) -> list[Progress]:
+def recover(
+    group: RunGroup, journals: Sequence[Journal], began: Position, after: list[Progress]
+) -> list[Progress]:
     """Returns each run; if workers diverged since `began`, as it turns out without them.
 
-    The runs train together, and their `journals` record the faults. With --on-nan continue, such
-    workers stay. `Progress.diverged` then says so, and each validation records it.
+    The `journals` of the group's runs record the faults. With --on-nan continue, such workers stay.
+    `Progress.diverged` then says so, and each validation records it.
 
     Raises:
       Diverged: --on-nan is stop, or all workers of a run diverged.
       OSError: a checkpoint cannot be written.
     """
-    setup = journals[0].setup
-    pairs = zip(journals, after, strict=True)
-    if len(after) > 1 and not any(journal.faults for journal in journals):  # one check for the group
-        together = after[0]._replace(state=run_groups.stacked(setup, after))
-        if not _nonfinite_workers(setup, together):
-            return after
-    return [_restart(journal, _recover(journal, one, began)) for journal, one in pairs]
+    has_faults = any(journal.faults for journal in journals)
+    if len(after) > 1 and not has_faults and _are_all_healthy(group, after):
+        return after
+    return [
+        _restart(journal, _recover(journal, progress, began))
+        for journal, progress in zip(journals, after, strict=True)
+    ]
+
+
+def _are_all_healthy(group: RunGroup, runs: Sequence[Progress]) -> bool:
+    """Checks the workers of all runs of a group at once. See `_nonfinite_workers`."""
+    state = run_groups.stacked(group.engine, runs)
+    if not _unhealthy(group.engine, state, measurements.Infinite()):
+        return True
+    expected = group.infinite()
+    return bool(expected) and not _unhealthy(group.engine, state, expected)
 
 
 def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
     setup = journal.setup
     epoch = began.epoch + 1
-    step = journal.setup.steps_done(after)
+    step = journal.setup.engine.steps_done(after)
     diverged = _nonfinite_workers(setup, after)
     if diverged and setup.config.faults.on_nan != "continue":
         layout.release(after.state)  # the replay needs its memory
@@ -97,7 +111,7 @@ def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
 def _say(journal: Journal, text: str) -> None:
     """Logs a line. In a group, the line names its run by the last two folders of its checkpoints."""
     run = "/".join(journal.checkpoints.path.parts[-2:])
-    log.info(f"{run}: {text}" if journal.setup.runs_at_once > 1 else text)
+    log.info(f"{run}: {text}" if journal.setup.engine.runs_at_once > 1 else text)
 
 
 def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
@@ -110,12 +124,12 @@ def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[P
     """
     setup = journal.setup
     epoch = began.epoch + 1
-    if setup.group.snapshots:
+    if setup.engine.processes.snapshots:
         state = states.to_devices(setup, snapshots.read(journal))
         notes = snapshots.read_notes(journal)
         return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
     saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
-    missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]
+    missed = [one["epoch"] for one in journal.faults if one["update"] > setup.engine.steps_done(saved)]
     last_change = max([*map(parts.began_at, journal.provenance), *map(Position, missed)])
     if saved.position < last_change:
         raise Diverged(
@@ -129,11 +143,11 @@ def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[P
         f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
         f"the worker and the step"
     )
-    return loop.train_to(setup, saved, setup.steps_done(began)), True
+    return loop.train_to(setup, saved, setup.engine.steps_done(began)), True
 
 
 def watched_epoch(
-    setup: Setup, progress: Progress, step: int | None = None, muted: Muted | None = None
+    setup: RunSpec, progress: Progress, step: int | None = None, muted: Muted | None = None
 ) -> tuple[Progress, np.ndarray]:
     """Like `loop.train_to`, within one epoch, and checks the states after every step.
 
@@ -141,29 +155,32 @@ def watched_epoch(
       The run, and int32 [W]: the step at which each worker became NaN or infinite, or 0.
     """
     watch = Watch(muted)
-    (progress,) = loop.Loop([setup], is_replay=True).train([progress], step, watch)
+    (progress,) = loop.Loop(RunGroup([setup]), is_replay=True).train([progress], step, watch)
     assert watch.first_nonfinite is not None
     return progress, watch.first_nonfinite
 
 
-def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
+def _nonfinite_workers(setup: RunSpec, progress: Progress) -> list[int]:
     """Returns the workers whose state is NaN or infinite, except those that are already isolated."""
-    suspects = _unhealthy(setup, progress, measurements.Infinite())
+
+    def unhealthy(expected: measurements.Infinite) -> list[int]:
+        workers = _unhealthy(setup.engine, progress.state, expected)
+        return [worker for worker in workers if worker not in progress.isolated]
+
+    suspects = unhealthy(measurements.Infinite())
+    if not suspects:
+        return []
     # Only now is it worth finding out which infinities were there from the start.
-    if suspects and (expected := infinite(setup)):
-        return _unhealthy(setup, progress, expected)
-    return suspects
+    expected = infinite(setup)
+    return unhealthy(expected) if expected else suspects
 
 
-def _unhealthy(setup: Setup, progress: Progress, expected: measurements.Infinite) -> list[int]:
-    local = setup.program.local
-    state = setup.program.to_local(progress.state)
-    every = setup.group.barrier(
-        "the check for NaN",
-        measurements.healthy_workers(local, state, expected, setup.program.jit).tolist(),
-    )
-    rows = np.flatnonzero(~np.concatenate(every))
-    return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]
+def _unhealthy(engine: Engine, state: WorkerState, expected: measurements.Infinite) -> list[int]:
+    """Returns the workers whose part of a stacked state holds NaN or an unexpected infinity."""
+    program = engine.program
+    local = measurements.healthy_workers(program.local, program.to_local(state), expected, program.jit)
+    is_healthy = np.concatenate(engine.processes.barrier("the check for NaN", local.tolist()))
+    return [engine.workers[row] for row in np.flatnonzero(~is_healthy)]
 
 
 class _Replay:
@@ -179,7 +196,7 @@ class _Replay:
         self._epoch = before.epoch + 1
         # A run can be resumed from a non-finite state that --on-nan continue has saved.
         self._nonfinite_before = _nonfinite_workers(self._setup, before)
-        if self._setup.group.snapshots:
+        if self._setup.engine.processes.snapshots:
             self._states = snapshots.read(journal)
         else:  # copied, because NumPy arrays may alias the devices' buffers
             self._states = jax.tree.map(host_copy, states.to_host(self._setup, before.state))
@@ -189,7 +206,7 @@ class _Replay:
 
     def run(self, observed: Sequence[int]) -> Progress:
         """Returns the run after recovery. `observed` are the workers that diverged the first time."""
-        first_step = self._setup.steps_done(self._before) + 1
+        first_step = self._setup.engine.steps_done(self._before) + 1
         if self._nonfinite_before:
             self._exclude(dict.fromkeys(self._nonfinite_before, first_step))
         while True:
@@ -210,7 +227,7 @@ class _Replay:
         isolated = {**self._before.isolated, **self._excluded}
         start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
         after, steps = watched_epoch(setup, start, self._end, muted)
-        found = zip(setup.workers, steps, strict=True)
+        found = zip(setup.engine.workers, steps, strict=True)
         return after, {worker: int(step) for worker, step in found if step and worker not in isolated}
 
     def _origins(self, steps: dict[int, int]) -> dict[int, int]:
@@ -254,7 +271,7 @@ class _Replay:
             journal = self._journal
             state = states.to_devices(self._setup, self._states)
             shares = self._before.shares
-            step = self._setup.steps_done(self._before)
+            step = self._setup.engine.steps_done(self._before)
             journal.start_save(self._before._replace(state=state, shares=shares and shares.up_to(step)))
             journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after {self._before.position}"
@@ -265,7 +282,9 @@ def _restart(journal: Journal, progress: Progress) -> Progress:
     """Restarts the workers that wait for it, at the epoch's end: other pauses depend on timing."""
     setup = journal.setup
     faults = [Fault(**one) for one in journal.faults if one["epoch"] == progress.epoch]
-    waiting = {one.worker for one in faults if one.action.startswith("restarted")} & set(setup.workers)
+    waiting = {one.worker for one in faults if one.action.startswith("restarted")} & set(
+        setup.engine.workers
+    )
     if progress.offset or not waiting:
         return progress
     # If one was non-finite before this epoch, what it keeps for itself may be so too.

@@ -19,7 +19,7 @@ from jax.tree_util import keystr
 from jaxtyping import PyTree
 
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.tracing.traces import Trace
 from gossip_jax.runner.trainer.update import optimizer, optimizer_needs
 from gossip_jax.runner.trainer.update.optimizer import Optimizer, nodes_of
@@ -48,10 +48,10 @@ class _Local(NamedTuple):
     state: PyTree
 
 
-def divided(setup: Setup) -> Divided:
+def divided(setup: RunSpec) -> Divided:
     """Divides the state of a run's optimizer. It traces a step of that, without the protocol."""
-    like = setup.worker_state
-    step = setup.program.step
+    like = setup.engine.worker_state
+    step = setup.engine.program.step
     whole = jax.tree.map_with_path(lambda path, _: keystr(path), like).opt_state
     value = jax.ShapeDtypeStruct((), step.usage.value_dtype or jnp.float32)
 

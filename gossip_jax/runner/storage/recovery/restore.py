@@ -20,7 +20,7 @@ from gossip_jax.runner.storage.recovery import agreement, branching, extension, 
 from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
 from gossip_jax.runner.trainer.options import corrections
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.setup import RunSpec, initial_progress
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.flag_names import either, flag
 from gossip_jax.runner.util.messages import log, redirected
@@ -67,7 +67,7 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
     if survey.cut_short:
         log.info(
             "the run had ended between two evaluations, so its steps after step "
-            f"{journal.setup.steps_done(progress)} are taken again"
+            f"{journal.setup.engine.steps_done(progress)} are taken again"
         )
     return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
 
@@ -111,14 +111,14 @@ class _Survey:
 
     def __init__(self, journal: Journal, name: str | None = None):
         setup = journal.setup
-        group = journal.setup.group
+        group = journal.setup.engine.processes
         self._journal = journal
         self._setup = setup
         self._group = group
         self._process = group.processes[group.rank]
         total = setup.config.training.workers
         saved = history.on_disk(
-            journal.checkpoints, self._process, total, setup.local_workers, self._warn
+            journal.checkpoints, self._process, total, setup.engine.local_workers, self._warn
         )
         self.cut_short = extension.cut_short(setup, saved)
         own = [part for part in saved if part not in self.cut_short]
@@ -152,7 +152,7 @@ class _Survey:
     def before(self, position: Position) -> State:
         """Returns the last intact and complete state before a position."""
         for state in history.states_of(self.parts):
-            is_complete = not state.missing & set(self._setup.workers)
+            is_complete = not state.missing & set(self._setup.engine.workers)
             if state.position < position and is_complete and self._verify(state):
                 return state
         return State()
@@ -180,7 +180,7 @@ class _Survey:
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
         sources = self._sources(chosen).values()
         on_disk = sum(part.name is not None for part in sources)
-        journal.is_unsaved = bool(chosen.position) and on_disk < len(self._setup.workers)
+        journal.is_unsaved = bool(chosen.position) and on_disk < len(self._setup.engine.workers)
         return self.load(chosen, progress)
 
     def notes(self, chosen: State) -> dict[str, Any]:
@@ -202,12 +202,12 @@ class _Survey:
         """Returns the progress with the stacked state of the present workers, on their devices."""
         setup = self._setup
         sources = self._sources(chosen)
-        like = self._setup.worker_state
+        like = self._setup.engine.worker_state
         own = states.States()
         read = states.States()
         for worker, part in sources.items():
             source = self._group.processes.index(part.process)
-            target = setup.rank_of(worker)
+            target = setup.engine.rank_of(worker)
             if part.process == self._process and worker not in read:
                 read = self._read(part, like)
             state = read[worker] if part.process == self._process else None
@@ -217,7 +217,7 @@ class _Survey:
                 state = None if arrays is None else leaves.to_tree(arrays, like)
             if state is not None:
                 own[worker] = state
-        joined = [worker for worker in setup.workers if worker not in sources]
+        joined = [worker for worker in setup.engine.workers if worker not in sources]
         healthy = [worker for worker in progress.workers if worker in sources]
         if not healthy:
             raise ValueError(f"all workers that were left after {chosen.position} are isolated")
@@ -239,7 +239,7 @@ class _Survey:
             start_over = f"{extension.how_to_branch(checkpoints.path.parent)}; or {start_over}"
         is_survivor = any(part.name is None for part in self.own(self.parts))
         starts = changes.starts_in(notes)
-        own = changes.since(starts, setup.identity, setup.local_workers, replays=not is_survivor)
+        own = changes.since(starts, setup.identity, setup.engine.local_workers, replays=not is_survivor)
         if group.has_restarted or any(part.name is None for part in chosen.parts):
             own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
         every = group.gather((own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes")
@@ -256,7 +256,9 @@ class _Survey:
                     ". A controller that reads the run's length decides otherwise in a longer run"
                 )
             agreement.refuse(group, message, culprits)
-        if found and any(one["updates"] != setup.steps_after(one["epoch"]) for one in notes["metrics"]):
+        if found and any(
+            one["updates"] != setup.engine.steps_after(one["epoch"]) for one in notes["metrics"]
+        ):
             agreement.refuse(group, f"{found}, and with it the length of an epoch: {start_over}", ())
         if found:
             log.warning(f"{found}; the run continues, and records that")
@@ -268,7 +270,7 @@ class _Survey:
         return history.choose(
             [part for part in self.parts if part.process in processes],
             {process: self._runs[process] for process in processes},
-            self._setup.workers,
+            self._setup.engine.workers,
             # A single process with one machine's folder is a mistake, not a machine that is behind.
             self._group.size > 1 and self._setup.config.spec.survives_process_loss,
             self._abandoned,
@@ -277,8 +279,8 @@ class _Survey:
     def _sources(self, state: State) -> dict[int, Part]:
         """Returns the part from which each present worker is read: if possible, in its own process."""
         sources = {}
-        for worker in self._setup.workers:
-            home = self._group.processes[self._setup.rank_of(worker)]
+        for worker in self._setup.engine.workers:
+            home = self._group.processes[self._setup.engine.rank_of(worker)]
             holding = [part for part in state.parts if worker in part.workers]
             if holding:
                 sources[worker] = next((part for part in holding if part.process == home), holding[0])
@@ -315,11 +317,11 @@ class _Survey:
         """Initial values matter only at the `start`."""
         setup = self._setup
         if self._group.size > 1:
-            first = like = setup.worker_state
+            first = like = setup.engine.worker_state
             if start is not None:
                 models = states.to_host(setup, start.state._replace(opt_state=()))
-                first = models[setup.local_workers[0]]
-            trees = {"the frozen parameter ": setup.program.local_frozen}
+                first = models[setup.engine.local_workers[0]]
+            trees = {"the frozen parameter ": setup.engine.program.local_frozen}
             trees |= {"the initial parameter ": first.params, "the model's state ": like.model_state}
             agreement.require_same_arrays(self._group, trees)
 
@@ -330,13 +332,13 @@ class _Survey:
 
 
 def _refusal(
-    setup: Setup, path: Path, outcome: OtherRuns | Undecided, abandoned: Collection[Mark], hint: Hint
+    setup: RunSpec, path: Path, outcome: OtherRuns | Undecided, abandoned: Collection[Mark], hint: Hint
 ) -> str:
     """Returns why a run does not continue, and the commands with which it does."""
     if isinstance(outcome, OtherRuns):
-        if setup.group.size == 1:
+        if setup.engine.processes.size == 1:
             return f"{path} holds checkpoints of different runs: separate them. Nothing was changed"
-        newcomers = set(setup.group.newcomers)
+        newcomers = set(setup.engine.processes.newcomers)
         first, other, *_ = sorted(outcome.processes.values(), key=lambda on: (set(on) <= newcomers, on))
         return (
             f"the directory of {_listed('process', other)} holds another run than that of "
@@ -346,7 +348,7 @@ def _refusal(
     if outcome.incomplete is None:
         problem = "the run was continued separately, and only one of its histories can continue"
     else:
-        lacking = set(setup.workers) - outcome.incomplete.workers
+        lacking = set(setup.engine.workers) - outcome.incomplete.workers
         problem = (
             f"the checkpoint of {_position(setup, outcome.incomplete)} in {path} lacks "
             f"{_listed('worker', lacking)}. Copy the run's folders from all machines together, or "
@@ -364,32 +366,32 @@ def _refusal(
     return "\n".join(lines)
 
 
-def _warnings(setup: Setup, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
+def _warnings(setup: RunSpec, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
     """Yields a line if the run goes back behind a checkpoint, and one if workers lose their state."""
     where = _position(setup, chosen)
     saved = history.states_of(one for one in parts if one.name is not None)
     if saved and (newest := saved[0]).position > chosen.position:
         why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
         yield f"the checkpoint of {_position(setup, newest)} {why}; resuming from {where}"
-    if chosen.position and (behind := chosen.missing & set(setup.workers)):
+    if chosen.position and (behind := chosen.missing & set(setup.engine.workers)):
         yield f"no process holds {_listed('worker', behind)} at {where}: copying another worker's state"
 
 
-def _describe(setup: Setup, state: State) -> str:
+def _describe(setup: RunSpec, state: State) -> str:
     if not state.parts:
         return "the start"
     workers = state.parts[0].members
     holders = {part.process for part in state.parts}
-    held = f", held by {_listed('process', holders)}" * (setup.group.size > 1)
+    held = f", held by {_listed('process', holders)}" * (setup.engine.processes.size > 1)
     return f"{_position(setup, state)} (trained by {_listed('worker', workers)}{held})"
 
 
-def _position(setup: Setup, state: State) -> str:
+def _position(setup: RunSpec, state: State) -> str:
     training = setup.config.training
     (epoch, offset) = state.position
     if training.steps is None or epoch > training.epochs:
         return str(state.position)
-    return f"step {setup.steps_after(epoch) + offset}"
+    return f"step {setup.engine.steps_after(epoch) + offset}"
 
 
 def _listed(noun: str, numbers: Collection[int]) -> str:

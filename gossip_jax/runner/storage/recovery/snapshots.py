@@ -23,19 +23,19 @@ _PATIENCE = 5.0  # seconds; a preemption notice may give only 30
 
 def take(journal: Journal, progress: Progress) -> None:
     """Replaces the snapshot of a supervised process at a pause. All processes must call it."""
-    snapshots = journal.setup.group.snapshots
+    snapshots = journal.setup.engine.processes.snapshots
     if not snapshots:
         return
     metadata = _metadata(journal, progress, snapshots.position)
     journal.checkpoints.wait_until_read()
     with surviving_aborts():
-        journal.setup.group.barrier(BARRIER)
+        journal.setup.engine.processes.barrier(BARRIER)
         snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
 
 
 def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
     """Like `take`, before a trainer's first step. A state that `is_held` only gets new notes."""
-    snapshots = journal.setup.group.snapshots
+    snapshots = journal.setup.engine.processes.snapshots
     if not snapshots:
         return
     metadata = _metadata(journal, progress, None)
@@ -49,13 +49,13 @@ def _metadata(journal: Journal, progress: Progress, previous: Position | None) -
     notes = journal.notes(progress)
     if previous and journal.setup.config.spec.survives_process_loss:  # else a loss needs a checkpoint
         notes["confirmed"] = max(journal.confirmed, previous)
-    return {"notes": notes, "workers": journal.setup.local_workers}
+    return {"notes": notes, "workers": journal.setup.engine.local_workers}
 
 
 def read(journal: Journal) -> states.States:
     """Returns views of the states in this process's snapshot."""
-    snapshots = journal.setup.group.snapshots
-    like = journal.setup.worker_state
+    snapshots = journal.setup.engine.processes.snapshots
+    like = journal.setup.engine.worker_state
     assert snapshots is not None
     found = states.split(snapshots.arrays(), snapshots.metadata()["workers"])
     return {worker: leaves.to_tree(arrays, like) for worker, arrays in found.items()}
@@ -63,8 +63,8 @@ def read(journal: Journal) -> states.States:
 
 def read_notes(journal: Journal) -> dict[str, Any]:
     """Returns the notes in this process's snapshot."""
-    assert journal.setup.group.snapshots is not None
-    return journal.setup.group.snapshots.metadata()["notes"]
+    assert journal.setup.engine.processes.snapshots is not None
+    return journal.setup.engine.processes.snapshots.metadata()["notes"]
 
 
 def save(snapshots: SnapshotStore, checkpoints: Checkpoints) -> None:
@@ -98,7 +98,7 @@ def saved_if_stuck(
     """
     lock = threading.Lock()
     has_ended = threading.Event()
-    snapshots = journal.setup.group.snapshots
+    snapshots = journal.setup.engine.processes.snapshots
     if interrupts is None or snapshots is None:
         yield lock
         return

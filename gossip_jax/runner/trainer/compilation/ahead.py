@@ -15,30 +15,33 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.trainer import drawn_rounds
 from gossip_jax.runner.trainer.data.order import Order
 from gossip_jax.runner.trainer.programs import scoring
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 
 
 @contextlib.contextmanager
-def compiling(setup: Setup) -> Iterator[None]:
+def compiling(setup: RunSpec) -> Iterator[None]:
     """Compiles the programs that draw rounds, shuffle and score. The context's end waits for that."""
     # Two large compilations at once would raise the peak of memory, and delay a stop or an error.
-    is_small = not setup.is_large and setup.program.frozen is None
+    is_small = not setup.engine.is_large and setup.engine.program.frozen is None
     with ThreadPoolExecutor(1) as thread:
         if is_small and not setup.config.asynchrony.asynchronous:
             thread.submit(_compile, setup, setup.batches.order.copy(), jax.config.values)
         yield
 
 
-def _compile(setup: Setup, order: Order, settings: dict[str, Any]) -> None:
-    """Calls no schedule or source of a user, which may expect to run in the caller's thread."""
-    if jax.config.values != settings:  # the caller is in a context of JAX, which holds for its thread
+def _compile(setup: RunSpec, order: Order, jax_options: dict[str, Any]) -> None:
+    """Compiles the small programs by calling them.
+
+    It calls no schedule or source of a user, which may expect to run in the caller's thread.
+    """
+    if jax.config.values != jax_options:  # the caller has set an option for its thread alone
         return
     config = setup.config
-    program = setup.program
+    program = setup.engine.program
     if not (config.has_own_peers or config.varies("p")):
         drawn_rounds.draw(setup, first_step=0, num_steps=1)
     if setup.batches.is_in_memory:
-        order.shuffle(setup.local_workers, epoch=1)
+        order.shuffle(setup.engine.local_workers, epoch=1)
     for examples in (setup.validation, setup.test):
         if not isinstance(examples, data.LazyExamples):
             batches = scoring.batches_of(program.learner(program.frozen), examples)

@@ -1,11 +1,14 @@
 """Checks that a run's steps and evaluations fit in memory. Only this module sets `Program.memory`."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
+
+from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.trainer.devices import capacity, resident
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.util.errors import DoesNotFitError
 
@@ -13,10 +16,16 @@ _HEADROOM = 0.1  # the share of a device's memory that is left free for fragment
 
 
 class MemoryBudget(NamedTuple):
-    """Adds up what a run needs on a device, and records it in `Program.memory`."""
+    """Adds up what a group of runs needs on a device, and records it in `Program.memory`."""
 
-    setup: Setup
-    evaluates: bool  # whether evaluations must fit too
+    engine: Engine
+    scored_sets: Sequence[PyTree] = ()  # the sets of examples whose evaluations must fit too
+    scores_initial: bool = False  # whether a run also scores its initial model
+
+    @property
+    def evaluates(self) -> bool:
+        """Whether evaluations must fit too."""
+        return bool(self.scored_sets)
 
     def reserve(
         self,
@@ -39,60 +48,61 @@ class MemoryBudget(NamedTuple):
         needed = steps.memory
         if needed is None:
             return
-        config = self.setup.config
-        program = self.setup.program
-        host = self.setup.host
+        settings = self.engine.settings
+        program = self.engine.program
+        host = self.engine.host
         cohort = program.cohorts.placement
-        if cohort is not program.stepping:  # a copy of some rows
-            each = capacity.num_bytes(state) // cohort.num_workers
-            needed = needed._replace(held=needed.held + each * program.stepping.workers_per_device)
+        if cohort is not program.stepping:  # the steps take a copy of some rows of the state
+            worker_bytes = capacity.num_bytes(state) // cohort.num_workers
+            all_rows = worker_bytes * program.stepping.workers_per_device
+            needed = needed._replace(held=needed.held + all_rows)
         if exchange is not None:
-            needed = exchange.added_to(needed, config.communication.overlap > 0)
+            needed = exchange.added_to(needed, settings.overlap > 0)
             host = host._replace(needed=host.needed + exchange.on_host)
-        with capacity.with_task_remedy(config.data.task, program.frozen):
-            capacity.require_steps_fit(needed, state, program.stepping, config, host)
-            scoring = _evaluation_bytes(self.setup, needed.held, host) if self.evaluates else 0
-        needed = needed._replace(temporary=max(needed.temporary, scoring))
+        with capacity.with_task_remedy(settings.task, program.frozen):
+            capacity.require_steps_fit(needed, state, program.stepping, program.step.config, host)
+            evaluation_bytes = self._evaluation_bytes(needed.held, host)
+        needed = needed._replace(temporary=max(needed.temporary, evaluation_bytes))
         if needs_headroom and capacity.free(program.local, host, sum(needed) / (1 - _HEADROOM)) < 0:
             raise DoesNotFitError
-        program.memory = needed, host
+        program.memory = (needed, host)
 
-    def place_validation(self) -> None:
-        """Puts the validation set on every device, if the run evaluates and has room left for it."""
-        setup = self.setup
-        program = self.setup.program
-        is_lazy = isinstance(setup.validation, data.LazyExamples)
-        is_sharded = setup.config.training.devices_per_worker > 1
+    def place_validation(self, validation: PyTree) -> None:
+        """Puts a validation set on every device, if the run evaluates and has room left for it."""
+        engine = self.engine
+        program = engine.program
+        is_lazy = isinstance(validation, data.LazyExamples)
+        is_sharded = engine.settings.devices_per_worker > 1
         if not self.evaluates or is_lazy or is_sharded or program.memory is None:
             return
         (held, temporary), host = program.memory
-        size = capacity.num_bytes(setup.validation)
+        size = capacity.num_bytes(validation)
         if resident.fits(size, capacity.free(program.local, host, held + temporary)):
-            if setup.resident.get(setup.validation) is None:
-                setup.resident.put(program.scorer.place(setup.validation), setup.validation)
-            program.memory = capacity.Memory(held + size, temporary), host
+            if engine.resident.get(validation) is None:
+                engine.resident.put(program.scorer.place(validation), validation)
+            program.memory = (capacity.Memory(held + size, temporary), host)
 
+    def _evaluation_bytes(self, held: int, host: capacity.Host) -> int:
+        """Returns the bytes that evaluations need on a device, beside the `held` bytes of training.
 
-def _evaluation_bytes(setup: Setup, held: int, host: capacity.Host) -> int:
-    """Returns the bytes that evaluations need on a device, beside the `held` ones of training.
-
-    Raises:
-      DoesNotFitError: they do not fit.
-    """
-    program = setup.program
-    state = setup.worker_state
-    most = 0
-    shards = setup.config.training.devices_per_worker
-    sharing = capacity.num_sharing(program.local)
-    # Each device scores a copy, and the first worker's also hold the mean.
-    initial = program.local.workers_per_device if setup.scores_initial else 0
-    copies = 1 + 1 / max(sharing // shards, 1) + initial
-    models = int(copies * capacity.num_bytes((state.params, state.model_state)) / shards)
-    remedy = "a smaller Task(eval_batch_size=...)" if setup.config.data.task else "a smaller model"
-    for examples in (one for one in (setup.validation, setup.test) if one is not None):
-        with capacity.refusal_of_compiler("an evaluation", remedy):
-            activations, size = program.scorer.activation_bytes(examples)
-        needed = capacity.Evaluation(models, activations, size)
-        capacity.require_evaluation_fit(held, needed, program.stepping, setup.config, host)
-        most = max(most, models + activations)
-    return most
+        Raises:
+          DoesNotFitError: the evaluations do not fit.
+        """
+        settings = self.engine.settings
+        program = self.engine.program
+        state = program.worker_state
+        shards = settings.devices_per_worker
+        # Each device scores a copy of a model, and the first worker's devices also hold the mean.
+        copies = 1 + 1 / max(capacity.num_sharing(program.local) // shards, 1)
+        if self.scores_initial:
+            copies += program.local.workers_per_device
+        models = int(copies * capacity.num_bytes((state.params, state.model_state)) / shards)
+        remedy = "a smaller Task(eval_batch_size=...)" if settings.task else "a smaller model"
+        largest = 0
+        for examples in self.scored_sets:
+            with capacity.refusal_of_compiler("an evaluation", remedy):
+                activations, batch_size = program.scorer.activation_bytes(examples)
+            needed = capacity.Evaluation(models, activations, batch_size)
+            capacity.require_evaluation_fit(held, needed, program.stepping, program.step.config, host)
+            largest = max(largest, models + activations)
+        return largest

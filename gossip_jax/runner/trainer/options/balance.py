@@ -8,27 +8,30 @@ import numpy as np
 from gossip_jax.runner.trainer.devices.process_group import Polls, Timing
 from gossip_jax.runner.trainer.feed import Feed
 from gossip_jax.runner.trainer.progress.state import Shares, full_share
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
-_SECONDS_BEFORE_SHARES, _SECONDS_BEFORE_ADVICE = 0.25, 10.0  # for which speeds are measured
+# How long the speeds are measured before the balancer acts on them.
+_SECONDS_BEFORE_SHARES = 0.25
+_SECONDS_BEFORE_ADVICE = 10.0
 _TOLERANCE = 0.08  # by which a speed may be off, before the shares change
 
 
 class Balancer:
-    """Acts on the measured speeds. It decides alike in all processes.
+    """Sets the shares by the measured speeds, or advises the user. All processes decide alike.
 
     Attributes:
       may_advise: whether it may still say why processes wait, for which exchanges must be timed.
     """
 
-    def __init__(self, setup: Setup, is_replay: bool = False):
+    def __init__(self, setup: RunSpec, is_replay: bool = False):
         self._setup = setup
         self._is_replay = is_replay
-        self.may_advise = setup.group.size > 1 and setup.config.spec.can_overlap and not is_replay
-        self.may_advise &= setup.config.communication.participation == 1  # or some wait by design
+        is_sampled = setup.config.communication.participation < 1  # then some processes wait by design
+        can_be_helped = setup.engine.processes.size > 1 and setup.config.spec.can_overlap
+        self.may_advise = can_be_helped and not (is_replay or is_sampled)
 
     def follow(
         self, shares: Shares | None, step: int, active: np.ndarray, polls: Polls
@@ -37,8 +40,8 @@ class Balancer:
         setup = self._setup
         if shares is not None and not self._is_replay:
             timings = polls.timings if polls.seconds >= _SECONDS_BEFORE_SHARES else []
-            given = setup.config.communication.shares
-            wanted = np.array(given or _measured(setup, shares.latest, active, timings))
+            fixed = setup.config.communication.shares
+            wanted = np.array(fixed if fixed else _measured(setup, shares.latest, active, timings))
             # If the fastest workers are lost or isolated, the next take every step.
             wanted = np.minimum(wanted, wanted[active].max()).tolist()
             if wanted != shares.latest.tolist():
@@ -47,10 +50,11 @@ class Balancer:
                     f"{flag('shares')} {' '.join(map(str, wanted))}"
                 )
                 return shares.changed(step, wanted)
-        is_advice_due = self.may_advise and polls.seconds >= _SECONDS_BEFORE_ADVICE
-        if is_advice_due and (advice := why_waiting(setup, polls.timings)):
-            self.may_advise = False
-            log.info(advice)
+        if self.may_advise and polls.seconds >= _SECONDS_BEFORE_ADVICE:
+            advice = why_waiting(setup, polls.timings)
+            if advice:
+                self.may_advise = False
+                log.info(advice)
         return None
 
 
@@ -67,7 +71,8 @@ class Balancing(Wrapper):
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         if self._next_poll != self._polls.next:
-            self._next_poll, active = self._polls.next, self._feed.plans[0].active
+            self._next_poll = self._polls.next
+            active = self._feed.rounds.only.active
             shares = self._balancer.follow(carry.shares, carry.step, active, self._polls)
             if shares:
                 carry = carry._replace(shares=shares)
@@ -85,15 +90,17 @@ class Timed(Wrapper):
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        communicates = block.communicates[carry.step - block.steps.start :]
-        if self._balancer.may_advise and (is_other := communicates != communicates[0]).any():
-            limit = min(limit, carry.step + int(is_other.argmax()))
-        if self._balancer.may_advise and communicates[0]:
-            jax.block_until_ready(carry.state)
-            with self._polls.waiting():
-                after = self._inner.take(carry, block, limit)
-                jax.block_until_ready(after.state)
-            return after
+        if self._balancer.may_advise:  # silent and communicating steps are timed separately
+            communicates = block.communicates[carry.step - block.steps.start :]
+            differs_from_next = communicates != communicates[0]
+            if differs_from_next.any():
+                limit = min(limit, carry.step + int(differs_from_next.argmax()))
+            if communicates[0]:
+                jax.block_until_ready(carry.state)
+                with self._polls.waiting():
+                    after = self._inner.take(carry, block, limit)
+                    jax.block_until_ready(after.state)
+                return after
         after = self._inner.take(carry, block, limit)
         if block.has_work(carry.step, after.step).any():
             self._polls.count(after.step - carry.step)
@@ -113,41 +120,51 @@ class Skipping(Wrapper):
 
 
 def _measured(
-    setup: Setup, shares: np.ndarray, active: np.ndarray, timings: Sequence[Timing]
+    setup: RunSpec, shares: np.ndarray, active: np.ndarray, timings: Sequence[Timing]
 ) -> np.ndarray:
-    """Returns the shares of all W workers, with new ones for the active if any of those is off."""
-    if not timings or not (speeds := _speeds([timings[setup.rank_of(one)] for one in active])):
+    """Returns the shares of all W workers, with new ones for the active workers if any is off."""
+    if not timings:
+        return shares
+    speeds = _speeds([timings[setup.engine.rank_of(worker)] for worker in active])
+    if not speeds:
         return shares
     full = full_share(setup.config)
     ideal = np.array(speeds) / max(speeds) * full
-    # With a margin, and rounded down, since one step too many keeps all others waiting.
-    low, best, high = (
-        np.maximum(ideal * (1.01 - margin * _TOLERANCE), 1).astype(int) for margin in (2, 1, 0)
-    )
+
+    def below_ideal(margin: int) -> np.ndarray:
+        # The shares are rounded down, since one step too many keeps all other workers waiting.
+        return np.maximum(ideal * (1.01 - margin * _TOLERANCE), 1).astype(int)
+
     is_fast = ideal * (1 + _TOLERANCE) >= full
-    best, high = (np.where(is_fast, full, one) for one in (best, high))
-    shares, own = shares.copy(), shares[active]
-    if ((own < low) | (own > high)).any() or own.max() < full:
-        shares[active] = best
-    return shares
+    lowest = below_ideal(2)
+    best = np.where(is_fast, full, below_ideal(1))
+    highest = np.where(is_fast, full, below_ideal(0))
+    present = shares[active]
+    new_shares = shares.copy()
+    if ((present < lowest) | (present > highest)).any() or present.max() < full:
+        new_shares[active] = best
+    return new_shares
 
 
-def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:
+def why_waiting(setup: RunSpec, timings: Sequence[Timing]) -> str | None:
     """If the fastest process mostly waits, says for what, and names the flag that helps."""
     speeds = _speeds(timings)
     if not speeds:
         return None
     settings = setup.config.communication
-    pace = max(one.seconds / one.steps for one in timings)
+    pace = max(timing.seconds / timing.steps for timing in timings)
     # With --balance, the slowest process may have been waited for before the shares followed it.
-    busy = max(one.busy_seconds / one.steps for one in timings) if settings.balance else 1 / max(speeds)
+    if settings.balance:
+        busy = max(timing.busy_seconds / timing.steps for timing in timings)
+    else:
+        busy = 1 / max(speeds)
     waiting = 1 - busy / pace
     if waiting <= 0.5:
         return None
     for_slowest = 0 if settings.balance else (1 / min(speeds) - 1 / max(speeds)) / pace
     causes = []
     if for_slowest > waiting / 3:
-        slowest = list(setup.group.hosts)[speeds.index(min(speeds))]
+        slowest = list(setup.engine.processes.hosts)[speeds.index(min(speeds))]
         ratio = max(speeds) / min(speeds)
         causes.append(
             f"for process {slowest}, which is {ratio:.1f} times slower ({flag('balance', True)} helps)"
@@ -161,6 +178,6 @@ def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:
 
 def _speeds(timings: Sequence[Timing]) -> list[float]:
     """Returns the steps a second that each process would take alone; empty if one is unknown."""
-    if not all(one.busy_steps > 0 and one.busy_seconds > 0 for one in timings):
+    if not all(timing.busy_steps > 0 and timing.busy_seconds > 0 for timing in timings):
         return []
-    return [one.busy_steps / one.busy_seconds for one in timings]
+    return [timing.busy_steps / timing.busy_seconds for timing in timings]

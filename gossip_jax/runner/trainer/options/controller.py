@@ -8,49 +8,48 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax._training import metrics
 from gossip_jax._training.absence import restrict_to
 from gossip_jax.runner.trainer import drawn_rounds, mean_replica
-from gossip_jax.runner.trainer.progress.state import (
-    Progress,
-)
-from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.trainer.progress.state import Progress
+from gossip_jax.runner.trainer.setup import RunSpec, count_traffic
 from gossip_jax.schedules import traffic
 
 
-def after_decision(setup: Setup, progress: Progress) -> Progress:
+def after_decision(setup: RunSpec, progress: Progress) -> Progress:
     """Lets the controller decide if that is due, and adds the bytes of its measurement to the run.
 
     All processes must call it.
     """
-    control = setup.control
-    step = setup.steps_done(progress)
-    distance = 0.0
+    engine = setup.engine
+    control = setup.log.control
+    step = engine.steps_done(progress)
     if not control.is_due(step):
         return progress
-    key = setup.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
-    sketches = setup.program.sketch(progress.state.params, key)
+    key = engine.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
+    sketches = engine.program.sketch(progress.state.params, key)
     shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)  # the mean, then a square
     sent = np.zeros(setup.config.training.workers)
-    count = len(setup.workers)
-    sent[list(setup.workers)] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
+    sent[list(engine.workers)] = traffic.expected_all_reduce(len(engine.workers), shape, 1).bytes_sent
+    distance = 0.0
     if step:  # all workers start equal
-        active = mean_replica.select(sketches, setup.rows(progress.workers))
+        active = mean_replica.select(sketches, engine.rows(progress.workers))
         distance = float(metrics.consensus_distance(active))
         progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, sent))
 
     def cost(p: float) -> float:
-        end = min(control.next_decision(step), setup.steps_after(setup.config.training.epochs))
-        rounds = drawn_rounds.draw(
-            setup, step + 1, int(end) - step, p if setup.config.varies("p") else None
-        )
-        rounds = rounds if setup.are_all_there else restrict_to(rounds, setup.workers)
+        """Returns the mean bytes of a worker up to the next decision, with its measurement."""
+        end = min(control.next_decision(step), engine.steps_after(setup.config.training.epochs))
+        tried_p = p if setup.config.varies("p") else None
+        rounds = drawn_rounds.draw(setup, step + 1, int(end) - step, tried_p)
+        if not engine.are_all_there:
+            rounds = restrict_to(rounds, engine.workers)
         return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
 
-    began = setup.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
+    began = engine.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
     control.decide(
         step,
         distance,
         epoch_loss=(sum(map(float, progress.loss.sums)), progress.loss.steps, began),
         bytes_sent=float(progress.traffic.bytes_sent.mean()),
         cost=cost,
-        agreed=lambda values: setup.group.barrier(f"the decision after step {step}", values)[0],
+        agreed=lambda values: engine.processes.barrier(f"the decision after step {step}", values)[0],
     )
     return progress

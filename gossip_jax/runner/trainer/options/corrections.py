@@ -9,39 +9,46 @@ from gossip_jax.protocols.corrected_gossip import centre, is_correction
 from gossip_jax.runner.trainer import mean_replica
 from gossip_jax.runner.trainer.options import exchanges
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.tracing.traces import compiled_once
 from gossip_jax.runner.trainer.update.optimizer import nodes_of
 
 
-def next_departure(setup: Setup, progress: Progress) -> float:
+def next_departure(setup: RunSpec, progress: Progress) -> float:
     """Returns the next step after which a run with corrections isolates a worker, or else infinity."""
-    done = setup.steps_done(progress)
+    done = setup.engine.steps_done(progress)
     later = [since - 1 for since in progress.isolated.values() if since - 1 > done]
-    return min(later) if later and nodes_of(progress.state.opt_state, is_correction) else math.inf
+    if later and nodes_of(progress.state.opt_state, is_correction):
+        return min(later)
+    return math.inf
 
 
-def after_departure(setup: Setup, progress: Progress) -> Progress:
+def after_departure(setup: RunSpec, progress: Progress) -> Progress:
     """Returns the run `centred` if a worker is lost or isolated from its next step on."""
-    step = setup.steps_done(progress)
-    return centred(setup, progress) if step and step + 1 in progress.isolated.values() else progress
+    step = setup.engine.steps_done(progress)
+    if step > 0 and step + 1 in progress.isolated.values():
+        return centred(setup, progress)
+    return progress
 
 
-def centred(setup: Setup, progress: Progress) -> Progress:
+def centred(setup: RunSpec, progress: Progress) -> Progress:
     """Centres any corrections among the workers of the next step. All processes must call it."""
-    shapes = nodes_of(setup.worker_state.opt_state, is_correction)
+    engine = setup.engine
+    shapes = nodes_of(engine.worker_state.opt_state, is_correction)
     if not shapes:
         return progress
     # An exchange that is under way belongs to the earlier workers, and would change the sum again.
     progress = exchanges.ended(setup, progress)._replace(before_end=None)
-    place = setup.program.placement
-    step = setup.steps_done(progress) + 1
-    is_active = np.array([progress.isolated.get(worker, math.inf) > step for worker in setup.workers])
-    arguments = place.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
-    program = compiled_once(setup.program.cache, "centre", place.map(centre), *arguments)
-    found = iter(place.scatter(jax.block_until_ready(program(*arguments))))
-    mean_replica.count_bytes(setup, setup.worker_state._replace(params=shapes, model_state={}))
+    placement = engine.program.placement
+    step = engine.steps_done(progress) + 1
+    is_active = np.array([progress.isolated.get(worker, math.inf) > step for worker in engine.workers])
+    arguments = placement.scatter((nodes_of(progress.state.opt_state, is_correction), is_active))
+    program = compiled_once(engine.program.cache, "centre", placement.map(centre), *arguments)
+    centred_nodes = iter(placement.scatter(jax.block_until_ready(program(*arguments))))
+    mean_replica.count_bytes(setup, engine.worker_state._replace(params=shapes, model_state={}))
     state = jax.tree.map(
-        lambda node: next(found) if is_correction(node) else node, progress.state, is_leaf=is_correction
+        lambda node: next(centred_nodes) if is_correction(node) else node,
+        progress.state,
+        is_leaf=is_correction,
     )
     return progress._replace(state=state)

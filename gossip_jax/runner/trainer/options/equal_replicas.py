@@ -12,27 +12,29 @@ from jaxtyping import PyTree
 
 from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util.packing import digest
 
 
-def restored(setup: Setup, progress: Progress) -> Progress:
+def restored(setup: RunSpec, progress: Progress) -> Progress:
     """Gives all workers the first one's parameters, if they must be equal and are not.
 
     All processes must call it.
     """
-    group = setup.group
+    processes = setup.engine.processes
     is_all_reduce = setup.config.communication.protocol == "all_reduce"
-    if group.size == 1 or not is_all_reduce or len(progress.workers) < len(setup.workers):
+    if processes.size == 1 or not is_all_reduce or len(progress.workers) < len(setup.engine.workers):
         return progress
     params = progress.state.params
-    own = digest([part for leaf in jax.tree.leaves(params) for part in _first_local_row(leaf)])
-    if len(set(group.barrier("the checksums of the parameters", own))) == 1:
+    checksum = digest([part for leaf in jax.tree.leaves(params) for part in _first_local_row(leaf)])
+    if len(set(processes.barrier("the checksums of the parameters", checksum))) == 1:
         return progress
-    if group.spans_hosts:
-        setup.other_bytes.add(2 * (group.size - 1) * num_bytes(setup.worker_state.params))
+    if processes.spans_hosts:
+        setup.log.other_bytes.add(
+            2 * (processes.size - 1) * num_bytes(setup.engine.worker_state.params)
+        )
     shardings = jax.tree.map(lambda leaf: leaf.sharding, params)
-    repeat = setup.program.jit(_first_row_for_all, donate_argnums=0, out_shardings=shardings)
+    repeat = setup.engine.program.jit(_first_row_for_all, donate_argnums=0, out_shardings=shardings)
     return progress._replace(state=progress.state._replace(params=repeat(params)))
 
 
@@ -40,7 +42,8 @@ def _first_local_row(stacked: Array) -> list[np.ndarray]:
     """Returns this process's first row, in the parts that its devices hold."""
     shards = stacked.addressable_shards
     first = min(shard.index[0].start or 0 for shard in shards)
-    return [np.asarray(shard.data)[0, ...] for shard in shards if (shard.index[0].start or 0) == first]
+    holding = [shard for shard in shards if (shard.index[0].start or 0) == first]
+    return [np.asarray(shard.data)[0, ...] for shard in holding]
 
 
 def _first_row_for_all(stacked: PyTree) -> PyTree:

@@ -1,4 +1,7 @@
-"""Runs the exchanges of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
+"""Communicates outside the compiled steps: the protocol's exchanges, and the means of statistics.
+
+`exchange_state` says when an exchange starts and takes effect; see also `gj.overlap`.
+"""
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,19 +17,23 @@ from optax import Params
 
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer import drawn_rounds
+from gossip_jax.runner.trainer.compilation import peers
 from gossip_jax.runner.trainer.devices import capacity, layout
-from gossip_jax.runner.trainer.drawn_rounds import Plan
+from gossip_jax.runner.trainer.drawn_rounds import EpochRounds, GroupRounds
+from gossip_jax.runner.trainer.engine import Engine
+from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.programs.statistics import Averager
 from gossip_jax.runner.trainer.progress.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.progress.state import Progress, Shares
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.run_groups import RunGroup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.trainer.update.optimizer import as_arguments
 from gossip_jax.runner.trainer.update.step import SeparateState, Traced
 from gossip_jax.runner.util import awake_clock, xla
 
 Waiting = Callable[[], AbstractContextManager[None]]
-"""Times what depends on other processes."""
+"""Returns a context that times a wait for other processes."""
 
 
 class Replicas(NamedTuple):
@@ -41,33 +48,33 @@ class Exchanges:
 
     Attributes:
       ran: the steps whose exchanges it has run.
-      memory: what they need.
+      memory: the memory that an exchange needs.
     """
 
     def __init__(
         self,
-        setup: Setup,
-        plan: Plan,
+        setup: RunSpec,
+        rounds: EpochRounds,
         replicas: Replicas,
         separate: SeparateState,
         shares: Shares | None,
     ):
         """Compiles the exchange for the results of `split`, if that is new. `separate` is donated."""
         self._setup = setup
-        self._program = setup.program
-        self._plan = plan
+        self._program = setup.engine.program
+        self._rounds = rounds
         self._delay = setup.config.communication.overlap
-        placement = setup.program.placement
-        self._place = layout.beside(placement, setup.group) if self._delay else placement
+        placement = self._program.placement
+        self._place = layout.beside(placement, setup.engine.processes) if self._delay else placement
         held = capacity.on_device(separate)
         self._state = layout.move(separate.state, placement, self._place)
         self._correction = separate.correction
         self._flight: Future[Params] | None = None
-        self._copy_into = setup.program.jit(_copy_into, donate_argnums=0, keep_unused=True)
-        self._add = setup.program.jit(optax.apply_updates, donate_argnums=0)
+        self._copy_into = self._program.jit(_copy_into, donate_argnums=0, keep_unused=True)
+        self._add = self._program.jit(optax.apply_updates, donate_argnums=0)
         self.ran: list[int] = []
         self._key = self._place.share(setup.key)
-        shared = self._shared(plan.first_step, shares, is_at_once=False)
+        shared = self._shared(rounds.first_step, shares, is_at_once=False)
         signature = jax.tree.structure(shared)
         if signature not in self._program.exchanges:
             self._program.exchanges[signature] = self._compile(replicas.params, shared)
@@ -75,7 +82,7 @@ class Exchanges:
         self.memory = self._memory(held)
         if replicas.drift is not None and "learn" not in self._program.exchanges:
             learn = placement.map(self._program.step.learn, (0, 0, 0, None, None), donate_argnums=0)
-            arguments = self._learning(replicas.drift, replicas.params, plan.first_step, None)
+            arguments = self._learning(replicas.drift, replicas.params, rounds.first_step, None)
             self._program.exchanges["learn"] = learn.lower(*arguments).compile()
 
     def start(self, params: Params, step: int, shares: Shares | None) -> None:
@@ -106,6 +113,7 @@ class Exchanges:
     def _pulled(
         self, replicas: Replicas, pull: Params, step: int, weights: np.ndarray | None
     ) -> Replicas:
+        """Adds an exchange's correction to the parameters, and updates any drift with it."""
         params, drift = replicas
         if drift is not None:
             drift = self._program.exchanges["learn"](*self._learning(drift, pull, step, weights))
@@ -117,8 +125,8 @@ class Exchanges:
         """Returns the arguments of `Step.learn`."""
         placement = self._program.placement
         weights = np.ones(placement.num_workers, np.float32) if weights is None else weights
-        own = placement.scatter((drift, pull, weights / weights.mean()))
-        return *own, *placement.share((np.int32(step), self._settings(step)))
+        stacked = placement.scatter((drift, pull, weights / weights.mean()))
+        return *stacked, *placement.share((np.int32(step), self._settings(step)))
 
     def _memory(self, held: int) -> capacity.Exchange:
         sizes = self._exchange.memory_analysis()
@@ -138,29 +146,31 @@ class Exchanges:
         return self._correction
 
     def _run(self, snapshot: Params, step: int, shares: Shares | None, is_at_once: bool) -> Params:
-        own = layout.move(snapshot, self._program.placement, self._place), self._state
-        arguments = (*self._place.scatter(own), *self._shared(step, shares, is_at_once))
+        """Exchanges parameters. Returns the new parameters if `is_at_once`, or else their change."""
+        stacked = (layout.move(snapshot, self._program.placement, self._place), self._state)
+        arguments = (*self._place.scatter(stacked), *self._shared(step, shares, is_at_once))
         result, self._state = jax.block_until_ready(self._exchange(*jax.block_until_ready(arguments)))
         self.ran.append(step)
-        self._setup.trim()
+        self._setup.engine.trim()
         return layout.move(result, self._place, self._program.placement)
 
     def _shared(self, step: int, shares: Shares | None, is_at_once: bool) -> tuple[PyTree, ...]:
-        round = self._plan.rounds_at(step)
+        """Returns the arguments of `Step.exchange` that are the same for all workers."""
+        round = self._rounds.rounds_at(step)
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
-        given = round, self._weights(shares, step), np.bool_(is_at_once)
-        return *self._place.share(given), self._key, self._place.share(self._settings(step))
+        of_step = (round, self._weights(shares, step), np.bool_(is_at_once))
+        return *self._place.share(of_step), self._key, self._place.share(self._settings(step))
 
     def _weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
         weights = self._setup.weights(shares, step)
-        return None if weights is None else weights[list(self._setup.workers)]
+        return None if weights is None else weights[list(self._setup.engine.workers)]
 
     def _settings(self, step: int) -> Traced:
         """Returns the traced settings at a step."""
         traced = as_arguments(self._setup.config.traced)
-        index = step - self._plan.first_step
-        return traced | {name: values[index] for name, values in self._plan.varying.items()}
+        index = step - self._rounds.first_step
+        return traced | {name: values[index] for name, values in self._rounds.varying.items()}
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
         if self._delay:  # ahead of the steps, or --balance would take the time for their speed
@@ -168,17 +178,22 @@ class Exchanges:
             self._add.lower(params, self._correction).compile()
         place = self._place
         moved = layout.move(params, self._program.placement, place, copies=True)
-        own = place.scatter((moved, self._state))
+        stacked = place.scatter((moved, self._state))
         platform = place.devices[0].platform
         options = xla.compiler_options(platform) | xla.least_memory(platform)
         program = self._program
-        group = self._setup.group
-        while True:
+        engine = self._setup.engine
+        in_axes = (0, 0) + (None,) * len(shared)
+
+        def attempt() -> jax.stages.Compiled:
             exchange = program.step.portable(program.step.exchange)
-            mapped = place.map(exchange, (0, 0, *[None] * len(shared)), (0, 1))
-            compiled = mapped.lower(*own, *shared).compile(compiler_options=options)
-            if group.size == 1 or program.matches_peers(group, compiled, platform):
-                return compiled
+            mapped = place.map(exchange, in_axes, (0, 1))
+            compiled = mapped.lower(*stacked, *shared).compile(compiler_options=options)
+            if engine.processes.size > 1:
+                peers.require_match(engine, compiled, platform)
+            return compiled
+
+        return peers.until_matched(attempt)
 
 
 class Exchanging(Wrapper):
@@ -187,42 +202,45 @@ class Exchanging(Wrapper):
     The carry lacks the protocol's state until `close`, except for `Replicas.drift`.
     """
 
-    def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, exchanges: Exchanges):
+    def __init__(
+        self, inner: Steps, engine: Engine, rounds: EpochRounds, waiting: Waiting, exchanges: Exchanges
+    ):
         super().__init__(inner)
-        self._program = setup.program
-        self._plan = plan
+        self._program = engine.program
+        self._rounds = rounds
         self._waiting = waiting
         self._exchanges = exchanges
-        self._delay = setup.config.communication.overlap
+        self._delay = engine.settings.overlap
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
         program = self._program
-        planned = self._plan
+        rounds = self._rounds
         exchange = carry.exchange
         if isinstance(exchange, Scheduled):  # its round may be silent by now, if workers were lost
             exchange = None
-            if planned.communicates_at(carry.step):
+            if rounds.communicates_at(carry.step):
                 exchange = InFlight(carry.step + self._delay)
                 self._exchanges.start(program.from_steps(carry.state.params), carry.step, carry.shares)
-        change = planned.next_round(carry.step)
-        change = min(change, exchange.due) if exchange else change
+        next_event = rounds.next_round(carry.step)  # after this step, an exchange starts or ends
+        if exchange:
+            next_event = min(next_event, exchange.due)
         silent = block._replace(communicates=np.zeros_like(block.communicates))
-        carry = self._inner.take(carry._replace(exchange=exchange), silent, min(limit, change))
-        if carry.step < change:
+        carry = self._inner.take(carry._replace(exchange=exchange), silent, min(limit, next_event))
+        if carry.step < next_event:
             return carry
         params, (local, drift), model_state = jax.block_until_ready(carry.state)
         replicas = program.from_steps(Replicas(params, drift))
-        communicates = planned.communicates_at(change)
+        communicates = rounds.communicates_at(next_event)
         with self._waiting():
             # With several exchanges in flight, replicas diverge.
-            if exchange and (communicates or change == exchange.due):
-                replicas = self._exchanges.apply(replicas, exchange, change, carry.shares)
+            if exchange and (communicates or next_event == exchange.due):
+                replicas = self._exchanges.apply(replicas, exchange, next_event, carry.shares)
                 exchange = None
             if communicates and self._delay:
-                exchange = Scheduled(change)
+                exchange = Scheduled(next_event)
             elif communicates:
-                replicas = self._exchanges.run(replicas, change, carry.shares)
+                replicas = self._exchanges.run(replicas, next_event, carry.shares)
         params, drift = program.for_steps(replicas)
         return carry._replace(state=WorkerState(params, (local, drift), model_state), exchange=exchange)
 
@@ -237,66 +255,73 @@ class Exchanging(Wrapper):
 class Sharing(Wrapper):
     """Averages the model states after each step at which the protocol acts."""
 
-    def __init__(self, inner: Steps, setup: Setup, plan: Plan, waiting: Waiting, averager: Averager):
+    def __init__(
+        self, inner: Steps, group: RunGroup, rounds: GroupRounds, waiting: Waiting, averager: Averager
+    ):
         super().__init__(inner)
-        self._setup = setup
-        self._plan = plan
+        self._group = group
+        self._rounds = rounds
         self._waiting = waiting
         self._averager = averager
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        setup = self._setup
-        program = self._setup.program
-        carry = self._inner.take(carry, block, min(limit, self._plan.next_round(carry.step)))
-        if not self._plan.communicates_at(carry.step):
+        engine = self._group.engine
+        program = engine.program
+        carry = self._inner.take(carry, block, min(limit, self._rounds.next_round(carry.step)))
+        if not self._rounds.communicates_at(carry.step):
             return carry
-        weights = setup.participant_weights(carry.shares, carry.step)[list(setup.workers)]
+        weights = np.ones(len(engine.workers), np.float32)
+        if engine.settings.exchanges_apart:  # only then can the workers have unequal weights
+            of_all_workers = self._group.only.participant_weights(carry.shares, carry.step)
+            weights = of_all_workers[list(engine.workers)]
         stacked = program.from_steps(jax.block_until_ready(carry.state.model_state))
         with self._waiting():
             mean = program.for_steps(self._averager(stacked, weights))
         return carry._replace(state=carry.state._replace(model_state=mean))
 
 
-def split(setup: Setup, state: WorkerState) -> tuple[Replicas, SeparateState]:
+def split(program: Program, state: WorkerState) -> tuple[Replicas, SeparateState]:
     """Divides a state at a pause into what the steps need too, and what only `Exchanges` holds."""
     separate = state.opt_state[1]
-    if setup.program.step.correcting is None:
+    if program.step.correcting is None:
         return Replicas(state.params, None), separate
     return Replicas(state.params, separate.state), separate._replace(state=None)
 
 
 def _joined(state: WorkerState, replicas: Replicas, separate: SeparateState) -> WorkerState:
     """Puts the results of `split` back into a state."""
-    separate = separate if replicas.drift is None else separate._replace(state=replicas.drift)
+    if replicas.drift is not None:
+        separate = separate._replace(state=replicas.drift)
     return state._replace(params=replicas.params, opt_state=(state.opt_state[0], separate))
 
 
-def ended(setup: Setup, progress: Progress) -> Progress:
+def ended(setup: RunSpec, progress: Progress) -> Progress:
     """Completes a run's pending exchange, for when no step follows. All processes must call it.
 
     The result holds `progress` intact as its `before_end`.
     """
     if progress.exchange is None:
         return progress
-    (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
-    step = setup.steps_done(progress)
-    (replicas, separate) = split(setup, progress.state)
-    scatter = setup.program.placement.scatter
-    replicas, protocol_state = scatter(setup.program.jit(_copy)((replicas, separate.state)))
+    program = setup.engine.program
+    rounds = drawn_rounds.of_single_run(setup, progress)
+    step = setup.engine.steps_done(progress)
+    replicas, separate = split(program, progress.state)
+    # The exchange gets copies, since it donates its arguments.
+    replicas, protocol_state = program.placement.scatter(program.jit(_copy)((replicas, separate.state)))
     copied = separate._replace(state=protocol_state)
-    exchanges = Exchanges(setup, planned, replicas, copied, progress.shares)
-    setup.group.barrier("the last exchange")
+    exchanges = Exchanges(setup, rounds, replicas, copied, progress.shares)
+    setup.engine.processes.barrier("the last exchange")
     began = awake_clock.seconds()
     if isinstance(progress.exchange, InFlight):
         replicas = exchanges.apply(replicas, progress.exchange, step, progress.shares)
-    elif planned.communicates_at(step):
+    elif rounds.communicates_at(step):
         replicas = exchanges.run(replicas, step, progress.shares)
     seconds = progress.seconds + awake_clock.seconds() - began
     progress = progress._replace(mean=None, scores=None, seconds=seconds)
     return progress._replace(
         state=_joined(progress.state, replicas, separate),
-        traffic=progress.traffic + drawn_rounds.sent(setup, planned, exchanges.ran),
+        traffic=progress.traffic + drawn_rounds.sent(setup, rounds, exchanges.ran),
         exchange=None,
         before_end=progress,
     )

@@ -3,12 +3,12 @@
 import numpy as np
 
 from gossip_jax.runner.trainer.progress.state import Progress
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.update import measurements
 from gossip_jax.schedules.traffic import Traffic
 
 
-def counts(setup: Setup, progress: Progress) -> np.ndarray | None:
+def counts(setup: RunSpec, progress: Progress) -> np.ndarray | None:
     """Returns [W, 2]: each worker's exchanges and bytes, or None if the protocol does not count them.
 
     All processes must call it.
@@ -16,16 +16,23 @@ def counts(setup: Setup, progress: Progress) -> np.ndarray | None:
     parts = measurements.reporting(progress.state.opt_state, "sent")
     if not parts:
         return None
-    local = measurements.sent_by_worker(setup.program.to_local(parts)).astype(str).tolist()
-    found = np.zeros((setup.config.training.workers, 2))
-    found[list(setup.workers)] = np.concatenate(setup.group.barrier("the protocol's traffic", local))
-    return found
+    local = measurements.sent_by_worker(setup.engine.program.to_local(parts)).astype(str).tolist()
+    of_processes = setup.engine.processes.barrier("the protocol's traffic", local)
+    of_all_workers = np.zeros((setup.config.training.workers, 2))
+    of_all_workers[list(setup.engine.workers)] = np.concatenate(of_processes)
+    return of_all_workers
 
 
-def corrected(setup: Setup, before: Progress, after: Progress, earlier: np.ndarray | None) -> Progress:
-    """Returns `after` with the traffic that its protocol reports. `earlier` are `before`'s `counts`."""
-    if earlier is None or (now := counts(setup, after)) is None:
+def corrected(
+    setup: RunSpec, before: Progress, after: Progress, counts_before: np.ndarray | None
+) -> Progress:
+    """Returns `after` with the traffic that its protocol reports, given the `counts` of `before`."""
+    if counts_before is None:
         return after
-    count, sent = (now - earlier).T
-    parties = 2 if setup.config.spec.needs_schedule else len(setup.workers)
-    return after._replace(traffic=before.traffic + Traffic(float(count.sum()) / parties, sent))
+    counts_after = counts(setup, after)
+    if counts_after is None:
+        return after
+    exchanges, sent = (counts_after - counts_before).T
+    # Each worker that takes part in an exchange counts it.
+    parties = 2 if setup.config.spec.needs_schedule else len(setup.engine.workers)
+    return after._replace(traffic=before.traffic + Traffic(float(exchanges.sum()) / parties, sent))

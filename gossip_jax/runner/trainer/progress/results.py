@@ -83,7 +83,7 @@ class EpochMetrics(NamedTuple):
         values = cls._field_defaults | flat
         values["mean_age"] = flat["updates"] - values.pop("mean_updates", flat["updates"])
         names = [name for name in flat if name.startswith(_OF_WORKERS)]
-        by_worker = {one.removeprefix(_OF_WORKERS): values.pop(one) for one in names}
+        by_worker = {name.removeprefix(_OF_WORKERS): values.pop(name) for name in names}
         values["worker_scores"] = by_worker or None
         names = [name for name in flat if name.startswith(_MEASURED) and name not in cls._fields]
         values["measurements"] = {name: values.pop(name) for name in names} or None
@@ -125,18 +125,19 @@ class Result(NamedTuple):
 
 def _flat(values: dict[str, Any]) -> dict[str, Any]:
     """Replaces `scores` by its entries, and leaves out what the run did not count."""
-    return {
-        name: value
-        for key, own in values.items()
-        if own is not None
-        for name, value in (own if key == "scores" else {key: own}).items()
-    }
+    flat = {}
+    for name, value in values.items():
+        if name == "scores":
+            flat.update(value)
+        elif value is not None:
+            flat[name] = value
+    return flat
 
 
 def _divided(
     flat: dict[str, Any], fields: tuple[str, ...], prefixes: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Collects the entries with these prefixes in `scores`."""
+    """Inverts `_flat`: the entries that are no fields become `scores`, and must have these prefixes."""
     others = {name: flat[name] for name in fields if name != "scores"}
     scores = {name: value for name, value in flat.items() if name not in others}
     for name in scores:

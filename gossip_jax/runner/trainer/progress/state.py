@@ -4,7 +4,7 @@ import bisect
 import dataclasses
 import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -26,7 +26,7 @@ _RESOLUTION = 32
 
 
 def full_share(config: Resolved) -> int:
-    """Returns the measured share of the fastest: the steps of a period, unless that is too short."""
+    """Returns the share of the fastest worker: the steps of a period, unless that is too short."""
     return config["period"] if config["period"] >= _SHORTEST_PERIOD else _RESOLUTION
 
 
@@ -44,14 +44,15 @@ class Shares:
 
     @classmethod
     def initial(cls, config: Resolved) -> Shares:
-        """Returns those of `--shares`, or equal ones."""
+        """Returns the shares that `--shares` gives, or else equal shares."""
         shares = config.communication.shares or (full_share(config),) * config.training.workers
         return cls(history=((0, shares),))
 
     @property
     def latest(self) -> np.ndarray:
-        """Those after the last change: int [W]."""
-        return np.array(self.history[-1][1])
+        """The shares after the last change: int [W]."""
+        _, shares = self.history[-1]
+        return np.array(shares)
 
     def changed(self, step: int, shares: Sequence[int]) -> Shares:
         """Returns a history with other shares after a step."""
@@ -63,7 +64,7 @@ class Shares:
         return dataclasses.replace(self, history=self.history[:count])
 
     def weights(self, step: int) -> np.ndarray:
-        """Returns float32 [W]: what each replica counts after a step."""
+        """Returns float32 [W]: the weight of each replica after a step."""
         return self.up_to(step).latest.astype(np.float32)
 
     def own_steps(self, steps: np.ndarray) -> np.ndarray:
@@ -161,9 +162,9 @@ class Progress(NamedTuple):
     readings: Readings = MappingProxyType({})
     """The digests of what each worker has read from a user's source or stream."""
     examples: int | None = 0
-    """How many all workers have trained on. None if an earlier release began the run."""
+    """The number of examples that all workers have trained on. None if an earlier release began the run."""
     units: float | None = 0.0
-    """Likewise for the task's `count`."""
+    """The sum of the task's `count` over those examples. None if an earlier release began the run."""
 
     @property
     def resumable(self) -> Progress:
@@ -179,6 +180,18 @@ class Progress(NamedTuple):
     def workers(self) -> list[int]:
         """The workers that are neither isolated nor lost."""
         return [worker for worker in range(len(self.traffic.bytes_sent)) if worker not in self.isolated]
+
+
+def common[T](values: Iterable[T]) -> T:
+    """Returns the value that all runs of a group have, given that of each run."""
+    first, *others = values
+    assert all(other == first for other in others), "the runs of a group differ"
+    return first
+
+
+def position_of(runs: Iterable[Progress]) -> Position:
+    """Returns how far a group has trained. Its runs take each step together."""
+    return common(progress.position for progress in runs)
 
 
 class Epoch(NamedTuple):
@@ -227,10 +240,11 @@ def bytes_of_mean(
     take an all-gather.
     """
 
-    def reduced(leaf: jax.ShapeDtypeStruct) -> int:
+    def reduced_bytes(leaf: jax.ShapeDtypeStruct) -> int:
         if is_coded and _lattice.is_coded(leaf):
             return _lattice_mean.num_bytes(leaf)
         return leaf.size * max(leaf.dtype.itemsize, 4)
 
-    summed = 2 * sum(map(reduced, jax.tree.leaves(state.params)))
-    return (num_processes - 1) * (summed + num_workers * num_bytes(state.model_state))
+    all_reduce = 2 * sum(reduced_bytes(leaf) for leaf in jax.tree.leaves(state.params))
+    all_gather = num_workers * num_bytes(state.model_state)
+    return (num_processes - 1) * (all_reduce + all_gather)

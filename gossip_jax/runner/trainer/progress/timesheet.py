@@ -1,6 +1,7 @@
 """Measures where each process's time goes, and how fast a run trains, between two validations."""
 
 import contextlib
+import dataclasses
 import operator
 from collections.abc import Sequence
 from typing import NamedTuple, override
@@ -25,32 +26,48 @@ class Work(NamedTuple):
     seconds: float = 0.0  # of training, like `Progress.seconds`
 
 
-class Timesheet(Stopwatch):
-    """The stopwatch of a process, whose phases are the `ACTIVITIES`.
+@dataclasses.dataclass
+class SpeedMeter:
+    """What a `Timesheet` needs to report the speed of one run.
 
-    A wait at one of the group's barriers counts as waiting for peers, in whichever activity it occurs.
-    Runs that train together share a timesheet, and are identified by a number, `run`.
+    Attributes:
+      work: what the run has trained on since its last report.
+      process_totals: each process's `Timesheet.totals` at that report.
+      worker_totals: the `Timesheet.of_workers` at that report, in an asynchronous run.
+    """
+
+    work: Work = Work()
+    process_totals: np.ndarray | float = 0.0
+    worker_totals: np.ndarray | float = 0.0
+
+    def add(self, work: Work) -> None:
+        """Counts steps that the run has taken."""
+        self.work = jax.tree.map(operator.add, self.work, work)
+
+
+class Timesheet(Stopwatch):
+    """The stopwatch of a process, whose phases are the `ACTIVITIES`. The runs of a group share it.
+
+    A wait at a barrier counts as waiting for peers, in whichever activity it occurs.
 
     Attributes:
       of_workers: in an asynchronous run, each worker's `totals`, which are reported as a process's.
     """
 
-    def __init__(self, group: ProcessGroup):
+    def __init__(self, processes: ProcessGroup):
         super().__init__(UNRECORDED)
-        self._group = group
-        self._waited = group.seconds_waited
+        self._processes = processes
+        self._waited = processes.seconds_waited
         self.of_workers: Sequence[Sequence[float]] | None = None
-        self._work = dict[int, Work]()  # by run, since its last report
-        self._reported = dict[int, tuple[np.ndarray, np.ndarray]]()  # by run, the totals at that time
 
     @override
     def enter(self, phase: str) -> None:
-        left = self.phase
-        before = self._waited
-        self._waited = self._group.seconds_waited
+        previous_phase = self.phase
+        waited_before = self._waited
+        self._waited = self._processes.seconds_waited
         super().enter(phase)
-        if left != UNRECORDED:
-            self.move_to_peers(left, self._waited - before)
+        if previous_phase != UNRECORDED:
+            self.move_to_peers(previous_phase, self._waited - waited_before)
 
     def move_to_peers(self, activity: str, seconds: float) -> None:
         """Counts some seconds of an activity as waiting for peers instead."""
@@ -59,41 +76,41 @@ class Timesheet(Stopwatch):
 
     def waiting_for_peers(self) -> contextlib.AbstractContextManager[None]:
         """Times an exchange. Within a single process, an exchange is computation."""
-        return self.during(PEERS if self._group.size > 1 else COMPUTING)
+        return self.during(PEERS if self._processes.size > 1 else COMPUTING)
 
     def totals(self) -> list[float]:
         """Returns the seconds of each of the `ACTIVITIES` so far."""
         self.enter(self.phase)
         return [self.spent[activity] for activity in ACTIVITIES]
 
-    def add(self, run: int, work: Work) -> None:
-        """Counts steps that a run has taken."""
-        earlier = self._work.get(run, Work())
-        self._work[run] = jax.tree.map(operator.add, earlier, work)
-
-    def report(self, run: int, totals: Sequence[Sequence[float]]) -> Speed | None:
+    def report(self, meter: SpeedMeter, totals: Sequence[Sequence[float]]) -> Speed | None:
         """Returns a run's speed since its last report, or None if it has taken no step since.
 
         Args:
-          run: identifies it.
-          totals: those of each present process, by rank.
+          meter: the run's meter, which this resets.
+          totals: the `totals` of each present process, by rank.
         """
-        work = self._work.pop(run, Work())
+        work = meter.work
+        meter.work = Work()
         if not work.steps:
             return None
-        now = np.array(totals), np.array(self.of_workers or totals)
-        before = self._reported.get(run, (0, 0))
-        self._reported[run] = now
-        of_processes, of_workers = (np.maximum(now[index] - before[index], 0) for index in (0, 1))
+        process_totals = np.array(totals)
+        worker_totals = np.array(self.of_workers or totals)
+        of_processes = np.maximum(process_totals - meter.process_totals, 0)
+        of_workers = np.maximum(worker_totals - meter.worker_totals, 0)
+        meter.process_totals = process_totals
+        meter.worker_totals = worker_totals
+
         if self.of_workers:  # the driver scores and saves for all of them, while they train
             seconds = of_workers + of_processes * np.isin(ACTIVITIES, ("scoring", "saving"))
         else:
-            seconds = np.full((self._group.num_processes, len(ACTIVITIES)), np.nan)
-            seconds[list(self._group.processes)] = of_processes
+            seconds = np.full((self._processes.num_processes, len(ACTIVITIES)), np.nan)
+            seconds[list(self._processes.processes)] = of_processes
         speed: Speed = {"wall_seconds_per_update": float(of_processes.sum(axis=1).max()) / work.steps}
-        for name, count in (("examples", work.examples), ("units", work.units)):
-            if work.seconds > 0 and (count or name == "examples"):
-                speed[f"{name}_per_second"] = count / work.seconds
+        if work.seconds > 0:
+            speed["examples_per_second"] = work.examples / work.seconds
+            if work.units:
+                speed["units_per_second"] = work.units / work.seconds
         for activity, column in zip(ACTIVITIES, seconds.round(6).T, strict=True):
             speed[OF_PROCESSES + activity] = column.tolist()
         return speed

@@ -50,7 +50,8 @@ def dependent(score, **parts):
     setup = set_up(dataclasses.replace(TASK, score=lambda _, batch: score(**batch), **parts))
     model = np.zeros((), np.float32), {}
     return [
-        {*batch_dependence.dependent_scores(setup.program, model, EXAMPLES, seed)} for seed in range(5)
+        {*batch_dependence.dependent_scores(setup.engine.program, model, EXAMPLES, seed)}
+        for seed in range(5)
     ]
 
 
@@ -92,7 +93,7 @@ def test_processes_divide_the_check_and_each_can_find_a_fault(processes):
     def score(_, batch):
         return {"loss": batch["y"].mean(), "perplexity": jnp.exp(batch["y"].mean())}
 
-    program, model = set_up(dataclasses.replace(TASK, score=score)).program, (np.float32(0), {})
+    program, model = set_up(dataclasses.replace(TASK, score=score)).engine.program, (np.float32(0), {})
     shares = [batch_dependence.share_of(rank, processes) for rank in range(processes)]
     assert sorted(row for share in shares[:4] for row in share) == [0, 1, 2, 3]
     for share in shares:

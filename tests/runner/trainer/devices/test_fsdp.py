@@ -50,10 +50,10 @@ def test_each_device_holds_one_shard_of_state_and_frozen_weights():
     matrices = [leaf for leaf in jax.tree.leaves(initial_progress(setup).state) if leaf.ndim == 3]
     assert len(matrices) == 3  # the parameter and Adam's moments
     assert {leaf.addressable_data(0).shape for leaf in matrices} == {(1, 2, 3)}
-    shared = setup.program.placement.share(setup.program.frozen)  # as before every epoch
+    shared = setup.engine.program.placement.share(setup.engine.program.frozen)  # as before every epoch
     assert shared.addressable_data(0).shape == (6, 2)
-    assert len(setup.program.local_frozen.devices()) == 4
-    np.testing.assert_array_equal(setup.program.local_frozen, TASK.frozen())
+    assert len(setup.engine.program.local_frozen.devices()) == 4
+    np.testing.assert_array_equal(setup.engine.program.local_frozen, TASK.frozen())
 
 
 def test_settings_that_do_not_fit_are_refused():

@@ -18,6 +18,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.devices import capacity
 from gossip_jax.runner.trainer.loop import Loop
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.util import memory
 from tests.support import regression
@@ -81,10 +82,13 @@ def test_the_copy_that_is_saved_must_fit_the_host(platform, says, monkeypatch):
 @pytest.mark.usefixtures("shallow_mlp")
 def test_the_state_of_an_overlapped_exchange_is_counted():
     setup = small_run(protocol="diloco", period=2, overlap=1)
-    *_, compiled = Loop([setup]).prepare([initial_progress(setup)])
-    (needed, host), replicas = setup.program.memory, 2 * capacity.num_bytes(setup.worker_state.params)
+    *_, compiled = Loop(RunGroup([setup])).prepare([initial_progress(setup)])
+    (needed, host), replicas = (
+        setup.engine.program.memory,
+        2 * capacity.num_bytes(setup.engine.worker_state.params),
+    )
     assert (needed.held - compiled.memory.held) / replicas == pytest.approx(3, abs=0.1)
-    assert host.needed == 2 * capacity.num_bytes(setup.worker_state)
+    assert host.needed == 2 * capacity.num_bytes(setup.engine.worker_state)
 
 
 @pytest.mark.slow
@@ -114,7 +118,7 @@ def wide_task(**changes):
 def test_an_evaluation_that_does_not_fit_is_refused_before_training_with_a_remedy(monkeypatch):
     def train(task):
         setup = regression.set_up(task, workers=2, batch_size=2, steps=1, eval_every=1)
-        next(loop.epochs([setup], [initial_progress(setup)], hooks=loop.Hooks(phases.append)))
+        next(loop.epochs(RunGroup([setup]), [initial_progress(setup)], hooks=loop.Hooks(phases.append)))
         return setup
 
     monkeypatch.setattr(memory, "host_limit", lambda: 4_000_000)
@@ -123,7 +127,7 @@ def test_an_evaluation_that_does_not_fit_is_refused_before_training_with_a_remed
         train(wide_task())
     assert "training" not in phases
     (size,) = map(int, re.findall(r"eval_batch_size=(\d+)", str(refusal.value)))
-    needed, _ = train(wide_task(eval_batch_size=size)).program.memory
+    needed, _ = train(wide_task(eval_batch_size=size)).engine.program.memory
     assert 3_000_000 < sum(needed) <= 4_000_000
 
 
@@ -136,14 +140,14 @@ def test_a_pause_releases_freed_memory_if_the_activations_of_all_devices_are_lar
     where, devices, monkeypatch
 ):
     setup = regression.set_up(wide_task(), workers=2, batch_size=200, steps=1, eval_every=1, **where)
-    steps, trims = Loop([setup]), []
+    steps, trims = Loop(RunGroup([setup])), []
     steps.prepare([initial_progress(setup)])
-    size = setup.local_bytes + devices * setup.program.memory[0].temporary
+    size = setup.engine.local_bytes + devices * setup.engine.program.memory[0].temporary
     monkeypatch.setattr(memory, "trim", lambda: trims.append(1))
     for margin, expected in ((1, 0), (0, 1)):
-        monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", size + margin)
+        monkeypatch.setattr("gossip_jax.runner.trainer.engine._LARGE_STATE", size + margin)
         steps.train([initial_progress(setup)])
-        assert not setup.is_large
+        assert not setup.engine.is_large
         assert len(trims) == expected
 
 

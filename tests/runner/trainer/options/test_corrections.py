@@ -91,7 +91,7 @@ def test_a_gain_is_checked_and_is_needed_with_own_peers():
 def test_the_default_gain_follows_a_schedule_of_p_and_the_loss_of_peers():
     setup = set_up(configured(p="1,1/4@2,0@4", period=1))
     progress = initial_progress(setup)._replace(isolated={3: 4})
-    (planned,) = drawn_rounds.of_next_epoch([setup], [progress])
+    planned = drawn_rounds.of_single_run(setup, progress)
     np.testing.assert_allclose(planned.varying["gain"][1:6], [1 / 8, 1 / 8, 1 / 32, 1 / 48, 0], 1e-6)
 
 
@@ -194,7 +194,9 @@ def test_after_a_loss_the_survivors_reach_their_own_optimum(overlap, step):
     whole, left = set_up(config := configured(overlap=overlap)), [0, 1, 2]
     before = loop.train_to(whole, initial_progress(whole), step)
     three = set_up(config, workers=left)
-    rows = three.program.placement.scatter(jax.tree.map(lambda x: np.asarray(x)[left], before.state))
+    rows = three.engine.program.placement.scatter(
+        jax.tree.map(lambda x: np.asarray(x)[left], before.state)
+    )
     after = loop.train_to(three, before._replace(state=rows, isolated={3: step + 1}), STEPS)
     np.testing.assert_allclose(after.state.params, OPTIMA[left].mean(), atol=1e-3)
 

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.trainer.drawn_rounds import Plan
+from gossip_jax.runner.trainer.drawn_rounds import EpochRounds
 from gossip_jax.runner.trainer.options.exchanges import Exchanging
 from gossip_jax.runner.trainer.steps.interface import Block, Carry
 
@@ -28,18 +28,18 @@ def test_each_exchange_takes_effect_once_and_on_time_however_the_workers_change(
         apply=lambda replicas, *_: applied.update({started.pop(): step}) or replicas,
         run=lambda replicas, of_step, shares: applied.update({of_step: step}) or replicas,
     )
-    setup = SimpleNamespace(
+    engine = SimpleNamespace(
         program=SimpleNamespace(from_steps=lambda tree: tree, for_steps=lambda tree: tree),
-        config=SimpleNamespace(communication=SimpleNamespace(overlap=delay)),
+        settings=SimpleNamespace(overlap=delay),
     )
     inner = SimpleNamespace(take=lambda carry, block, limit: carry._replace(step=limit))
     block = Block(range(0), np.zeros(0), None, None)
     carry, after_pause = Carry(WorkerState(None, (None, None), None), None, 0), False
     for step, (at_its_step, then) in enumerate(rounds, 1):  # it pauses after every step
         communicates = np.array([after_pause, at_its_step])
-        plan = Plan(SimpleNamespace(step=[step - 1]), None, communicates, 1, step, None, {})
+        plan = EpochRounds(SimpleNamespace(step=[step - 1]), None, communicates, 1, step, None, {})
         carry, after_pause = (
-            Exchanging(inner, setup, plan, contextlib.nullcontext, exchanges).take(carry, block, step),
+            Exchanging(inner, engine, plan, contextlib.nullcontext, exchanges).take(carry, block, step),
             then,
         )
     drawn = [step for step, (at_its_step, _) in enumerate(rounds, 1) if at_its_step]

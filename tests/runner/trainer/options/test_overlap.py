@@ -134,7 +134,8 @@ def test_a_delay_that_is_too_long_for_the_outer_momentum_is_warned_of():
 def two_machines(**settings):
     config = resolve(configured(workers=2, protocol="local_sgd", period=20, **settings))
     group = SimpleNamespace(size=2, hosts={0: "a", 1: "b"})
-    return SimpleNamespace(config=config, workers=(0, 1), group=group, rank_of=lambda worker: worker)
+    engine = SimpleNamespace(workers=(0, 1), processes=group, rank_of=lambda worker: worker)
+    return SimpleNamespace(config=config, engine=engine)
 
 
 def timings(pace, *step_seconds):

@@ -20,6 +20,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer.devices.process_group import PauseRequest, Polls
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.options.balance import Balancer
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.update.step import SeparateState
 from gossip_jax.runner.util import awake_clock
@@ -59,7 +60,7 @@ def test_the_next_interval_is_read_during_the_steps():
         assert has_read.wait(60)  # reading ends with the steps
 
     setup = set_up(streaming(example), **TWO, shares=(2, 1))
-    Loop([setup], Hooks(on_step=on_step)).train([initial_progress(setup)])
+    Loop(RunGroup([setup]), Hooks(on_step=on_step)).train([initial_progress(setup)])
     assert waits[:2] == [True, True]
 
 
@@ -88,7 +89,7 @@ def test_reading_that_outlasts_the_steps_counts_in_the_rate_and_in_the_speed(mon
     monkeypatch.setattr(Loop, "_take_steps", take_steps_and_tell)
     monkeypatch.setattr(Polls, "vote", vote_and_tell)
     setup = set_up(streaming(example), **TWO)
-    trainer = Loop([setup])
+    trainer = Loop(RunGroup([setup]))
     (progress,) = trainer.train(trainer.train([initial_progress(setup)]))
     assert (progress.seconds, votes) == (10, [0, 10])
 
@@ -100,8 +101,8 @@ def test_the_training_time_is_that_of_the_slowest_process(monkeypatch):
     def post(value, name):
         return lambda: [value, [[], 1e6]] if "losses" in name else [value]
 
-    monkeypatch.setattr(setup.group, "post", post)
-    assert Loop([setup]).train([initial_progress(setup)])[0].seconds == 1e6
+    monkeypatch.setattr(setup.engine.processes, "post", post)
+    assert Loop(RunGroup([setup])).train([initial_progress(setup)])[0].seconds == 1e6
 
 
 @pytest.mark.slow
@@ -109,7 +110,8 @@ def test_after_a_signal_nothing_is_read_ahead():
     read = []
     setup = set_up(streaming(lambda worker, step: read.append(step) or 0), **TWO, shares=(2, 1))
     Loop(
-        [setup], Hooks(pause_request=lambda: PauseRequest.STOP if 9 in read else PauseRequest.NONE)
+        RunGroup([setup]),
+        Hooks(pause_request=lambda: PauseRequest.STOP if 9 in read else PauseRequest.NONE),
     ).train([initial_progress(setup)])
     assert read.count(9) == 1
 

@@ -11,6 +11,7 @@ from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.programs.participation import sampled
 from gossip_jax.runner.trainer.programs.program import Programs
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.trainer import set_up
 
@@ -66,7 +67,7 @@ def test_states_of_every_kind_are_shared_and_their_bytes_counted(settings, seeds
     config = resolve(configured(**settings))
     programs, is_shared = Programs(dataset := config.load()), config["share_statistics"]
     setups = [set_up(config.replace(seed=seed), dataset, programs) for seed in range(seeds)]
-    (ended,) = loop.epochs(setups, [*map(initial_progress, setups)])
+    (ended,) = loop.epochs(RunGroup(setups), [*map(initial_progress, setups)])
     for setup, (progress, metrics) in zip(setups, ended, strict=True):
         state, right = progress.state.model_state, in_numpy(setup.config)
         takes_part = sampled(setup.config, range(4), np.arange(1, 6))

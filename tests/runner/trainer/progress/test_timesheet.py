@@ -14,7 +14,7 @@ from gossip_jax import runner
 from gossip_jax.cli import watch
 from gossip_jax.runner import Config, Dataset, Metric, Task
 from gossip_jax.runner.trainer.progress.results import COMPUTING, PEERS
-from gossip_jax.runner.trainer.progress.timesheet import Timesheet, Work
+from gossip_jax.runner.trainer.progress.timesheet import SpeedMeter, Timesheet, Work
 from gossip_jax.runner.trainer.steps import observed
 from gossip_jax.runner.trainer.steps.compiled import Looped, Split
 from gossip_jax.runner.trainer.steps.interface import Block, Carry
@@ -153,12 +153,13 @@ def test_a_wait_at_a_barrier_is_for_peers_and_an_absent_process_has_no_seconds(c
     timesheet.enter("scoring")
     clock.now, group.seconds_waited = 70, 54
     assert timesheet.totals() == pytest.approx([0, 0, 4, 6, 0])
+    meter = SpeedMeter()
     for scored in (10, 30):
-        timesheet.add(0, Work(steps=5, examples=40, seconds=2.0))
-        speed = timesheet.report(0, [timesheet.totals(), [0, 0, 0, scored, 0]])
+        meter.add(Work(steps=5, examples=40, seconds=2.0))
+        speed = timesheet.report(meter, [timesheet.totals(), [0, 0, 0, scored, 0]])
     np.testing.assert_equal(speed["process_seconds_scoring"], [0, np.nan, 20])
     assert (speed["wall_seconds_per_update"], speed["examples_per_second"]) == pytest.approx((4, 20))
-    assert timesheet.report(0, [timesheet.totals()] * 2) is None
+    assert timesheet.report(meter, [timesheet.totals()] * 2) is None
 
 
 @pytest.mark.parametrize(

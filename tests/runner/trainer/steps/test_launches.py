@@ -21,6 +21,7 @@ from gossip_jax.runner.trainer import loop, mean_replica
 from gossip_jax.runner.trainer.data import order
 from gossip_jax.runner.trainer.devices import capacity, resident
 from gossip_jax.runner.trainer.loop import Loop
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
@@ -57,7 +58,7 @@ def launches(monkeypatch):
 
 
 def is_resident(setup):
-    return setup.resident.get(setup.batches) is not None
+    return setup.engine.resident.get(setup.batches) is not None
 
 
 @pytest.mark.slow_but_one
@@ -108,7 +109,7 @@ def test_launches_take_about_one_and_a_half_seconds_and_change_no_bit(most, laun
         launches.steps.clear()
         state = loop.train_to(setup, initial_progress(setup), 100).state
         found[launches.seconds] = [*launches.steps], jax.device_get(state)
-        next(iter(setup.program.steps.values()))._affordable = 1
+        next(iter(setup.engine.program.steps.values()))._affordable = 1
     assert found[1e-3][0] == [1, 8, 64, 27]
     assert max(found[0.05][0]) in (29, 30)
     assert found[2.0][0] == [1] * 100
@@ -189,9 +190,10 @@ def test_resident_images_of_any_shards_equal_those_that_are_sent(settings):
     for steps in ("auto", 1):
         seeds = range(settings.get("SEEDS", 1))
         setups = [set_up(task, **given, seed=seed, steps_per_launch=steps) for seed in seeds]
-        *_, last = loop.epochs(setups, [*map(initial_progress, setups)])
+        group = RunGroup(setups)
+        *_, last = loop.epochs(group, [*map(initial_progress, setups)])
         found.append([(progress.state, metrics.scores) for progress, metrics in last])
-        assert (setups[0].resident.get(*(one.batches for one in setups)) is None) == (steps == 1)
+        assert (group.engine.resident.get(*(one.batches for one in setups)) is None) == (steps == 1)
     assert_close(*found)
 
 
@@ -245,7 +247,9 @@ def test_replicas_are_equal_only_if_all_active_ones_are_finite_and_the_same():
         state = jax.device_get(start.state)
         state.params["w"] = state.params["w"].copy()
         state.params["w"][row, 3] = value
-        progress = start._replace(state=setup.program.placement.scatter(state), isolated=isolated)
+        progress = start._replace(
+            state=setup.engine.program.placement.scatter(state), isolated=isolated
+        )
         return mean_replica.of(setup, progress).equals
 
     assert equals(1.0, 0, {}) == (0, 1, 2, 3)
@@ -268,9 +272,9 @@ def test_data_that_does_not_fit_beside_the_run_is_sent_with_the_same_result(monk
         monkeypatch.setattr(memory, "host_limit", lambda: limit)
         setup = set_up(task, steps=3, eval_every=3, steps_per_launch=steps_per_launch)
         progress, metrics = trained(setup)
-        assert sum(setup.program.memory[0]) <= limit
-        kept = is_resident(setup), setup.resident.get(setup.validation) is not None
-        return kept, sum(setup.program.memory[0]), (progress.state, metrics.scores)
+        assert sum(setup.engine.program.memory[0]) <= limit
+        kept = is_resident(setup), setup.engine.resident.get(setup.validation) is not None
+        return kept, sum(setup.engine.program.memory[0]), (progress.state, metrics.scores)
 
     kept, needed, expected = run(10**9)
     assert kept == (True, True)
@@ -283,14 +287,14 @@ def test_data_that_does_not_fit_beside_the_run_is_sent_with_the_same_result(monk
 
 def test_a_device_without_a_limit_keeps_only_small_data():
     assert [resident.fits(size, np.inf) for size in (2**30, 2**31)] == [True, False]
-    assert capacity.free(set_up().program.local, capacity.Host(100, 1000), 200) == 700
+    assert capacity.free(set_up().engine.program.local, capacity.Host(100, 1000), 200) == 700
 
 
 @pytest.mark.slow
 def test_a_setting_that_cannot_take_effect_is_named():
     said, setup = [], set_up(protocol="local_sgd", shares=(2, 1, 1, 1), steps_per_launch=4)
     with redirected(log, said.append):
-        Loop([setup]).prepare([initial_progress(setup)])
+        Loop(RunGroup([setup])).prepare([initial_progress(setup)])
     assert said[0].startswith("warning: --steps-per-launch 4 has no effect, since --balance")
 
 

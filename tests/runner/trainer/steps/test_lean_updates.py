@@ -23,6 +23,7 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.profiling import profile
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support import by_hand
 from tests.support.hlo import turns
@@ -84,7 +85,9 @@ def test_a_step_copies_parameters_no_more_often_than_a_hand_written_one(backend,
     most = max(copied_by_hand(backend), 2 if backend == "pmap" else 0)
     if backend == "vmap" and SPECS[protocol].averages_gradients:
         most = 3  # XLA computes the new momentum of the three matrices twice, from a copy of the old
-    assert copies(Loop([setup]).prepare([initial_progress(setup)])[2].programs.values()) <= most
+    assert (
+        copies(Loop(RunGroup([setup])).prepare([initial_progress(setup)])[2].programs.values()) <= most
+    )
 
 
 @pytest.mark.slow
@@ -146,7 +149,7 @@ def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
 @pytest.mark.slow
 def test_operations_are_named_after_their_purpose():
     setup = set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))
-    program = Loop([setup]).prepare([initial_progress(setup)])[2].programs["steps"].as_text()
+    program = Loop(RunGroup([setup])).prepare([initial_progress(setup)])[2].programs["steps"].as_text()
     scopes = set(re.findall(r"/(gradient|optimizer|exchange_\d-\d(?:_\d-\d)*)/", program))
     pairs = {f"exchange_{i}-{k}" for i in range(4) for k in range(i + 1, 4)}
     assert scopes == {"gradient", "optimizer"} | pairs

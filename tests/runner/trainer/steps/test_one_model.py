@@ -85,7 +85,7 @@ def test_one_model_ends_where_separate_replicas_do(task, settings, is_heavy, mon
     separate = set_up(task, protocol="all_reduce", **settings)
     expected, expected_metrics = trained(separate)
 
-    assert setup.program.step.holds_one_model
+    assert setup.engine.program.step.holds_one_model
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(progress.state))
     assert_close(states.to_host(setup, progress.state), states.to_host(separate, expected.state))
     for name in ("training_loss", "scores", "worker_scores", "worker_training_loss", "measurements"):

@@ -20,6 +20,7 @@ from gossip_jax.runner.trainer.checks import batch_dependence
 from gossip_jax.runner.trainer.devices.process_group import PauseRequest, Polls
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.run_groups import RunGroup
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.workload import Workload
@@ -37,19 +38,19 @@ def heavy(monkeypatch):
 
 
 def programs_of(setup):
-    (steps,) = setup.program.steps.values()
+    (steps,) = setup.engine.program.steps.values()
     return steps.programs
 
 
 def by_the_library(setup):
     def loss(*arguments):
-        value, (model_state, _) = setup.program.learner(None).loss(*arguments)
+        value, (model_state, _) = setup.engine.program.learner(None).loss(*arguments)
         return value, model_state
 
-    optimizer = make_optimizer(setup.config, setup.traced, setup.updates_per_epoch, setup.key)
+    optimizer = make_optimizer(setup.config, setup.traced, setup.engine.updates_per_epoch, setup.key)
     epoch = training.train_epoch(loss, optimizer, 2)
-    rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
-    mapped = setup.program.placement.map(epoch, (0, 0, None, None))
+    rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.engine.updates_per_epoch)
+    mapped = setup.engine.program.placement.map(epoch, (0, 0, None, None))
     return mapped(initial_progress(setup).state, shards_of(setup), rounds, setup.key)
 
 
@@ -147,7 +148,7 @@ def test_seeds_that_train_together_one_worker_at_a_time_equal_separate_runs(monk
     setups = [set_up(p=0.25, seed=seed) for seed in range(2)]
     alone = [trained(setup).progress.state for setup in setups]
     monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
-    together = Loop(setups).train([*map(initial_progress, setups)])
+    together = Loop(RunGroup(setups)).train([*map(initial_progress, setups)])
     assert_close([one.state for one in together], alone)
 
 
@@ -170,7 +171,7 @@ def test_adam_updates_a_device_without_temporary_copies():
 @pytest.mark.slow
 def test_scoring_the_initial_model_builds_no_second_optimizer_state(monkeypatch):
     setup = set_up()
-    monkeypatch.setattr(setup.program, "init", None)
+    monkeypatch.setattr(setup.engine.program, "init", None)
     expected = {"loss": float(TASK.score(TASK.init(None), X[:10])["loss"])}
     assert evaluation._of_initial_model(setup, setup.test) == pytest.approx(expected)
 
@@ -197,7 +198,7 @@ def test_pauses_and_a_shorter_last_interval_change_no_bit_and_compile_nothing(op
         paused = loop.train_to(setup, paused, step)
     assert_close(paused.state, whole.state, 0)
     assert (paused.loss, paused.traffic.exchanges) == (whole.loss, whole.traffic.exchanges)
-    assert len(setup.program.steps) == 1
+    assert len(setup.engine.program.steps) == 1
 
 
 @pytest.mark.slow
@@ -289,7 +290,9 @@ def test_heavy_steps_keep_empty_arrays_and_keys(backend, workers, monkeypatch):
 @pytest.mark.slow
 def test_steps_are_reported_with_their_loss():
     seen, setup = [], set_up()
-    Loop([setup], Hooks(on_step=lambda *now: seen.append(now))).train([initial_progress(setup)])
+    Loop(RunGroup([setup]), Hooks(on_step=lambda *now: seen.append(now))).train(
+        [initial_progress(setup)]
+    )
     assert seen == [(12, [pytest.approx(trained(setup).metrics.training_loss)])]
 
 
@@ -321,4 +324,4 @@ def test_a_callers_mesh_does_not_matter(tmp_path):
 def test_a_callers_debug_nans_stops_the_step():
     setup = set_up(dataclasses.replace(TASK, data=Dataset(X * np.nan, X)))
     with jax.debug_nans(), pytest.raises(FloatingPointError):
-        Loop([setup]).train([initial_progress(setup)])
+        Loop(RunGroup([setup])).train([initial_progress(setup)])

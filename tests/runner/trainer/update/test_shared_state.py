@@ -121,7 +121,7 @@ def test_statistics_that_training_does_not_read_need_no_answer():
         return weight * state["steps"].astype(float), loss(weight, batch, state)[1]
 
     task = dataclasses.replace(TASK, loss=batch_norm)
-    assert not set_up(task, protocol="all_reduce").program.step.shared
+    assert not set_up(task, protocol="all_reduce").engine.program.step.shared
     asked = set_up(task, protocol="all_reduce", share_statistics=True)
     assert any("--share-statistics has no effect" in one for one in advice.warnings(asked))
 

@@ -1,0 +1,39 @@
+"""Compiles again until the programs of all processes can communicate with each other.
+
+If they cannot, `Program.matches_peers` changes the `Program`, so that the next attempt leaves out more
+of what may differ between machines. It has two such changes, and after those it raises.
+"""
+
+from collections.abc import Callable
+
+import jax
+
+from gossip_jax.runner.trainer.engine import Engine
+
+
+class _ProgramChangedError(Exception):
+    """The processes have compiled different programs, and the next attempt will compile another."""
+
+
+def require_match(
+    engine: Engine, compiled: jax.stages.Compiled, platform: str, is_fused: bool = False
+) -> None:
+    """Ends the present attempt of `until_matched` unless all processes have compiled alike.
+
+    All processes must call it. `Program.matches_peers` explains the arguments.
+    """
+    if not engine.program.matches_peers(engine.processes, compiled, platform, is_fused):
+        raise _ProgramChangedError
+
+
+def until_matched[T](attempt: Callable[[], T]) -> T:
+    """Returns the result of the first call of `attempt` in which `require_match` accepts the program.
+
+    Raises:
+      DisagreementError: the programs differ, and no further change can help.
+    """
+    while True:
+        try:
+            return attempt()
+        except _ProgramChangedError:
+            continue

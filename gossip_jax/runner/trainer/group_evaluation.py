@@ -1,0 +1,118 @@
+"""Evaluates all runs of a group in one launch."""
+
+import operator
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import PyTree
+
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer import evaluation, mean_replica, run_groups
+from gossip_jax.runner.trainer.devices import capacity, resident
+from gossip_jax.runner.trainer.devices.resident import Rows
+from gossip_jax.runner.trainer.engine import Engine
+from gossip_jax.runner.trainer.evaluation import Evaluated
+from gossip_jax.runner.trainer.programs import scoring
+from gossip_jax.runner.trainer.programs.scoring import Model, Scored
+from gossip_jax.runner.trainer.progress.state import MeanReplica, Progress, common, position_of
+from gossip_jax.runner.trainer.run_groups import RunGroup
+from gossip_jax.runner.trainer.setup import RunSpec
+from gossip_jax.runner.util import xla
+
+_JOINED = object()  # in a key of `Resident`, it distinguishes joined sets from the copy of one set
+
+
+class _Evaluation(NamedTuple):
+    """The evaluation of one run of a group, or with a leading axis, of all its runs."""
+
+    mean: mean_replica.Formed
+    of_workers: Scored
+    of_mean: Scored
+
+
+def evaluate(
+    group: RunGroup, runs: Sequence[Progress], sets: Sequence[PyTree]
+) -> Sequence[Evaluated | None]:
+    """Forms the mean replica of each run, and scores it and the workers on that run's set of examples.
+
+    The result is None for each run if the runs must be evaluated one by one.
+    """
+    engine = group.engine
+    distinct = {id(examples): examples for examples in sets}  # runs may share a set
+    rows = None
+    if len(runs) > 1 and all(map(_counts_all_workers_equally, group.members, runs)):
+        rows = _joined_on_devices(engine, list(distinct.values()))
+    if rows is None:
+        return [None] * len(runs)
+
+    program = engine.program
+    size = common(data.number_of(examples) for examples in sets)
+    start_of_set = {key: index * size for index, key in enumerate(distinct)}
+    starts = np.array([start_of_set[id(examples)] for examples in sets], np.int32)
+    options = xla.compiler_options(program.placement.devices[0].platform)
+    launch = program.jit(_evaluate, program.scorer, static_argnums=(4, 5), compiler_options=options)
+    states = run_groups.stacked(engine, runs)
+    models = (states.params, states.model_state)
+    of_group = launch(models, rows, starts, program.frozen, size, engine.settings.averages_statistics)
+    if position_of(runs).epoch < engine.settings.epochs:  # only the final mean replica is kept
+        of_group = of_group._replace(mean=of_group.mean._replace(model=(None, None)))
+    of_group = jax.device_get(of_group)
+
+    evaluated = []
+    for run, setup in enumerate(group.members):
+        of_run: _Evaluation = jax.tree.map(operator.itemgetter(run), of_group)
+        mean_sums = program.scorer.sums_in(of_run.of_mean)
+        worker_sums = mean_sums if of_run.mean.are_equal else program.scorer.sums_in(of_run.of_workers)
+        params, model_state = of_run.mean.model
+        mean = MeanReplica(params, model_state, float(of_run.mean.distance))
+        scores = evaluation.scores_of(setup, worker_sums, mean_sums[0])
+        evaluated.append(Evaluated(mean, scores))
+    return evaluated
+
+
+def _counts_all_workers_equally(setup: RunSpec, progress: Progress) -> bool:
+    return not progress.isolated and setup.mean_weights(progress) is None
+
+
+def _joined_on_devices(engine: Engine, sets: Sequence[PyTree]) -> Rows | None:
+    """Returns sets of examples laid end to end on the devices, or None if they cannot stay there."""
+    rows = engine.resident.get(_JOINED, *sets)
+    if rows is not None:
+        return rows
+    is_lazy = any(isinstance(examples, data.LazyExamples) for examples in sets)
+    if is_lazy or engine.settings.devices_per_worker > 1:
+        return None
+    program = engine.program
+    used = sum(program.memory[0]) if program.memory else 0
+    if not resident.fits(capacity.num_bytes(sets), capacity.free(program.local, engine.host, used)):
+        return None
+    joined = jax.tree.map(lambda *parts: np.concatenate(parts), *sets)
+    rows = program.local.share(Rows.of(joined, 1))
+    engine.resident.put(rows, _JOINED, *sets)
+    return rows
+
+
+def _evaluate(
+    scorer: scoring.Scorer,
+    models: Model,
+    rows: Rows,
+    starts: Array,
+    frozen: PyTree,
+    size: int,
+    averages_statistics: bool,
+) -> _Evaluation:
+    """Evaluates one run at a time, so that a group needs no more memory for it than a single run."""
+
+    def of_run(run: Array) -> _Evaluation:
+        workers = jax.tree.map(
+            lambda leaf: lax.dynamic_index_in_dim(leaf, run, 1, keepdims=False), models
+        )
+        mean = mean_replica.in_program(workers, averages_statistics)
+        scored = scorer.in_program(workers, mean.model, mean.are_equal, rows, starts[run], size, frozen)
+        return _Evaluation(mean, *scored)
+
+    return lax.map(of_run, jnp.arange(len(starts)))
