@@ -29,6 +29,7 @@ from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer.compilation import compiler
 from gossip_jax.runner.trainer.devices import capacity, layout
 from gossip_jax.runner.trainer.devices.resident import Indexed, Rows
+from gossip_jax.runner.trainer.engine import SharedSettings
 from gossip_jax.runner.trainer.programs.program import Program, traces_of
 from gossip_jax.runner.trainer.steps.interface import Inputs
 from gossip_jax.runner.trainer.update.optimizer import as_arguments
@@ -232,7 +233,9 @@ def _epoch(
         return Built.of_one(compiled, traffic.num_bytes(state.params))
     size = config.training.batch_size // placement.num_workers
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), leaf.dtype), shard)
-    launch, *_ = compiler.choose(config, program, program.workload(batch), rounds, is_group=False)
+    launch, *_ = compiler.choose(
+        SharedSettings.of(config), program, program.workload(batch), rounds, is_group=False
+    )
     batches = jax.tree.map(lambda leaf: leaf.update(shape=(length, *leaf.shape)), batch)
     if launch.blocks.is_resident:
         rows = jax.eval_shape(lambda examples: Rows.of(examples, 1), shard)

@@ -171,10 +171,8 @@ def _schedule_of(
 ) -> tuple[gj.CommunicationSchedule, np.ndarray | None]:
     """Returns the schedule to draw from, and the p of each step unless that schedule has its own."""
     config = setup.config
-    if p is None:
-        p_at_steps = setup.log.control.at("p", steps)
-    else:
-        p_at_steps = np.full(len(steps), p, np.float32)
+    control = setup.log.control
+    p_at_steps = control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
     peers = config.communication.peers
     has_random_routes = peers == "graph" and config.communication.routes == "at_random"
     if config.has_own_graph or not (peers in ("uniform", "pairing") or has_random_routes):

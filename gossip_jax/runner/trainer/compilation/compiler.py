@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from jaxtyping import PyTree
 
+import gossip_jax as gj
 from gossip_jax._base import axis
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.compilation import peers
@@ -15,6 +16,7 @@ from gossip_jax.runner.trainer.compilation.memory_budget import MemoryBudget
 from gossip_jax.runner.trainer.devices import capacity
 from gossip_jax.runner.trainer.drawn_rounds import GroupRounds
 from gossip_jax.runner.trainer.engine import Engine, SharedSettings
+from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.progress.state import common
 from gossip_jax.runner.trainer.steps import compiled, cpu
 from gossip_jax.runner.trainer.steps.compiled import Compiled
@@ -49,14 +51,13 @@ def stays_on_devices(settings: SharedSettings) -> bool:
     return not axis.is_on_cpu() if wanted == "auto" else wanted > 1
 
 
-def choose(engine: Engine, workload: Workload, rounds: GroupRounds) -> list[LaunchPlan]:
+def choose(
+    settings: SharedSettings, program: Program, workload: Workload, rounds: gj.Round, is_group: bool
+) -> list[LaunchPlan]:
     """Returns the fastest plan, and then those to fall back on if it does not fit in memory."""
-    settings = engine.settings
-    program = engine.program
     wanted = settings.steps_per_launch
     placement = program.cohorts.placement
-    is_group = engine.runs_at_once > 1
-    updates = common(program.step.kinds_of_update(run.rounds, is_group) for run in rounds.of_runs)
+    updates = list(program.step.kinds_of_update(rounds, is_group))
     can_fuse = program.can_fuse
     # Only the host can skip a step on behalf of all workers of a device.
     can_loop = can_fuse and not settings.balance
@@ -66,7 +67,7 @@ def choose(engine: Engine, workload: Workload, rounds: GroupRounds) -> list[Laun
     elif program.step.usage.calls:  # the optimizer needs the batch
         plain = LaunchPlan(compiled.Single, _SHORT)
     elif not axis.is_on_cpu():
-        is_whole = list(updates) == ["exchange"] and settings.accumulate == 1 and not is_group
+        is_whole = updates == ["exchange"] and settings.accumulate == 1 and not is_group
         plain = LaunchPlan(compiled.Single if can_fuse and is_whole else compiled.Split, _SHORT)
     elif has_several_replicas and (workload.has_convolution or program.frozen is not None):
         plain = LaunchPlan(cpu.ByRow, _SHORT)  # a language model's activations are much of the memory
@@ -115,7 +116,12 @@ class Compiler:
     def candidates(self, batch: PyTree, rounds: GroupRounds) -> list[LaunchPlan]:
         """Returns the plans to try for such batches and rounds, without those known not to fit."""
         program = self._program
-        launches = choose(self._engine, program.workload(batch), rounds)
+        settings = self._engine.settings
+        workload = program.workload(batch)
+        is_group = self._num_runs > 1
+        launches = common(
+            choose(settings, program, workload, of_run.rounds, is_group) for of_run in rounds.of_runs
+        )
         return [launch for launch in launches if self._key_of(launch, batch) not in program.too_large]
 
     def compile(

@@ -162,7 +162,7 @@ class Progress(NamedTuple):
     readings: Readings = MappingProxyType({})
     """The digests of what each worker has read from a user's source or stream."""
     examples: int | None = 0
-    """The number of examples that all workers have trained on. None if an earlier release began the run."""
+    """The examples that all workers have trained on. None if an earlier release began the run."""
     units: float | None = 0.0
     """The sum of the task's `count` over those examples. None if an earlier release began the run."""
 

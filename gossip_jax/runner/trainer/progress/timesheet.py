@@ -36,7 +36,7 @@ class SpeedMeter:
       worker_totals: the `Timesheet.of_workers` at that report, in an asynchronous run.
     """
 
-    work: Work = Work()
+    work: Work = dataclasses.field(default_factory=Work)
     process_totals: np.ndarray | float = 0.0
     worker_totals: np.ndarray | float = 0.0
 
