@@ -36,7 +36,7 @@ def engine_of(config: Config) -> Any:
 
 def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypatch):
     clock, terminal = Clock(), io.StringIO()
-    monkeypatch.setattr(console, "awake", clock)
+    monkeypatch.setattr(console, "awake_clock", clock)
     engine = engine_of(Config(epochs=4))
     shown = EpochProgress(
         Console(file=terminal, force_terminal=True, width=120), "elastic_gossip", engine
@@ -69,7 +69,7 @@ def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypat
 
 def test_the_line_of_a_group_gives_ranges_over_its_runs(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(console, "awake", clock)
+    monkeypatch.setattr(console, "awake_clock", clock)
     engine = engine_of(Config(dataset="quadratic", epochs=2))
     shown = EpochProgress(Console(quiet=True), "group", engine)
     clock.now += 1
@@ -86,7 +86,7 @@ def test_the_line_of_a_group_gives_ranges_over_its_runs(monkeypatch):
 
 def test_the_remaining_time_excludes_compilation(monkeypatch):
     clock, log = Clock(), io.StringIO()
-    monkeypatch.setattr(console, "awake", clock)
+    monkeypatch.setattr(console, "awake_clock", clock)
     engine = engine_of(Config(epochs=300))
     with EpochProgress(Console(file=log, width=120), "dpsgd", engine, done=1000) as shown:
         shown.enter("compiling")
@@ -102,7 +102,7 @@ def test_the_remaining_time_excludes_compilation(monkeypatch):
 
 def test_a_log_gets_lines_during_a_long_evaluation(monkeypatch):
     clock, printed = Clock(), threading.Event()
-    monkeypatch.setattr(console, "awake", clock)
+    monkeypatch.setattr(console, "awake_clock", clock)
     monkeypatch.setattr(console, "_LONGEST_SILENCE", 0.1)
 
     class Log(io.StringIO):

@@ -32,7 +32,7 @@ def folder(tmp_path):
 @pytest.fixture
 def clock(monkeypatch):
     now = SimpleNamespace(value=0.0)
-    monkeypatch.setattr(claims, "awake", SimpleNamespace(seconds=lambda: now.value))
+    monkeypatch.setattr(claims, "awake_clock", SimpleNamespace(seconds=lambda: now.value))
     return now
 
 

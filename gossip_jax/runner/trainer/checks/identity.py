@@ -27,7 +27,6 @@ from gossip_jax.runner.tasks.fingerprints.digests import Digest, Floats
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.tasks.user import adapter
 from gossip_jax.runner.trainer.checks.data_identity import IN_MEMORY, DataIdentity
-from gossip_jax.runner.trainer.checks.finish_samples import Totals
 from gossip_jax.runner.trainer.data.batches import Batches
 from gossip_jax.runner.trainer.programs import scoring
 from gossip_jax.runner.trainer.programs.program import traces_of
@@ -71,7 +70,6 @@ class Identity:
 
     Attributes:
       data: the identity of the data and the frozen parameters.
-      totals: what the task's `finish` gets in this run.
     """
 
     def __init__(
@@ -89,7 +87,6 @@ class Identity:
         self._known = {} if known is None else known
         self.is_own = not registry.is_built_in(config.data.task)
         self.data = DataIdentity(config, dataset, self.frozen, self._known, batches)
-        self.totals = Totals()
         has_own_protocol = user_objects.is_own(config.communication.protocol)
         if self.is_own or has_own_protocol or config.has_own_compressor:
             self._traces = traces_of(config, dataset, self._known)

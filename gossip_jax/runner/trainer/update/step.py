@@ -147,7 +147,7 @@ class Step:
 
     @property
     def turns(self) -> Turns | None:
-        """When a periodic protocol exchanges, for a placeholder period. `Setup.turns` has the run's."""
+        """When a periodic protocol exchanges, for a placeholder period. See also `RunSpec.turns`."""
         _, protocol = self._parts
         return protocol.turns
 

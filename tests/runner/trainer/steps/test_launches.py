@@ -51,7 +51,7 @@ def launches(monkeypatch):
 
     monkeypatch.setattr(Compiled, "take", counted)
     monkeypatch.setattr(
-        "gossip_jax.runner.trainer.steps.compiled.awake",
+        "gossip_jax.runner.trainer.steps.compiled.awake_clock",
         SimpleNamespace(seconds=lambda: sum(found.steps) * found.seconds),
     )
     return found
