@@ -41,6 +41,11 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Programs are lowered faster without the source line of each operation.
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
+if "PYTEST_XDIST_WORKER" not in os.environ:
+    program_cache.use()  # before the user's cache is hidden
+    os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
+    os.environ["XDG_STATE_HOME"] = os.path.join(os.environ["XDG_CACHE_HOME"], "state")
+    atexit.register(shutil.rmtree, os.environ["XDG_CACHE_HOME"], ignore_errors=True)
 
 import jax
 import numpy as np
@@ -49,18 +54,6 @@ import pytest
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
-# Compilation dominates the tests, so they share a persistent cache. Commands that they start get a
-# temporary one, since a kill may leave truncated files.
-if "PYTEST_XDIST_WORKER" not in os.environ:
-    os.environ[program_cache.VARIABLE] = str(program_cache.root())  # before the user's cache is hidden
-    program_cache.empty_if_full()
-    os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
-    os.environ["XDG_STATE_HOME"] = os.path.join(os.environ["XDG_CACHE_HOME"], "state")
-    atexit.register(shutil.rmtree, os.environ["XDG_CACHE_HOME"], ignore_errors=True)
-jax.config.update("jax_compilation_cache_dir", str(program_cache.folder()))
-# Even the smallest program loads several times faster than it compiles.
-jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
-jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
 # Mixing float32 and bfloat16 must raise, not widen a parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # Accidental rank promotion must raise, too.

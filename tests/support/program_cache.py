@@ -28,7 +28,19 @@ def folder() -> Path:
     return root() / f"{platform.machine()}-{digest[:12]}"
 
 
-def empty_if_full() -> None:
+def use() -> None:
+    """Gives the cache to this process, if it has yet to import JAX, and to all that it starts."""
+    os.environ[VARIABLE] = str(root())
+    _empty_if_full()
+    os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder())
+    # Even the smallest program loads several times faster than it compiles.
+    os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
+    os.environ["JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES"] = "-1"
+    # An entry that is being written, or that a kill has truncated, is just compiled again.
+    os.environ["PYTHONWARNINGS"] = "ignore:Error reading persistent compilation cache entry"
+
+
+def _empty_if_full() -> None:
     """JAX's own size limit would scan the whole cache at every write."""
     with contextlib.suppress(OSError):  # the tests of another checkout may be emptying it
         if sum(file.stat().st_size for file in folder().iterdir()) > _MOST_BYTES:
