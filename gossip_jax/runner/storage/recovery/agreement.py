@@ -1,4 +1,4 @@
-"""How processes compare what they hold before training, and which of them exit if it does not fit."""
+"""Compares the processes' models before training, and decides which processes exit on a mismatch."""
 
 from collections.abc import Collection, Mapping
 from typing import NoReturn
@@ -19,6 +19,7 @@ _TOLERANCE = 1e-5  # relative to an array's norm; for narrow dtypes, their resol
 _PROJECTIONS = 8
 _BLOCK = 1 << 14
 _EXTREME = 1e30  # masks hold such values, which would hide all others
+_MISSING = ("missing", 0)  # the summary of an array that a process lacks
 
 Leaf = ArrayLike | jax.ShapeDtypeStruct
 
@@ -29,57 +30,75 @@ class RefusedError(Stopped, ValueError):
     exit_code = 2
 
 
-def refuse(group: ProcessGroup, message: str, culprits: Collection[int]) -> NoReturn:
+def refuse(processes: ProcessGroup, message: str, culprits: Collection[int]) -> NoReturn:
     """Raises ValueError in all processes, or only in the `culprits` that are joining a live run.
 
-    In that case the others wait, until the coordinator restarts them without those.
+    In the second case, the others wait until the coordinator restarts them without the culprits.
     """
-    leaving = set(culprits) & set(group.newcomers)
+    leaving = set(culprits) & set(processes.newcomers)
     if not leaving:
         raise RefusedError(message)
-    while group.processes[group.rank] not in leaving:
-        group.barrier("the refusal of a process")
+    while processes.processes[processes.rank] not in leaving:
+        processes.barrier("the refusal of a process")
     raise ValueError(message)
 
 
-def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> None:
+def require_same_arrays(processes: ProcessGroup, trees: Mapping[str, object]) -> None:
     """Compares pytrees across processes, up to rounding. All processes must call it.
 
-    A task may read its weights from each one's disk.
+    The trees can differ because a task may read its weights from each process's disk.
 
     Args:
-      group: the processes.
-      trees: by name; of arrays, or of their shapes and dtypes if the values may differ.
+      processes: the processes.
+      trees: pytrees by label. Their leaves are arrays, or shapes and dtypes if the values may differ.
 
     Raises:
-      ValueError: it names the first array that differs. See `refuse`.
+      ValueError: an array differs; the message names the first one. See `refuse`.
     """
-    own = {
+    local_leaves = {
         f"{label}{name}": leaf
         for label, tree in trees.items()
         for name, leaf in leaves.by_name(tree).items()
     }
-    summaries = {name: _summary(leaf) for name, leaf in own.items()}
-    every = group.gather(summaries, dict[str, tuple[str, int]], "the model's checksums")
-    first = next(rank for rank, one in enumerate(group.processes) if one not in group.newcomers)
-    reference = f"process {group.processes[first]}"
+    local_summaries = {name: _summary(leaf) for name, leaf in local_leaves.items()}
+    summaries_by_rank = processes.gather(
+        local_summaries, dict[str, tuple[str, int]], "the model's checksums"
+    )
+    # The reference is the first process that is not joining a live run.
+    reference_rank = next(
+        rank for rank, process in enumerate(processes.processes) if process not in processes.newcomers
+    )
+    reference = f"process {processes.processes[reference_rank]}"
+    reference_summaries = summaries_by_rank[reference_rank]
     remedy = "give all the same task and weights"
-    for process, found in zip(group.processes, every, strict=True):
-        for name in every[first] | found:
-            expected, kind = (one.get(name, ("missing",))[0] for one in (every[first], found))
-            if kind != expected:
-                text = f"{name} is {kind} in process {process}, and {expected} in {reference}"
-                refuse(group, f"{text}: {remedy}", [process])
-    unequal = [name for name in every[first] if len({one[name] for one in every}) > 1]
+    for process, summaries in zip(processes.processes, summaries_by_rank, strict=True):
+        for name in reference_summaries | summaries:
+            expected, _ = reference_summaries.get(name, _MISSING)
+            actual, _ = summaries.get(name, _MISSING)
+            if actual != expected:
+                text = f"{name} is {actual} in process {process}, and {expected} in {reference}"
+                refuse(processes, f"{text}: {remedy}", [process])
+
+    # Rounding may explain unequal checksums, so such arrays are compared by their sketches.
+    unequal = []
+    for name, summary in reference_summaries.items():
+        if any(summaries[name] != summary for summaries in summaries_by_rank):
+            unequal.append(name)
     if not unequal:
         return
-    sketches = [_sketch(on_host(own[name])) for name in unequal]
-    gathered = group.gather(sketches, list[tuple[float, list[float]]], "the model's values")
-    for process, found in zip(group.processes, gathered, strict=True):
-        for name, (allowed, ours), (_, theirs) in zip(unequal, gathered[first], found, strict=True):
-            if np.sqrt(np.mean(np.subtract(ours, theirs) ** 2)) > allowed:
+    local_sketches = [_sketch(on_host(local_leaves[name])) for name in unequal]
+    sketches_by_rank = processes.gather(
+        local_sketches, list[tuple[float, list[float]]], "the model's values"
+    )
+    reference_sketches = sketches_by_rank[reference_rank]
+    for process, sketches in zip(processes.processes, sketches_by_rank, strict=True):
+        for name, reference_sketch, sketch in zip(unequal, reference_sketches, sketches, strict=True):
+            tolerance, reference_projections = reference_sketch
+            _, projections = sketch
+            distance = np.sqrt(np.mean(np.subtract(reference_projections, projections) ** 2))
+            if distance > tolerance:
                 text = f"{name} has other values in process {process} than in {reference}"
-                refuse(group, f"{text}: {remedy}", [process])
+                refuse(processes, f"{text}: {remedy}", [process])
 
 
 def _summary(leaf: Leaf) -> tuple[str, int]:
@@ -91,11 +110,12 @@ def _summary(leaf: Leaf) -> tuple[str, int]:
 
 
 def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
-    """Returns the distance that rounding explains, and random projections, which keep distances."""
+    """Returns the distance that rounding explains, and random projections, which preserve distances."""
     if not jnp.issubdtype(array.dtype, jnp.inexact):
-        return 0.0, [_summary(array)[1]]
+        _, checksum = _summary(array)
+        return 0.0, [checksum]
     flat = np.ascontiguousarray(array).reshape(-1)
-    flat = flat.view(np.real(flat).dtype)
+    flat = flat.view(np.real(flat).dtype)  # a complex number becomes two real ones
     rng = np.random.RandomState(0)  # unlike a Generator's, its stream is the same in every NumPy
     directions = rng.standard_normal((_PROJECTIONS, min(flat.size, _BLOCK)))
     projections = np.zeros(_PROJECTIONS)
@@ -105,4 +125,5 @@ def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
         block[~(np.abs(block) < _EXTREME)] = -1.0
         projections += rng.standard_normal(_PROJECTIONS) * (directions[:, : block.size] @ block)
         squares += float(block @ block)
-    return max(_TOLERANCE, float(jnp.finfo(flat.dtype).eps)) * squares**0.5, projections.tolist()
+    relative_tolerance = max(_TOLERANCE, float(jnp.finfo(flat.dtype).eps))
+    return relative_tolerance * squares**0.5, projections.tolist()

@@ -1,4 +1,4 @@
-"""What a run needs in order to be made longer, beyond the settings that `run/resume.py` checks."""
+"""Checks that a run can be made longer. `run/resume.py` checks the settings."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,6 +10,7 @@ import numpy as np
 from gossip_jax.runner.storage.recovery.history import Part, end_of
 from gossip_jax.runner.tasks.user.adapter import OWN
 from gossip_jax.runner.tasks.user.loading import user_code
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.flag_names import flag
@@ -31,31 +32,35 @@ def cut_short(setup: RunSpec, parts: Mapping[Part, Mapping[str, Any]]) -> list[P
         steps = parts[part]["settings"].get("steps")
         return steps is not None and steps < setup.engine.steps_after(position.epoch)
 
-    return list(filter(is_cut_short, parts))
+    return [part for part in parts if is_cut_short(part)]
 
 
 def how_to_branch(run: Path) -> str:
-    """Returns the end of a refusal: how to go on from a run that cannot continue as it is."""
+    """Returns the end of a refusal: how to start a new run from one that cannot be resumed."""
     return f"start a new run from it with {flag('init_from', str(run))}"
 
 
-def _steps_before(setup: RunSpec, stored: Mapping[str, Any]) -> int:
-    return stored.get("steps") or stored["epochs"] * setup.engine.updates_per_epoch
+def _stored_num_steps(engine: Engine, stored: Mapping[str, Any]) -> int:
+    """Returns the length of the run under its `stored` settings."""
+    return stored.get("steps") or stored["epochs"] * engine.updates_per_epoch
 
 
 def is_extended(setup: RunSpec, stored: Mapping[str, Any]) -> bool:
-    """Returns whether the run is now longer than by its `stored` settings."""
-    return setup.batches.num_steps > _steps_before(setup, stored)
+    """Returns whether the run is now longer than its `stored` settings say."""
+    return setup.batches.num_steps > _stored_num_steps(setup.engine, stored)
 
 
 def refusal(setup: RunSpec, stored: Mapping[str, Any]) -> str | None:
-    """Returns why the steps that were added to a run with the `stored` settings are useless, if so."""
+    """Returns why it is useless to extend a run beyond its `stored` settings, or None if it is not."""
     config = setup.config
-    before = _steps_before(setup, stored)
-    now = setup.batches.num_steps
-    if now <= before or config["schedule"] != OWN or (schedule := config.task.own().schedule) is None:
+    before = _stored_num_steps(setup.engine, stored)
+    after = setup.batches.num_steps
+    if after <= before or config["schedule"] != OWN:
         return None
-    counts = np.linspace(before, min(now, 2**31) - 1, min(now - before, _SAMPLED_STEPS))
+    schedule = config.task.own().schedule
+    if schedule is None:
+        return None
+    counts = np.linspace(before, min(after, 2**31) - 1, min(after - before, _SAMPLED_STEPS))
     with user_code("the task's schedule"), retracing.anew():
         if np.any(jax.vmap(schedule)(counts.round().astype(np.int32))):
             return None

@@ -32,7 +32,9 @@ class Mark(NamedTuple):
     def text(self) -> str:
         """The form that `--abandon` takes."""
         epoch, offset = self.position
-        return f"{self.start}@{epoch}" + f"+{offset}" * bool(offset)
+        if offset:
+            return f"{self.start}@{epoch}+{offset}"
+        return f"{self.start}@{epoch}"
 
     @classmethod
     def parse(cls, text: str) -> Mark:
@@ -59,7 +61,7 @@ class Part(NamedTuple):
     confirmed: Position  # up to here, all processes were known to hold the history
     workers: tuple[int, ...]  # whose states it holds
     members: tuple[int, ...]  # the workers that were not lost
-    num_starts: int  # in its notes, with those that have not trained yet
+    num_starts: int  # the starts in its notes, including those that have not trained yet
 
 
 class State(NamedTuple):
@@ -81,7 +83,9 @@ class State(NamedTuple):
     @property
     def missing(self) -> set[int]:
         """The workers that trained it, and whose states no process holds."""
-        return set(self.parts[0].members) - self.workers if self.parts else set()
+        if not self.parts:
+            return set()
+        return set(self.parts[0].members) - self.workers
 
     @property
     def confirmed(self) -> History:
@@ -89,8 +93,11 @@ class State(NamedTuple):
         if not self.missing:
             return self.history
         limit = max(part.confirmed for part in self.parts)
+        if not limit:
+            return ()
         earlier = tuple(mark for mark in self.history if mark.position < limit)
-        return (*earlier, self.history[len(earlier)]._replace(position=limit)) if limit else ()
+        last = self.history[len(earlier)]._replace(position=limit)
+        return (*earlier, last)
 
 
 class OtherRuns(NamedTuple):
@@ -126,54 +133,87 @@ def choose(
       abandoned: the user gives up what these starts trained after these positions, and what follows.
     """
     # A run that began again may have saved before it has renamed itself in its directory.
-    named = {(part.run, part.process) for part in parts if part.history}
-    holders = {process for _, process in named}
-    named |= {(run, process) for process, run in runs.items() if run and process not in holders}
-    names = sorted({run for run, _ in named})
-    if len(names) > 1:
-        return OtherRuns({name: sorted(one for run, one in named if run == name) for name in names})
+    # So a process's directory counts only if the process holds no trained state.
+    holdings = {(part.run, part.process) for part in parts if part.history}
+    holders = {process for _, process in holdings}
+    for process, run in runs.items():
+        if run and process not in holders:
+            holdings.add((run, process))
+    processes_by_run: dict[str, list[int]] = {}
+    for run, process in sorted(holdings):
+        processes_by_run.setdefault(run, []).append(process)
+    if len(processes_by_run) > 1:
+        return OtherRuns(processes_by_run)
+    present = set(workers)
+
+    def is_candidate(part: Part) -> bool:
+        if processes_by_run and part.run not in processes_by_run:
+            return False
+        ends = dict(part.history)
+        return not any(ends.get(start, Position()) > after for start, after in abandoned)
 
     def is_usable(state: State) -> bool:
-        is_held = bool(state.workers & set(workers)) and (can_copy or not state.missing & set(workers))
-        return is_held or not state.parts
+        if not state.parts:
+            return True
+        if not state.workers & present:
+            return False
+        return can_copy or not state.missing & present
 
-    def is_kept(part: Part) -> bool:
-        ends = dict(part.history)
-        is_abandoned = any(ends.get(start, Position()) > after for start, after in abandoned)
-        return names in ([], [part.run]) and not is_abandoned
-
-    states = states_of(filter(is_kept, parts))
+    states = states_of(part for part in parts if is_candidate(part))
     if not states:
         return State()
-    # Of the histories that differ only in how far their last start came, the longest contains the rest.
-    in_order = sorted(filter(None, (state.confirmed for state in states)), key=end_of)
-    confirmed = list({(one[:-1], one[-1].start): one for one in in_order}.values())
-    viable = [one for one in states if not _beyond(one.history, confirmed)]
-    if not viable:
+    confirmed = _longest(state.confirmed for state in states)
+    viable = [state for state in states if not _beyond(state.history, confirmed)]
+    if not viable:  # the confirmed histories have forked, so the user must choose a branch
         heads: list[State] = []
-        for state in sorted(states, key=lambda one: end_of(one.confirmed), reverse=True):
+        for state in sorted(states, key=lambda state: end_of(state.confirmed), reverse=True):
             if not any(has_passed(head.history, state.confirmed) for head in heads):
                 heads.append(state)
         return Undecided([(head, _beyond(head.history, confirmed)) for head in heads])
+
     newest = viable[0]
-    # A first save was interrupted, unless a disk or a machine with its other parts may be absent.
-    is_everyone_here = len(runs) > 1 and all(runs.values()) and newest.missing <= set(workers)
+    # If nothing is confirmed, the first save was interrupted, and the run may start again. That is
+    # certain only if no disk or machine with the other parts of that save can be absent.
+    is_everyone_here = len(runs) > 1 and all(runs.values()) and newest.missing <= present
     if not newest.history or (is_everyone_here and not confirmed):
         viable.append(State())
-    wanted = set(workers) & set(newest.parts[0].members)
-    usable = list(filter(is_usable, viable))
+    wanted = present & set(newest.parts[0].members)
+
+    def num_wanted_workers(state: State) -> int:
+        if not state.parts:  # at the start, every worker has its initial state
+            return len(wanted)
+        return len(wanted & state.workers)
+
+    usable = [state for state in viable if is_usable(state)]
     if usable:
-        return max(usable, key=lambda one: len(wanted & one.workers if one.parts else wanted))
-    earlier = next(filter(is_usable, states), State())
-    return Undecided([(earlier, _beyond(earlier.history, [one.history for one in states]))], newest)
+        return max(usable, key=num_wanted_workers)  # a tie goes to the first, which is the newest
+    fallback = next((state for state in states if is_usable(state)), State())
+    given_up = _beyond(fallback.history, [state.history for state in states])
+    return Undecided([(fallback, given_up)], newest)
+
+
+def _longest(histories: Iterable[History]) -> list[History]:
+    """Drops empty histories, and those that another one continues within the same last start."""
+    longest: dict[tuple[History, str], History] = {}
+    for history in sorted(histories, key=end_of):
+        if history:
+            earlier_marks = history[:-1]
+            last_start = history[-1].start
+            longest[earlier_marks, last_start] = history  # replaces a shorter one
+    return list(longest.values())
 
 
 def states_of(parts: Iterable[Part]) -> list[State]:
     """Groups parts into states, the newest first."""
-    groups: dict[History, list[Part]] = {}
-    for part in sorted(parts, key=lambda one: (-one.num_starts, one.name is not None, one.process)):
-        groups.setdefault(part.history, []).append(part)
-    states = (State(history, tuple(group)) for history, group in groups.items())
+
+    def preference(part: Part) -> tuple[int, bool, int]:
+        is_on_disk = part.name is not None
+        return -part.num_starts, is_on_disk, part.process
+
+    by_history: dict[History, list[Part]] = {}
+    for part in sorted(parts, key=preference):
+        by_history.setdefault(part.history, []).append(part)
+    states = [State(history, tuple(its_parts)) for history, its_parts in by_history.items()]
     return sorted(states, key=lambda state: state.position, reverse=True)
 
 
@@ -194,7 +234,8 @@ def _beyond(history: History, others: Iterable[History]) -> list[Mark]:
     for other in others:
         began = Position()
         for start, end in other:
-            if end > (shared := ends.get(start, began)):
+            shared = ends.get(start, began)  # how far both histories have followed this start
+            if end > shared:
                 forks.add(Mark(start, shared))
                 break
             began = end
@@ -219,21 +260,21 @@ def on_disk(
 ) -> dict[Part, dict[str, Any]]:
     """Returns the parts of a process's `own` workers or, for the owner of a disk, all parts.
 
-    Each comes with its `own_notes`. Their arrays are not verified. It raises like `Checkpoints.open`,
+    Each part maps to its `own_notes`. The arrays are not verified. It raises like `Checkpoints.open`,
     except for damage, and for a part that its run deletes meanwhile.
     """
-    held = {parts.of_worker(worker): [worker] for worker in range(num_workers)}
-    held[WHOLE] = list(range(num_workers))
-    found = dict[Part, dict[str, Any]]()
+    workers_by_name = {parts.of_worker(worker): [worker] for worker in range(num_workers)}
+    workers_by_name[WHOLE] = list(range(num_workers))
+    notes_by_part: dict[Part, dict[str, Any]] = {}
     for position, name in checkpoints.contents():
-        workers = held.get(name, [])
+        workers = workers_by_name.get(name, [])
         if not (checkpoints.is_owner or set(workers) & set(own)):
             continue
         try:
             notes = checkpoints.own_notes(position, name)
             if checkpoints.is_confirmed(position, name):
                 notes["confirmed"] = position
-            found[_part(process, name, position, notes, workers, num_workers)] = notes
+            notes_by_part[_part(process, name, position, notes, workers, num_workers)] = notes
         except DamagedCheckpointError as error:
             if name in checkpoints.parts(position):
                 on_damage(error)
@@ -243,7 +284,7 @@ def on_disk(
         except (LookupError, TypeError, AttributeError) as error:
             path = checkpoints.path / folder_name(position, name)
             raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
-    return found
+    return notes_by_part
 
 
 def left_behind(checkpoints: Checkpoints, own: Iterable[Part], history: History) -> list[Path]:
@@ -271,17 +312,29 @@ def _part(
         history=_history(starts, position),
         confirmed=min(Position(*notes["confirmed"]), position),
         workers=tuple(workers),
-        members=tuple(one for one in range(num_workers) if str(one) not in notes.get("lost", {})),
+        members=tuple(
+            worker for worker in range(num_workers) if str(worker) not in notes.get("lost", {})
+        ),
         num_starts=len(starts),
     )
 
 
 def _history(starts: Sequence[Mapping[str, Any]], position: Position) -> History:
-    """Consecutive starts without a name count as one: a single process repeats the same training."""
-    ends = dict[str, Position]()
+    """Returns the history of a state at a position, from the entries of its provenance.
+
+    Consecutive starts without a name count as one, since a single process repeats the same training.
+    """
+    stops = [parts.began_at(start) for start in starts[1:]]  # a start ends where the next one begins
+    stops.append(position)
+    ends: dict[str, Position] = {}
     last_named = "start"
-    for start, end in zip(starts, [*map(parts.began_at, starts[1:]), position], strict=True):
-        if parts.began_at(start) < min(end, position):
-            ends[start.get(parts.START_ID, f"after-{last_named}")] = min(end, position)
-            last_named = start.get(parts.START_ID, last_named)
-    return tuple(Mark(*pair) for pair in ends.items())
+    for start, stop in zip(starts, stops, strict=True):
+        end = min(stop, position)
+        if parts.began_at(start) >= end:  # this start trained nothing of the state
+            continue
+        if parts.START_ID in start:
+            last_named = start[parts.START_ID]
+            ends[last_named] = end
+        else:
+            ends[f"after-{last_named}"] = end
+    return tuple(Mark(name, end) for name, end in ends.items())

@@ -64,7 +64,7 @@ class Fault(NamedTuple):
 def recover(
     group: RunGroup, journals: Sequence[Journal], began: Position, after: list[Progress]
 ) -> list[Progress]:
-    """Returns each run; if workers diverged since `began`, as it turns out without them.
+    """Checks the runs at a pause, and repeats the steps since `began` without any diverged workers.
 
     The `journals` of the group's runs record the faults. With --on-nan continue, such workers stay.
     `Progress.diverged` then says so, and each validation records it.
@@ -76,10 +76,11 @@ def recover(
     has_faults = any(journal.faults for journal in journals)
     if len(after) > 1 and not has_faults and _are_all_healthy(group, after):
         return after
-    return [
-        _restart(journal, _recover(journal, progress, began))
-        for journal, progress in zip(journals, after, strict=True)
-    ]
+    runs = []
+    for journal, progress in zip(journals, after, strict=True):
+        recovered = _recover_run(journal, progress, began)
+        runs.append(_restart_workers(journal, recovered))
+    return runs
 
 
 def _are_all_healthy(group: RunGroup, runs: Sequence[Progress]) -> bool:
@@ -91,30 +92,32 @@ def _are_all_healthy(group: RunGroup, runs: Sequence[Progress]) -> bool:
     return bool(expected) and not _unhealthy(group.engine, state, expected)
 
 
-def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
+def _recover_run(journal: Journal, after: Progress, began: Position) -> Progress:
+    """Applies `--on-nan` to one run, which has trained from `began` to `after`."""
     setup = journal.setup
     epoch = began.epoch + 1
-    step = journal.setup.engine.steps_done(after)
+    step = setup.engine.steps_done(after)
     diverged = _nonfinite_workers(setup, after)
     if diverged and setup.config.faults.on_nan != "continue":
         layout.release(after.state)  # the replay needs its memory
-        replay = _Replay(journal, *_before(journal, began, after.shares), step)
+        before, is_unsaved = _at_last_pause(journal, began, after.shares)
+        replay = _Replay(journal, before, is_unsaved, step)
         return replay.run(diverged)._replace(diverged=False)
     known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
     for worker in sorted(set(diverged) - known):
         # There is no replay to find the step, so the last one is recorded.
         journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
-        _say(journal, f"worker {worker} is NaN or infinite since epoch {epoch}")
+        _log_for_run(journal, f"worker {worker} is NaN or infinite since epoch {epoch}")
     return after._replace(diverged=bool(diverged))
 
 
-def _say(journal: Journal, text: str) -> None:
+def _log_for_run(journal: Journal, text: str) -> None:
     """Logs a line. In a group, the line names its run by the last two folders of its checkpoints."""
     run = "/".join(journal.checkpoints.path.parts[-2:])
     log.info(f"{run}: {text}" if journal.setup.engine.runs_at_once > 1 else text)
 
 
-def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
+def _at_last_pause(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
     """Returns the run as it was at its last pause, and whether that state still has to be saved.
 
     It gets the `shares` that have been recorded since, so that a replay takes the same steps.
@@ -128,9 +131,13 @@ def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[P
         state = states.to_devices(setup, snapshots.read(journal))
         notes = snapshots.read_notes(journal)
         return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
-    saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
-    missed = [one["epoch"] for one in journal.faults if one["update"] > setup.engine.steps_done(saved)]
-    last_change = max([*map(parts.began_at, journal.provenance), *map(Position, missed)])
+    just_after = began._replace(offset=began.offset + 1)  # so that a checkpoint of `began` counts
+    saved = restore.before(journal, just_after)._replace(shares=shares)
+    saved_step = setup.engine.steps_done(saved)
+    # The set of workers may have changed at each start, and at each fault since that checkpoint.
+    changes = [parts.began_at(start) for start in journal.provenance]
+    changes += [Position(fault["epoch"]) for fault in journal.faults if fault["update"] > saved_step]
+    last_change = max(changes)
     if saved.position < last_change:
         raise Diverged(
             f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
@@ -187,7 +194,7 @@ class _Replay:
     """Repeats some steps until no further worker diverges, excluding those that do."""
 
     def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, end: int):
-        """Trains from `before` to the step `end`. If that `is_unsaved`, a stop saves it."""
+        """Replays from `before` to the step `end`. A stop saves `before` if it `is_unsaved`."""
         self._journal = journal
         self._setup = journal.setup
         self._is_unsaved = is_unsaved
@@ -227,8 +234,11 @@ class _Replay:
         isolated = {**self._before.isolated, **self._excluded}
         start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
         after, steps = watched_epoch(setup, start, self._end, muted)
-        found = zip(setup.engine.workers, steps, strict=True)
-        return after, {worker: int(step) for worker, step in found if step and worker not in isolated}
+        first_steps: dict[int, int] = {}
+        for worker, step in zip(setup.engine.workers, steps, strict=True):
+            if step and worker not in isolated:
+                first_steps[worker] = int(step)
+        return after, first_steps
 
     def _origins(self, steps: dict[int, int]) -> dict[int, int]:
         """Returns the workers that diverged first and by themselves, not through a peer's values."""
@@ -237,10 +247,12 @@ class _Replay:
         if len(earliest) == 1 or not self._setup.config.spec.tolerates_dropout:
             return earliest
         # A value can be produced and sent in one step, so try that step without communication.
-        _, alone = self._train(Muted(earliest.keys(), first))
-        return {worker: first for worker in earliest if alone.get(worker) == first} or earliest
+        _, steps_alone = self._train(Muted(earliest.keys(), first))
+        origins = {worker: first for worker in earliest if steps_alone.get(worker) == first}
+        return origins if origins else earliest
 
     def _exclude(self, steps: dict[int, int]) -> None:
+        """Excludes each worker from its step on, or raises `Diverged` if the run must stop."""
         self._excluded |= steps
         healthy = [worker for worker in self._before.workers if worker not in self._excluded]
         if self._policy == "stop" or not healthy:
@@ -253,11 +265,12 @@ class _Replay:
             for worker, step in self._excluded.items()
         ]
         for fault in faults:
-            _say(self._journal, str(fault))
+            _log_for_run(self._journal, str(fault))
         return faults
 
     def _report_transient(self, observed: Sequence[int]) -> None:
-        who = f"worker{'s' * (len(observed) > 1)} {', '.join(map(str, observed))}"
+        noun = "workers" if len(observed) > 1 else "worker"
+        who = f"{noun} {', '.join(map(str, observed))}"
         text = (
             f"{who} became NaN or infinite in epoch {self._epoch}, but not in its replay, which points "
             f"to non-deterministic operations or faulty hardware"
@@ -271,35 +284,33 @@ class _Replay:
             journal = self._journal
             state = states.to_devices(self._setup, self._states)
             shares = self._before.shares
-            step = self._setup.engine.steps_done(self._before)
-            journal.start_save(self._before._replace(state=state, shares=shares and shares.up_to(step)))
+            if shares:
+                shares = shares.up_to(self._setup.engine.steps_done(self._before))
+            journal.start_save(self._before._replace(state=state, shares=shares))
             journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after {self._before.position}"
         raise Diverged(message, self._journal.checkpoints.path)
 
 
-def _restart(journal: Journal, progress: Progress) -> Progress:
+def _restart_workers(journal: Journal, progress: Progress) -> Progress:
     """Restarts the workers that wait for it, at the epoch's end: other pauses depend on timing."""
     setup = journal.setup
-    faults = [Fault(**one) for one in journal.faults if one["epoch"] == progress.epoch]
-    waiting = {one.worker for one in faults if one.action.startswith("restarted")} & set(
-        setup.engine.workers
-    )
+    faults = [Fault(**fault) for fault in journal.faults if fault["epoch"] == progress.epoch]
+    waiting = {fault.worker for fault in faults if fault.action.startswith("restarted")}
+    waiting &= set(setup.engine.workers)
     if progress.offset or not waiting:
         return progress
-    # If one was non-finite before this epoch, what it keeps for itself may be so too.
+    # If a worker was non-finite before this epoch, the protocol's state for it may be non-finite too.
     nonfinite = waiting & set(_nonfinite_workers(setup, progress._replace(isolated={})))
-    own = {
-        one: state
-        for one, state in states.to_host(setup, progress.state).items()
-        if one not in nonfinite
-    }
-    state = states.to_devices(setup, states.restarted(setup, own, waiting, progress.workers))
+    local_states = states.to_host(setup, progress.state)
+    finite_states = {worker: state for worker, state in local_states.items() if worker not in nonfinite}
+    state = states.to_devices(setup, states.restarted(setup, finite_states, waiting, progress.workers))
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
     return corrections.centred(setup, progress._replace(state=state, isolated=isolated))
 
 
 def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:
+    """Returns the `Fault.action` of a diverged worker under an `--on-nan` policy."""
     if not healthy:
         return "all workers diverged"
     return {

@@ -1,4 +1,4 @@
-"""Divides a branch's optimizer state into what it may take from its source, and what starts again.
+"""Divides a branch's optimizer state into what it may take from its parent, and what restarts.
 
 A branch has the learning rate that its settings name, so it takes no **clock**: a number in the state
 that is not computed from gradients or parameters, such as a step count or a factor that decays. If a
@@ -6,6 +6,7 @@ clock steers the updates, the rest of its transformation's state starts again wi
 corrects a bias, as in Adam, is kept with its moments.
 """
 
+import collections
 import functools
 import itertools
 from typing import NamedTuple
@@ -26,11 +27,16 @@ from gossip_jax.runner.trainer.update.optimizer import Optimizer, nodes_of
 from gossip_jax.runner.trainer.update.step import SeparateState, Trained
 from gossip_jax.schedules.rounds import silent_round
 
-# Their counts do more than correct a bias, but they hold no learning rate.
+# The counts of these states do more than correct a bias, but they set no learning rate.
 _UNSCHEDULED = (
-    *(optax.ScaleByAdamState, optax.ScaleByAdanState, optax.ScaleByNovogradState, optax.FactoredState),
-    *(optax.ScaleByBeliefState, optax.ScaleByLBFGSState),
-    *(optax.contrib.SAMState, optax.contrib.ScheduleFreeState),  # the latter's count restarts alone
+    optax.ScaleByAdamState,
+    optax.ScaleByAdanState,
+    optax.ScaleByNovogradState,
+    optax.FactoredState,
+    optax.ScaleByBeliefState,
+    optax.ScaleByLBFGSState,
+    optax.contrib.SAMState,
+    optax.contrib.ScheduleFreeState,  # only its step count restarts
 )
 
 
@@ -39,7 +45,7 @@ class Divided(NamedTuple):
 
     optimizer: list[str]  # of the local optimizer and the wrapper
     protocol: list[str]
-    restarted: list[str]  # the types of the states that start again, beside plain schedules
+    restarted: list[str]  # the types of the states that start again, other than plain schedules
 
 
 class _Local(NamedTuple):
@@ -49,43 +55,60 @@ class _Local(NamedTuple):
 
 
 def divided(setup: RunSpec) -> Divided:
-    """Divides the state of a run's optimizer. It traces a step of that, without the protocol."""
+    """Divides the state of a run's optimizer. It traces one update, without the protocol."""
     like = setup.engine.worker_state
     step = setup.engine.program.step
+    # This tree, and those that are taken from it, have each leaf's name in place of the leaf.
     whole = jax.tree.map_with_path(lambda path, _: keystr(path), like).opt_state
     value = jax.ShapeDtypeStruct((), step.usage.value_dtype or jnp.float32)
 
-    def made(value: Array) -> Optimizer:
-        arguments = step.config, setup.config.traced, step.updates_per_epoch, None, step.usage
-        return optimizer.make_optimizer(*arguments, optimizer_needs.stand_ins(value), _alone)
+    def local_optimizer(value: Array) -> Optimizer:
+        stand_ins = optimizer_needs.stand_ins(value)
+        return optimizer.make_optimizer(
+            step.config,
+            setup.config.traced,
+            step.updates_per_epoch,
+            None,
+            step.usage,
+            stand_ins,
+            _local_only,
+        )
 
     def update(value: Array, count: Array, params: PyTree, grads: PyTree, state: PyTree) -> PyTree:
-        return made(value).update(grads, state, params, round=silent_round(1, count))
+        return local_optimizer(value).update(grads, state, params, round=silent_round(1, count))
 
     def without_protocol(bare: PyTree, named: PyTree) -> PyTree:
         if not isinstance(bare, _Local):
             return named
         structure = jax.tree.structure(bare.state)
-        local = nodes_of(named, lambda node: jax.tree.structure(node) == structure)
-        return _Local(local[0] if structure.num_leaves else bare.state)
+        if not structure.num_leaves:
+            return bare
+        matches = nodes_of(named, lambda node: jax.tree.structure(node) == structure)
+        return _Local(matches[0])
 
-    bare = jax.eval_shape(lambda value, params: made(value).init(params), value, like.params)
-    trained, joined = whole if isinstance(whole, Trained) else ((), whole)
+    bare = jax.eval_shape(lambda value, params: local_optimizer(value).init(params), value, like.params)
+    if isinstance(whole, Trained):
+        trained, joined = whole
+    else:
+        trained = ()
+        joined = whole
     named = jax.tree.map(without_protocol, bare, joined, is_leaf=lambda node: isinstance(node, _Local))
     shapes = leaves.by_name(like)
     count = jax.ShapeDtypeStruct((), jnp.int32)
     trace = Trace(update, value, count, like.params, like.params, jax.tree.map(shapes.get, named))
     restarted = _restarted(trace, named, shapes)
 
-    pending = [one.correction for one in nodes_of(joined, lambda node: isinstance(node, SeparateState))]
-    counts = [one.step_count for one in optimizer.schedule_free_states(named)]
-    left_out = {*jax.tree.leaves((pending, counts, nodes_of(joined, _is_schedule))), *restarted}
-    own = set(jax.tree.leaves((trained, named)))
+    separate_states = nodes_of(joined, lambda node: isinstance(node, SeparateState))
+    pending = [state.correction for state in separate_states]
+    counts = [state.step_count for state in optimizer.schedule_free_states(named)]
+    schedules = nodes_of(joined, _is_schedule)
+    left_out = set(jax.tree.leaves((pending, counts, schedules))) | set(restarted)
+    of_optimizer = set(jax.tree.leaves((trained, named)))
     lasting = [name for name in jax.tree.leaves(whole) if name not in left_out]
     return Divided(
-        [name for name in lasting if name in own],
-        [name for name in lasting if name not in own],
-        list(dict.fromkeys(restarted.values())),
+        optimizer=[name for name in lasting if name in of_optimizer],
+        protocol=[name for name in lasting if name not in of_optimizer],
+        restarted=list(dict.fromkeys(restarted.values())),
     )
 
 
@@ -98,60 +121,87 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
       shapes: the leaves by name.
     """
     names = jax.tree.leaves(named)
-    params = jax.tree.structure(trace.result[0])
+    params_structure = jax.tree.structure(trace.result[0])
     trace = _without_bias_corrections(trace)
-    first = 2 + 2 * params.num_leaves
+    # The positions of the trace's flat inputs, which begin with the loss and the step.
+    params_and_grads = slice(2, 2 + 2 * params_structure.num_leaves)
+    state_inputs = slice(params_and_grads.stop, None)
 
-    def reads(with_updates: bool, wanted: set[str]) -> list[bool]:
+    def inputs_read(with_updates: bool, wanted: set[str]) -> list[bool]:
+        """Returns whether each input affects the `wanted` leaves of the new state, or the updates."""
         marks = jax.tree.structure(trace.result[1]).unflatten(name in wanted for name in names)
-        return trace.part((with_updates, marks))[1]
+        _, is_read = trace.part((with_updates, marks))
+        return is_read
 
     @functools.cache
     def is_clock(name: str) -> bool:
-        return not (leaves.is_key(shapes[name]) or any(reads(False, {name})[2:first]))
+        if leaves.is_key(shapes[name]):
+            return False
+        return not any(inputs_read(False, {name})[params_and_grads])
 
-    steering = set[str]()  # a clock may reach the updates only in a later step
-    while more := set(itertools.compress(names, reads(True, steering)[first:])) - steering:
-        steering |= more
+    # Find the leaves that steer the updates. A clock may reach them only in a later step.
+    steering: set[str] = set()
+    while True:
+        reached = set(itertools.compress(names, inputs_read(True, steering)[state_inputs]))
+        if reached <= steering:
+            break
+        steering |= reached
 
     def is_like_params(node: PyTree) -> bool:
-        return jax.tree.structure(node) == params
+        return jax.tree.structure(node) == params_structure
 
-    def is_part(state: PyTree, node: PyTree) -> bool:
+    def is_child(state: PyTree, node: PyTree) -> bool:
         return node is not state and (isinstance(node, tuple | str) or is_like_params(node))
 
-    found = dict[str, str]()
-    states = [named]
-    for state in states:
-        parts = nodes_of(state, functools.partial(is_part, state))
-        states += [one for one in parts if isinstance(one, tuple) and not is_like_params(one)]
+    restarted: dict[str, str] = {}
+    queue = collections.deque([named])
+    while queue:  # visits the nested states, breadth first
+        state = queue.popleft()
+        fields = []
+        for child in nodes_of(state, functools.partial(is_child, state)):
+            if isinstance(child, str) or is_like_params(child):
+                fields.append(child)
+            elif isinstance(child, tuple):
+                queue.append(child)
         if isinstance(state, _UNSCHEDULED) or _is_schedule(state):
             continue
-        own = jax.tree.leaves([one for one in parts if isinstance(one, str) or is_like_params(one)])
-        numbers = (one for one in parts if isinstance(one, str) and not shapes[one].ndim)
-        has_clock = any(name in steering and is_clock(name) for name in numbers)
-        # The step sizes of rprop begin as the learning rate.
-        if has_clock or all(map(is_clock, own)) or isinstance(state, optax.ScaleByRpropState):
-            found |= dict.fromkeys(own, type(state).__name__)
-    return found
+        leaf_names = jax.tree.leaves(fields)
+        scalars = [field for field in fields if isinstance(field, str) and not shapes[field].ndim]
+        if (
+            any(name in steering and is_clock(name) for name in scalars)
+            or all(is_clock(name) for name in leaf_names)
+            or isinstance(state, optax.ScaleByRpropState)  # its step sizes begin as the learning rate
+        ):
+            for name in leaf_names:
+                restarted[name] = type(state).__name__
+    return restarted
 
 
 def _without_bias_corrections(trace: Trace) -> Trace:
     """Returns a trace in which 1 - β ** count does not depend on the count. It is not for running."""
     equations = trace.jaxpr.eqns
-    powers = (one for one in equations if one.primitive is lax.pow_p)
-    of_numbers = {id(one.outvars[0]) for one in powers if isinstance(one.invars[0], Literal)}
+    powers_of_constants = {
+        id(equation.outvars[0])
+        for equation in equations
+        if equation.primitive is lax.pow_p and isinstance(equation.invars[0], Literal)
+    }
 
-    def cut(one: JaxprEqn) -> JaxprEqn:
-        if one.params.get("name") == "tree_bias_correction":  # of optax; the count is its last argument
-            return one.replace(invars=[*one.invars[:-1], Literal(1, one.invars[-1].aval)])
-        is_bias = one.primitive is lax.sub_p and id(one.invars[1]) in of_numbers
-        return one.replace(invars=one.invars[:1] * 2) if is_bias else one
+    def without_count(equation: JaxprEqn) -> JaxprEqn:
+        inputs = equation.invars
+        if equation.params.get("name") == "tree_bias_correction":  # optax passes the count last
+            return equation.replace(invars=[*inputs[:-1], Literal(1, inputs[-1].aval)])
+        if equation.primitive is lax.sub_p and id(inputs[1]) in powers_of_constants:
+            return equation.replace(invars=[inputs[0], inputs[0]])
+        return equation
 
-    return trace.with_jaxpr(trace.jaxpr.replace(eqns=list(map(cut, equations))))
+    return trace.with_jaxpr(
+        trace.jaxpr.replace(eqns=[without_count(equation) for equation in equations])
+    )
 
 
-def _alone(local: optax.GradientTransformation, protocol: object) -> Optimizer:
+def _local_only(local: optax.GradientTransformation, protocol: object) -> Optimizer:
+    """Joins the local optimizer with no protocol, and marks its state as `_Local`."""
+
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: PyTree) -> PyTree:
         updates, inner = local.update(updates, state.state, params, **extra)
         return updates, _Local(inner)

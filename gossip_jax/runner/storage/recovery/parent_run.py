@@ -1,10 +1,10 @@
 """Finds the checkpoint that `--init-from` names, and the place in the data at which it was saved.
 
 The parts of that checkpoint may be in several folders, and on the disks of several processes. All
-processes must call these functions. They never change the source.
+processes must call these functions. They never change the parent run.
 
-A source that still trains deletes its older checkpoints. So the chosen one is **held**: linked or
-copied into a folder of the new run or of its table, which then stands for the source.
+A parent run that still trains deletes its older checkpoints. So the chosen one is **held**: linked or
+copied into a folder of the new run or of its table, which then stands for the parent run.
 """
 
 import contextlib
@@ -40,30 +40,30 @@ from gossip_jax.runner.util.files import brief, exists, sync, write_atomically
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
-_HELD = "source.json"  # in a folder that holds a checkpoint: the source's folder and workers
+_HELD = "source.json"  # beside a held checkpoint: the parent's folder and number of workers
 _ATTEMPTS = 10  # to hold a checkpoint before its run deletes it
 
 
 class _Offer(NamedTuple):
     """What one process was given, and what it has found there."""
 
-    given: Sequence[str]  # with the source's name in place of a folder that holds its checkpoint
+    given: Sequence[str]  # the folders; the parent's folder replaces one that holds its checkpoint
     parts: list[tuple[Part, int]]  # each with its step
 
 
 class Source:
-    """A complete checkpoint of a stored run.
+    """The complete checkpoint of a stored run from which a new run starts.
 
     Args:
       config: the settings of the new run. With an `origin`, the checkpoint must be that one.
-      group: the processes of the new run.
+      processes: the processes of the new run.
 
     Attributes:
       folder: the run's folder, as the first process names it.
       run: see `Origin`.
       start: see `Origin`.
       step: the steps that the run had trained.
-      notes: those of the checkpoint.
+      notes: the notes of the checkpoint.
       config: the settings of the stored run.
 
     Raises:
@@ -71,30 +71,36 @@ class Source:
       OSError: a file cannot be read.
     """
 
-    def __init__(self, config: Resolved, group: ProcessGroup = SINGLE_PROCESS):
-        self._group = group
-        self._process = group.processes[group.rank]
-        self._held = dict[Part, tuple[Checkpoints, dict[str, Any]]]()  # with their notes
+    def __init__(self, config: Resolved, processes: ProcessGroup = SINGLE_PROCESS):
+        self._processes = processes
+        self._process = processes.processes[processes.rank]
+        # The parts that this process can read, each with its run's checkpoints and its notes.
+        self._local_parts: dict[Part, tuple[Checkpoints, dict[str, Any]]] = {}
         given = config["init_folders"] or config["init_from"]
-        own = [found for folder in split_step(given)[0] for found in self._parts_in(Path(folder))]
-        given = [_about_held(Path(one)).get("folder", one) for one in given]
-        offers = group.gather(_Offer(given, own), _Offer, "the checkpoints to start from")
+        local_folders, _ = split_step(given)
+        local_parts: list[tuple[Part, int]] = []
+        for folder in local_folders:
+            local_parts.extend(self._parts_in(Path(folder)))
+        names = [_about_held(Path(text)).get("folder", text) for text in given]
+        offers = processes.gather(_Offer(names, local_parts), _Offer, "the checkpoints to start from")
         folders, step = split_step([text for offer in offers for text in offer.given])
-        steps = dict(found for offer in offers for found in offer.parts)
+        steps: dict[Part, int] = {}
+        for offer in offers:
+            steps.update(offer.parts)
         try:
             self._state = _choose(steps, list(dict.fromkeys(folders)), step, config["origin"])
         except ValueError as error:
-            agreement.refuse(group, f"{flag('init_from')}: {error}", ())
+            agreement.refuse(processes, f"{flag('init_from')}: {error}", ())
         first = self._state.parts[0]
-        notes = {}
         self.folder = folders[0]
         self.run = first.run
         self.step = steps[first]
         self.start = self._state.history[-1].start
+        notes = {}
         if first.process == self._process:
-            notes = self._held[first][1]
-        holder = group.processes.index(first.process)
-        self.notes = group.gather(notes, dict[str, Any], "the history of the source")[holder]
+            _, notes = self._local_parts[first]
+        holder = processes.processes.index(first.process)
+        self.notes = processes.gather(notes, dict[str, Any], "the history of the source")[holder]
         self.config = from_stored(self.notes["settings"])
 
     @property
@@ -104,40 +110,47 @@ class Source:
         return [worker for worker in members if str(worker) not in self.notes["isolated"]]
 
     def read(self, homes: Mapping[int, int]) -> Iterator[tuple[int, int, leaves.Arrays | None]]:
-        """Yields each active worker, the rank of the process that reads it, and there its state.
+        """Yields each active worker, the rank of the process that reads it, and its state.
 
-        The process of the rank in `homes` reads a worker if it can. Raises like `Checkpoints.open`.
+        The state is None in all other processes. The process whose rank `homes` gives for a worker
+        reads that worker if it can. Raises like `Checkpoints.open`.
         """
-        processes = self._group.processes
-        read = dict[int, leaves.Arrays]()
+        process_ids = self._processes.processes
+        loaded: dict[int, leaves.Arrays] = {}  # the states in the part that was read last
         for worker in self.active:
             holding = [part for part in self._state.parts if worker in part.workers]
-            home = processes[homes.get(worker, 0)]
-            part = next((one for one in holding if one.process == home), holding[0])
-            if part.process == self._process and worker not in read:
+            home = process_ids[homes.get(worker, 0)]
+            at_home = [part for part in holding if part.process == home]
+            part = at_home[0] if at_home else holding[0]
+            is_here = part.process == self._process
+            if is_here and worker not in loaded:
+                checkpoints, _ = self._local_parts[part]
                 try:
-                    opened = self._held[part][0].open(self._state.position, part.name or WHOLE)
+                    opened = checkpoints.open(self._state.position, part.name or WHOLE)
                 except DamagedCheckpointError as error:  # which names the folder that holds it
                     raise ValueError(f"step {self.step} of {self.folder}: {error}") from error
                 stored = opened.arrays("")
-                arrays = {name: one for name, one in stored.items() if not name.startswith(BEFORE_END)}
-                read = states.split(arrays, part.workers) if part.name == WHOLE else {worker: arrays}
-            is_here = part.process == self._process
-            yield worker, processes.index(part.process), read[worker] if is_here else None
+                arrays = {
+                    name: leaf for name, leaf in stored.items() if not name.startswith(BEFORE_END)
+                }
+                loaded = states.split(arrays, part.workers) if part.name == WHOLE else {worker: arrays}
+            yield worker, process_ids.index(part.process), loaded[worker] if is_here else None
 
     def hold(self, folder: Path, workers: Collection[int]) -> bool:
         """Fills a folder with the parts that this process may read, if it trains these `workers`.
 
-        Returns False if the source has deleted one of them meanwhile. Raises OSError.
+        Returns False if the parent run has deleted one of them meanwhile. Raises OSError.
         """
         shutil.rmtree(folder, ignore_errors=True)
         about = {"folder": self.folder, "workers": self.config["workers"]}
         write_atomically(folder / _HELD, json.dumps(about).encode())
-        first = {part.workers: part for part in reversed(self._state.parts)}
-        for part in self._held.keys() & set(self._state.parts):
-            checkpoints = self._held[part][0]
+        first_copies: dict[tuple[int, ...], Part] = {}  # what is read if a worker's process has no copy
+        for part in self._state.parts:
+            first_copies.setdefault(part.workers, part)
+        for part in self._local_parts.keys() & set(self._state.parts):
+            checkpoints, _ = self._local_parts[part]
             place = (self._state.position, part.name or WHOLE)
-            if part != first[part.workers] and not set(part.workers) & set(workers):
+            if part != first_copies[part.workers] and set(part.workers).isdisjoint(workers):
                 continue
             try:
                 checkpoints.link(*place, RunDirectory(folder).checkpoints)
@@ -151,38 +164,46 @@ class Source:
     def _parts_in(self, folder: Path) -> Iterator[tuple[Part, int]]:
         """Yields the workers' parts of all checkpoints in a folder, each with its step."""
         directory = RunDirectory(folder)
-        total = _about_held(folder).get("workers")
-        if self._group.size > 1 and not (total or directory.has_config):  # it had no part in that run
-            return
-        with prefixed(flag("init_from")):
-            total = total or directory.read_config().training.workers
-        found = history.on_disk(
-            checkpoints := directory.checkpoints,
+        num_workers = _about_held(folder).get("workers")
+        if not num_workers:
+            if self._processes.size > 1 and not directory.has_config:
+                return  # this host had no part in that run
+            with prefixed(flag("init_from")):
+                num_workers = directory.read_config().training.workers
+        checkpoints = directory.checkpoints
+        notes_by_part = history.on_disk(
+            checkpoints,
             self._process,
-            total,
-            range(total),
+            num_workers,
+            range(num_workers),
             lambda error: log.warning(f"{brief(error)}; it is skipped"),
         )
-        for part in (part for part in found if part.workers and part.history):
-            (epoch, offset) = history.end_of(part.history)
-            notes = found[part]
+        for part, notes in notes_by_part.items():
+            if not part.workers or not part.history:
+                continue
+            epoch, offset = history.end_of(part.history)
             step = epoch * _steps_per_epoch(notes) + offset
-            if step:  # else it is of an earlier release, and from before its first validation
-                self._held[part] = checkpoints, notes
-                yield part, min(step, notes["settings"].get("steps") or step)
+            if not step:  # an earlier release saved it, before the run's first validation
+                continue
+            self._local_parts[part] = checkpoints, notes
+            total_steps = notes["settings"].get("steps")
+            if total_steps:  # the last interval may be shorter
+                step = min(step, total_steps)
+            yield part, step
 
 
 def _about_held(folder: Path) -> dict[str, Any]:
+    """Returns what `hold` has recorded in a folder about the parent run; empty in any other folder."""
     return strict_json.read(folder / _HELD) if exists(folder / _HELD) else {}
 
 
-def _hold(config: Resolved, folder: Path, group: ProcessGroup = SINGLE_PROCESS) -> Source:
+def _hold(config: Resolved, folder: Path, processes: ProcessGroup = SINGLE_PROCESS) -> Source:
     """Chooses the checkpoint to start from, and holds it in a folder. Raises like `Source`."""
     for _ in range(_ATTEMPTS):
-        source = Source(config, group)
-        is_held = source.hold(folder, group.local_workers(config.training.workers))
-        if all(group.barrier("the copy of the source", is_held)):
-            return source
+        parent = Source(config, processes)
+        is_held = parent.hold(folder, processes.local_workers(config.training.workers))
+        if all(processes.barrier("the copy of the source", is_held)):
+            return parent
     raise OSError(
         f"{flag('init_from')}: the run deletes its checkpoints before they can be copied; name a step "
         f"that it keeps, as RUN@STEP"
@@ -193,8 +214,8 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
     """Returns the `init_folders` with which all runs of a table start from the same checkpoint.
 
     The first process that asks holds that checkpoint below `shelf`, also for other processes and for
-    later commands, by which time the source may have been deleted. An unusable source is returned as it
-    is given, for each run to report.
+    later commands, by which time the parent run may have been deleted. If the parent run is unusable,
+    `given` is returned, so that each run reports the error.
 
     Raises:
       OSError: the checkpoint cannot be copied.
@@ -208,7 +229,7 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
     if not names:
         return _held_of_deleted(config, given, shelf) or given
     name = _name_on_shelf(names, step)
-    if not all(map(parts.is_unique, names)):  # a table's model of an earlier release
+    if not all(parts.is_unique(run) for run in names):  # a table's model of an earlier release
         paths = [os.path.realpath(path) for path in split_step(given)[0]]
         name = f"{name}-{_name_on_shelf(paths, step)}"
     folder = shelf.absolute() / name
@@ -218,15 +239,16 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
             sync(partial)
             partial.rename(folder)
         elif step is None:
-            then = Source(Resolved.unchecked(config, init_folders=(str(folder),))).step
-            now = Source(config).step
-            if now != then:
+            held_step = Source(Resolved.unchecked(config, init_folders=(str(folder),))).step
+            latest = Source(config).step
+            if latest != held_step:
                 log.warning(
-                    f"the table's runs start from step {then} of {given[0]}, as they first did. To "
-                    f'start them from its last checkpoint, write init_from = "{given[0]}@{now}"'
+                    f"the table's runs start from step {held_step} of {given[0]}, as they first did. "
+                    f'To start them from its last checkpoint, write init_from = "{given[0]}@{latest}"'
                 )
     except (ValueError, OSError) as error:
-        if isinstance(error, OSError) and not exists(folder):  # else another process was faster
+        # Each run reports a ValueError itself. If the folder exists, another process was faster.
+        if isinstance(error, OSError) and not exists(folder):
             raise
     finally:
         shutil.rmtree(partial, ignore_errors=True)
@@ -245,17 +267,22 @@ def _held_of_deleted(config: Resolved, given: tuple[str, ...], shelf: Path) -> t
     for note in sorted(notes, key=os.path.getmtime, reverse=True):
         held = (str(note.parent),)
         with contextlib.suppress(ValueError, OSError):  # a damaged one may be of another row
-            source = Source(Resolved.unchecked(config, init_folders=held))
-            is_of_step = note.parent.name.startswith(_name_on_shelf([source.run], step))
-            if is_of_step and os.path.realpath(source.folder) in wanted:
+            parent = Source(Resolved.unchecked(config, init_folders=held))
+            is_of_step = note.parent.name.startswith(_name_on_shelf([parent.run], step))
+            if is_of_step and os.path.realpath(parent.folder) in wanted:
                 return held
     return ()
 
 
 def _steps_per_epoch(notes: Mapping[str, Any]) -> int:
     """Returns the length of an epoch, which earlier releases recorded only with their metrics."""
-    validated = (one["updates"] // one["epoch"] for one in notes["metrics"])
-    return notes.get("steps_per_epoch") or notes["settings"].get("eval_every") or next(validated, 0)
+    metrics = notes["metrics"]
+    length = notes.get("steps_per_epoch") or notes["settings"].get("eval_every")
+    if length:
+        return length
+    if not metrics:
+        return 0
+    return metrics[0]["updates"] // metrics[0]["epoch"]
 
 
 def _choose(
@@ -272,9 +299,10 @@ def _choose(
     if origin is not None:
         if saved[0].parts[0].run != origin.run:
             raise ValueError(f"{where} now holds another run than this one has started from")
-        wanted = [one for one in saved if one.history[-1].start == origin.start]
+        wanted = [state for state in saved if state.history[-1].start == origin.start]
         step = origin.step
-    wanted = [one for one in wanted if step in (None, steps[one.parts[0]])]
+    if step is not None:
+        wanted = [state for state in wanted if steps[state.parts[0]] == step]
     if not wanted:
         listed = ", ".join(map(str, sorted(set(steps.values()))))
         raise ValueError(
@@ -283,7 +311,7 @@ def _choose(
         )
     newest = f"the checkpoint of step {steps[wanted[0].parts[0]]} in {where}"
     lacking = f"{newest} lacks the workers {', '.join(map(str, sorted(wanted[0].missing)))}"
-    complete = [one for one in wanted if not one.missing]
+    complete = [state for state in wanted if not state.missing]
     if not complete:
         raise ValueError(f"{lacking}: let each host give its own folder, or give the folders of all")
     if complete[0].position != wanted[0].position:
@@ -294,7 +322,7 @@ def _choose(
 def with_origin(
     config: Resolved,
     dataset: Dataset,
-    group: ProcessGroup = SINGLE_PROCESS,
+    processes: ProcessGroup = SINGLE_PROCESS,
     begun: Mapping[str, Any] | None = None,
     folder: Path | None = None,
 ) -> Resolved:
@@ -302,97 +330,107 @@ def with_origin(
 
     Args:
       config: the settings. Any one process may give `init_from`.
-      dataset: the data that they name.
-      group: the processes.
+      dataset: the data that the settings name.
+      processes: the processes.
       begun: the stored settings, if this process knows that the run has begun. Its origin then stays.
       folder: where this process holds the checkpoint. The caller deletes it.
     """
-    own = begun is not None, begun and begun["origin"], bool(config["init_from"])
-    every = group.barrier("the run to start from", own)
-    is_given = any(one for *_, one in every)
-    stored = [origin for has_begun, origin, _ in every if has_begun]
+    stored_origin = begun["origin"] if begun else begun
+    local_answer = begun is not None, stored_origin, bool(config["init_from"])
+    answers = processes.barrier("the run to start from", local_answer)
+    is_given = any(has_init_from for _, _, has_init_from in answers)
+    stored = [origin for has_begun, origin, _ in answers if has_begun]
     if stored:
         config = Resolved.unchecked(config, origin=typed("origin", stored[0]))
         if is_given:
-            _refuse_other_sources(config, group)
-        is_held = folder is not None and exists(folder)  # by a trainer that was killed
-        return Resolved.unchecked(config, init_folders=(str(folder),)) if is_held else config
+            _refuse_other_sources(config, processes)
+        if folder is not None and exists(folder):  # a trainer that was killed has held the checkpoint
+            return Resolved.unchecked(config, init_folders=(str(folder),))
+        return config
     if not is_given:
-        if group.is_branch:
-            left = f"the process that gave {flag('init_from')} has left before the run began"
-            agreement.refuse(group, f"{left}: start all processes again", ())
+        if processes.is_branch:
+            problem = f"the process that gave {flag('init_from')} has left before the run began"
+            agreement.refuse(processes, f"{problem}: start all processes again", ())
         return config
     if folder is None:
-        source = Source(config, group)
+        parent = Source(config, processes)
     else:
-        source = _hold(config, folder, group)
+        parent = _hold(config, folder, processes)
         config = Resolved.unchecked(config, init_folders=(str(folder),))
-    is_same = _has_same_data(source, config, dataset, group)
-    cursor = _cursor(source, config, dataset) if is_same else None
-    has_momentum = source.config["protocol"] == config["protocol"] and outer.has_momentum(source.config)
-    origin = Origin(source.run, source.start, source.step, cursor, has_momentum)
+    is_same = _has_same_data(parent, config, dataset, processes)
+    cursor = _cursor(parent, config, dataset) if is_same else None
+    has_momentum = parent.config["protocol"] == config["protocol"] and outer.has_momentum(parent.config)
+    origin = Origin(parent.run, parent.start, parent.step, cursor, has_momentum)
     return Resolved.unchecked(config, origin=origin)
 
 
-def _refuse_other_sources(config: Resolved, group: ProcessGroup) -> None:
+def _refuse_other_sources(config: Resolved, processes: ProcessGroup) -> None:
     """Refuses the processes that join a run with an `init_from` that it has not started from."""
-    is_survivor = group.snapshots is not None and group.snapshots.position is not None
+    is_survivor = processes.snapshots is not None and processes.snapshots.position is not None
     origin = config["origin"]
     is_other = False
     if config["init_from"] and config.output.resume is None and not is_survivor:
-        names, step = _named(config["init_from"])  # a host may have had no part in the source
+        names, step = _named(config["init_from"])  # a host may have had no part in the parent run
         is_other = origin is None or bool(names - {origin.run}) or step not in (None, origin.step)
-    every = group.barrier("the sources of the processes", is_other)
-    culprits = list(itertools.compress(group.processes, every))
+    is_other_by_rank = processes.barrier("the sources of the processes", is_other)
+    culprits = list(itertools.compress(processes.processes, is_other_by_rank))
     if culprits:
         began = f"from step {origin.step} of its source" if origin else "from a new model"
         message = (
             f"the run has already started {began}, and not from what {flag('init_from')} names in "
             f"process {culprits[0]}: leave that out to join, or start a new run with it"
         )
-        agreement.refuse(group, message, culprits)
+        agreement.refuse(processes, message, culprits)
 
 
-def _has_same_data(source: Source, config: Resolved, dataset: Dataset, group: ProcessGroup) -> bool:
-    """Returns whether any process has the training data that the source's worker had there."""
-    worker = min(group.local_workers(config.training.workers)[0], source.config.training.workers - 1)
-    as_then = Resolved.unchecked(config, **source.config.select(OF_THE_ORDER))
-    now = Identity(as_then, dataset, lambda: None)
-    is_same = changes.has_same_training_data(changes.starts_in(source.notes), now, worker)
-    return any(group.barrier("the data of the source", is_same))
+def _has_same_data(parent: Source, config: Resolved, dataset: Dataset, processes: ProcessGroup) -> bool:
+    """Returns whether any process has the training data that the parent's worker had there."""
+    first_local_worker = processes.local_workers(config.training.workers)[0]
+    worker = min(first_local_worker, parent.config.training.workers - 1)
+    with_parent_order = Resolved.unchecked(config, **parent.config.select(OF_THE_ORDER))
+    identity = Identity(with_parent_order, dataset, lambda: None)
+    is_same = changes.has_same_training_data(changes.starts_in(parent.notes), identity, worker)
+    return any(processes.barrier("the data of the source", is_same))
 
 
-def _cursor(source: Source, config: Resolved, dataset: Dataset) -> Cursor:
-    """Returns the place in the source's order of the data at which a run with `config` goes on."""
-    then = source.config
-    first = then.cursor
+def _cursor(parent: Source, config: Resolved, dataset: Dataset) -> Cursor:
+    """Returns the place in the parent's order of the data at which a run with `config` continues."""
+    parent_config = parent.config
+    first = parent_config.cursor
     if first is None:
-        length = _steps_per_epoch(source.notes)
-        epoch = (length, length * then["batch_size"]) if has_epochs(then) else None
-        first = Cursor(then["seed"], epoch=epoch, holds_out_tenth=then["holds_out_tenth"])
-    steps = first.steps + source.step
-    examples = first.examples + source.step * then["batch_size"]
+        length = _steps_per_epoch(parent.notes)
+        epoch = (length, length * parent_config["batch_size"]) if has_epochs(parent_config) else None
+        first = Cursor(
+            parent_config["seed"], epoch=epoch, holds_out_tenth=parent_config["holds_out_tenth"]
+        )
+    steps = first.steps + parent.step
+    examples = first.examples + parent.step * parent_config["batch_size"]
     if isinstance(dataset.train, Stream):  # whether it counts steps or examples, it repeats none
-        steps = max(steps, -(-examples // config["batch_size"]))
+        steps_to_skip = -(-examples // config["batch_size"])  # rounded up
+        steps = max(steps, steps_to_skip)
         examples = steps * config["batch_size"]
-    held_out = then["validation_examples"] or first.validation_examples
+    held_out = parent_config["validation_examples"] or first.validation_examples
     cursor = dataclasses.replace(first, validation_examples=held_out, steps=steps, examples=examples)
-    are_iid = then["shards"] == config["shards"] == "iid" and not isinstance(dataset.train, Stream)
-    if not are_iid or then["train_examples"] != config["train_examples"]:
+    is_stream = isinstance(dataset.train, Stream)
+    are_iid = parent_config["shards"] == config["shards"] == "iid" and not is_stream
+    if not are_iid or parent_config["train_examples"] != config["train_examples"]:
         return dataclasses.replace(cursor, resized=None)
-    if then["workers"] == config["workers"]:
+    if parent_config["workers"] == config["workers"]:
         return cursor
-    return dataclasses.replace(cursor, examples=0, epoch=None, resized=(then["workers"], cursor))
+    return dataclasses.replace(
+        cursor, examples=0, epoch=None, resized=(parent_config["workers"], cursor)
+    )
 
 
 def _named(given: Sequence[str]) -> tuple[set[str], int | None]:
     """Returns the names of the runs in the folders of `--init-from`, and its step if it has one."""
     folders, step = split_step(given)
-    return set(filter(None, (RunDirectory(Path(folder)).read_name() for folder in folders))), step
+    names = [RunDirectory(Path(folder)).read_name() for folder in folders]
+    return {name for name in names if name}, step
 
 
 def is_origin_of(stored: Config, given: Sequence[str]) -> bool:
-    """Returns whether `--init-from` names a stored run's source, which may be moved or deleted."""
+    """Returns whether `--init-from` names a stored run's parent, which may be moved or deleted."""
     names, step = _named(given)
     origin = stored["origin"]
     if origin is None or not names:

@@ -1,7 +1,7 @@
 """Starts, resumes or rejoins a run: gathers what the processes hold, and loads what `history` chooses.
 
 A worker's state is read by its own process if that has it, and is sent to it otherwise. A worker whose
-state nobody has copies that of another. All processes must call these functions, which change no file.
+state no process has copies a peer's. All processes must call these functions, which change no file.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -43,7 +43,7 @@ class Restored(NamedTuple):
 
     progress: Progress
     left_behind: list[Path]  # the checkpoints that the run has not passed
-    has_snapshot: bool  # of `progress`
+    has_snapshot: bool  # whether this process's snapshot holds `progress`
 
 
 def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
@@ -51,8 +51,8 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
 
     Args:
       journal: the run.
-      name: of the run in this process's directory, if there is one.
-      hint: for the message of a refusal.
+      name: the name of the run in this process's directory, if there is one.
+      hint: gives the command that the message of a refusal suggests.
 
     Raises:
       OSError: a checkpoint cannot be read, so it is unknown whether it is intact.
@@ -62,22 +62,25 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
     survey = _Survey(journal, name)
     chosen = survey.choose(hint)
     progress = survey.resume(chosen)
-    held = [*survey.own(survey.parts), *survey.cut_short]
+    held = survey.local(survey.parts) + survey.cut_short
     left_behind = history.left_behind(journal.checkpoints, held, chosen.history)
     if survey.cut_short:
         log.info(
             "the run had ended between two evaluations, so its steps after step "
             f"{journal.setup.engine.steps_done(progress)} are taken again"
         )
-    return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
+    has_snapshot = any(part.name is None for part in survey.local(chosen.parts))
+    return Restored(progress, left_behind, has_snapshot)
 
 
 def latest(journals: Sequence[Journal]) -> list[Progress]:
     """Like `one_run`, for runs that train together: they continue at their last common checkpoint."""
     surveys = [_Survey(journal) for journal in journals]
     chosen = [survey.choose(plain_hint) for survey in surveys]
-    while len(positions := {state.position for state in chosen}) > 1:  # stopped between their saves
-        chosen = [survey.before(max(positions)) for survey in surveys]
+    # The positions differ if the process was stopped between the saves of two runs.
+    while len({state.position for state in chosen}) > 1:
+        furthest = max(state.position for state in chosen)
+        chosen = [survey.before(furthest) for survey in surveys]
     return [survey.resume(state) for survey, state in zip(surveys, chosen, strict=True)]
 
 
@@ -88,8 +91,10 @@ def before(journal: Journal, position: Position) -> Progress:
         chosen = survey.before(position)
         if not chosen.parts:
             initial = initial_progress(journal.setup)
-            has_origin = journal.setup.config["origin"] is not None
-            return branching.start(journal.setup, initial)[0] if has_origin else initial
+            if journal.setup.config["origin"] is None:
+                return initial
+            progress, _ = branching.start(journal.setup, initial)
+            return progress
         return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
 
 
@@ -105,49 +110,55 @@ class _Survey:
     """The states that the processes of a run hold.
 
     Attributes:
-      parts: of all processes, without those that were found damaged.
+      parts: the parts of all processes, without those that were found damaged.
       cut_short: this process's parts from which an extended run cannot continue.
     """
 
     def __init__(self, journal: Journal, name: str | None = None):
         setup = journal.setup
-        group = journal.setup.engine.processes
+        processes = setup.engine.processes
         self._journal = journal
         self._setup = setup
-        self._group = group
-        self._process = group.processes[group.rank]
-        total = setup.config.training.workers
+        self._processes = processes
+        self._process = processes.processes[processes.rank]
+        num_workers = setup.config.training.workers
         saved = history.on_disk(
-            journal.checkpoints, self._process, total, setup.engine.local_workers, self._warn
+            journal.checkpoints, self._process, num_workers, setup.engine.local_workers, self._warn
         )
         self.cut_short = extension.cut_short(setup, saved)
-        own = [part for part in saved if part not in self.cut_short]
-        if group.snapshots:
-            own += history.in_memory(group.snapshots, self._process, total)
-        offer = _Offer(own, name, list(map(Mark.parse, setup.config.output.abandon)))
-        offers = group.gather(offer, _Offer, "the saved states")
+        local_parts = [part for part in saved if part not in self.cut_short]
+        if processes.snapshots:
+            local_parts += history.in_memory(processes.snapshots, self._process, num_workers)
+        abandoned = [Mark.parse(text) for text in setup.config.output.abandon]
+        offers = processes.gather(_Offer(local_parts, name, abandoned), _Offer, "the saved states")
         self.parts = [part for offer in offers for part in offer.parts]
-        self._runs = {one: offer.run for one, offer in zip(group.processes, offers, strict=True)}
+        self._runs = {
+            process: offer.run for process, offer in zip(processes.processes, offers, strict=True)
+        }
         self._abandoned = {mark for offer in offers for mark in offer.abandoned}
         self._opened: dict[Part, Checkpoint] = {}
 
-    def own(self, parts: Collection[Part]) -> list[Part]:
+    def local(self, parts: Collection[Part]) -> list[Part]:
         """Returns those of the parts that this process holds."""
         return [part for part in parts if part.process == self._process]
 
     def choose(self, hint: Hint) -> State:
         """Returns the intact state from which the run continues, or raises ValueError."""
-        group = self._group
-        while isinstance(outcome := self._decide(group.processes), State):
+        processes = self._processes
+        outcome = self._decide(processes.processes)
+        while isinstance(outcome, State):
             if self._verify(outcome):
                 return outcome
-        settled = set(group.processes) - set(group.newcomers)
-        culprits = [
-            one for one in group.newcomers if not isinstance(self._decide({*settled, one}), State)
-        ]
+            outcome = self._decide(processes.processes)  # now without the damaged parts
+        # A newcomer is a culprit if it alone keeps the settled processes from a decision.
+        settled = set(processes.processes) - set(processes.newcomers)
+        culprits = []
+        for newcomer in processes.newcomers:
+            if not isinstance(self._decide(settled | {newcomer}), State):
+                culprits.append(newcomer)
         path = self._journal.checkpoints.path
         message = _refusal(self._setup, path, outcome, self._abandoned, hint)
-        agreement.refuse(group, message, culprits or group.newcomers)
+        agreement.refuse(processes, message, culprits or processes.newcomers)
 
     def before(self, position: Position) -> State:
         """Returns the last intact and complete state before a position."""
@@ -163,144 +174,158 @@ class _Survey:
         for warning in _warnings(self._setup, chosen, self.parts):
             log.warning(warning)
         if not chosen.parts:
-            names = [*self._runs.values(), *(part.run for part in self.parts)]
-            progress = journal.start(next(filter(None, names), None))
+            names = [run for run in self._runs.values() if run]
+            names += [part.run for part in self.parts if part.run]
+            progress = journal.start(names[0] if names else None)
             self._require_same_model(progress)
             if self._setup.config["origin"] is not None:
-                progress, journal.provenance[0]["started_from"] = branching.start(self._setup, progress)
+                progress, note = branching.start(self._setup, progress)
+                journal.provenance[0]["started_from"] = note
             return progress
         self._require_same_model(None)
         notes = self.notes(chosen)
         reason = extension.refusal(self._setup, notes["settings"])
         if reason:
             remedy = extension.how_to_branch(journal.checkpoints.path.parent)
-            agreement.refuse(self._group, f"{reason}: {remedy}", ())
+            agreement.refuse(self._processes, f"{reason}: {remedy}", ())
         for gap in notes.get("gaps", ()):
             log.warning(gap)
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
-        sources = self._sources(chosen).values()
-        on_disk = sum(part.name is not None for part in sources)
-        journal.is_unsaved = bool(chosen.position) and on_disk < len(self._setup.engine.workers)
+        num_on_disk = sum(part.name is not None for part in self._parts_to_read(chosen).values())
+        journal.is_unsaved = bool(chosen.position) and num_on_disk < len(self._setup.engine.workers)
         return self.load(chosen, progress)
 
     def notes(self, chosen: State) -> dict[str, Any]:
         """Returns the same notes in all processes; those of a checkpoint are checked."""
-        group = self._group
+        processes = self._processes
         journal = self._journal
         part = chosen.parts[0]
         notes = {}
-        if part.process == self._process and part.name is None:
-            notes = snapshots.read_notes(journal)
-        elif part.process == self._process and part.name is not None:
-            notes = journal.checkpoints.notes(chosen.position, part.name)
-        source = group.processes.index(part.process)
-        notes = group.gather(notes, dict[str, Any], "the run's history")[source]
+        if part.process == self._process:
+            if part.name is None:
+                notes = snapshots.read_notes(journal)
+            else:
+                notes = journal.checkpoints.notes(chosen.position, part.name)
+        holder = processes.processes.index(part.process)
+        notes = processes.gather(notes, dict[str, Any], "the run's history")[holder]
         path = journal.checkpoints.path / folder_name(chosen.position)
         return notes if part.name is None else journal.checked(notes, path)
 
     def load(self, chosen: State, progress: Progress) -> Progress:
         """Returns the progress with the stacked state of the present workers, on their devices."""
         setup = self._setup
-        sources = self._sources(chosen)
-        like = self._setup.engine.worker_state
-        own = states.States()
-        read = states.States()
-        for worker, part in sources.items():
-            source = self._group.processes.index(part.process)
-            target = setup.engine.rank_of(worker)
-            if part.process == self._process and worker not in read:
-                read = self._read(part, like)
-            state = read[worker] if part.process == self._process else None
-            if source != target:
-                given = None if state is None else leaves.views(state)
-                arrays = states.send(setup, given, source, target)
-                state = None if arrays is None else leaves.to_tree(arrays, like)
+        parts_to_read = self._parts_to_read(chosen)
+        like = setup.engine.worker_state
+        local_states: states.States = {}
+        loaded: states.States = {}  # the states in the part that was read last
+        for worker, part in parts_to_read.items():
+            sender = self._processes.processes.index(part.process)
+            receiver = setup.engine.rank_of(worker)
+            state = None
+            if part.process == self._process:
+                if worker not in loaded:
+                    loaded = self._read(part, like)
+                state = loaded[worker]
+            if sender != receiver:
+                outgoing = None if state is None else leaves.views(state)
+                received = states.send(setup, outgoing, sender, receiver)
+                state = None if received is None else leaves.to_tree(received, like)
             if state is not None:
-                own[worker] = state
-        joined = [worker for worker in setup.engine.workers if worker not in sources]
-        healthy = [worker for worker in progress.workers if worker in sources]
+                local_states[worker] = state
+        joined = [worker for worker in setup.engine.workers if worker not in parts_to_read]
+        healthy = [worker for worker in progress.workers if worker in parts_to_read]
         if not healthy:
             raise ValueError(f"all workers that were left after {chosen.position} are isolated")
-        progress = progress._replace(
-            state=states.to_devices(setup, states.restarted(setup, own, joined, healthy)),
-            isolated={
-                worker: step for worker, step in progress.isolated.items() if worker not in joined
-            },
-        )
+        stacked = states.to_devices(setup, states.restarted(setup, local_states, joined, healthy))
+        isolated = {worker: step for worker, step in progress.isolated.items() if worker not in joined}
+        progress = progress._replace(state=stacked, isolated=isolated)
         return corrections.centred(setup, progress) if joined else progress
 
     def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> Changes:
-        """Raises ValueError if the code or the data have changed, unless the user accepts that."""
+        """Returns the changes of the code and the data. Raises ValueError unless they are accepted."""
         setup = self._setup
-        group = self._group
+        processes = self._processes
         checkpoints = self._journal.checkpoints
         start_over = checkpoints.how_to_start_over
         if self._journal.has_directory:
             start_over = f"{extension.how_to_branch(checkpoints.path.parent)}; or {start_over}"
-        is_survivor = any(part.name is None for part in self.own(self.parts))
+        is_survivor = any(part.name is None for part in self.local(self.parts))
         starts = changes.starts_in(notes)
-        own = changes.since(starts, setup.identity, setup.engine.local_workers, replays=not is_survivor)
-        if group.has_restarted or any(part.name is None for part in chosen.parts):
-            own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
-        every = group.gather((own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes")
-        found = Changes.of_all(one for one, _ in every)
+        local = changes.since(
+            starts, setup.identity, setup.engine.local_workers, replays=not is_survivor
+        )
+        if processes.has_restarted or any(part.name is None for part in chosen.parts):
+            local = local._replace(
+                unknown=()
+            )  # a live run must not end over a change that is uncertain
+        answers = processes.gather(
+            (local, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"
+        )
+        combined = Changes.of_all(differences for differences, _ in answers)
         culprits = [
-            group.processes[rank]
-            for rank, (one, is_accepted) in enumerate(every)
-            if one and not is_accepted
+            processes.processes[rank]
+            for rank, (differences, is_accepted) in enumerate(answers)
+            if differences and not is_accepted
         ]
         if culprits:
-            message = found.refusal(f"the run in {checkpoints.path.parent}", start_over)
-            if "controller" in found.changed and extension.is_extended(setup, notes["settings"]):
+            message = combined.refusal(f"the run in {checkpoints.path.parent}", start_over)
+            if "controller" in combined.changed and extension.is_extended(setup, notes["settings"]):
                 message += (
                     ". A controller that reads the run's length decides otherwise in a longer run"
                 )
-            agreement.refuse(group, message, culprits)
-        if found and any(
-            one["updates"] != setup.engine.steps_after(one["epoch"]) for one in notes["metrics"]
+            agreement.refuse(processes, message, culprits)
+        if combined and any(
+            row["updates"] != setup.engine.steps_after(row["epoch"]) for row in notes["metrics"]
         ):
-            agreement.refuse(group, f"{found}, and with it the length of an epoch: {start_over}", ())
-        if found:
-            log.warning(f"{found}; the run continues, and records that")
+            agreement.refuse(
+                processes, f"{combined}, and with it the length of an epoch: {start_over}", ()
+            )
+        if combined:
+            log.warning(f"{combined}; the run continues, and records that")
         elif is_outdated(setup.config.settings(), starts):
             log.warning(f"{setup.config.spec.name} was changed since this run began; {start_over}")
-        return found
+        return combined
 
-    def _decide(self, processes: Collection[int]) -> State | OtherRuns | Undecided:
+    def _decide(self, process_ids: Collection[int]) -> State | OtherRuns | Undecided:
+        """Applies `history.choose` to what these processes hold."""
+        # A single process with one machine's folder is a mistake, not a machine that is behind.
+        can_copy = self._processes.size > 1 and self._setup.config.spec.survives_process_loss
         return history.choose(
-            [part for part in self.parts if part.process in processes],
-            {process: self._runs[process] for process in processes},
+            [part for part in self.parts if part.process in process_ids],
+            {process: self._runs[process] for process in process_ids},
             self._setup.engine.workers,
-            # A single process with one machine's folder is a mistake, not a machine that is behind.
-            self._group.size > 1 and self._setup.config.spec.survives_process_loss,
+            can_copy,
             self._abandoned,
         )
 
-    def _sources(self, state: State) -> dict[int, Part]:
+    def _parts_to_read(self, state: State) -> dict[int, Part]:
         """Returns the part from which each present worker is read: if possible, in its own process."""
-        sources = {}
+        by_worker = {}
         for worker in self._setup.engine.workers:
-            home = self._group.processes[self._setup.engine.rank_of(worker)]
+            home = self._processes.processes[self._setup.engine.rank_of(worker)]
             holding = [part for part in state.parts if worker in part.workers]
             if holding:
-                sources[worker] = next((part for part in holding if part.process == home), holding[0])
-        return sources
+                at_home = [part for part in holding if part.process == home]
+                by_worker[worker] = at_home[0] if at_home else holding[0]
+        return by_worker
 
     def _verify(self, state: State) -> bool:
         """Returns whether the folders that would be read are intact, and forgets those that are not."""
-        folders = {part: part.name for part in self._sources(state).values() if part.name is not None}
+        folders = {
+            part: part.name for part in self._parts_to_read(state).values() if part.name is not None
+        }
         if not folders:
             return True
         failed = []
-        for part in self.own(folders):
+        for part in self.local(folders):
             try:
                 if part not in self._opened:
                     self._opened[part] = self._journal.checkpoints.open(state.position, folders[part])
             except DamagedCheckpointError as error:
                 self._warn(error)
                 failed.append(self.parts.index(part))
-        every = self._group.barrier(f"the checksums of {state.position}", failed)
-        damaged = {index for indices in every for index in indices}
+        failed_by_rank = self._processes.barrier(f"the checksums of {state.position}", failed)
+        damaged = {index for indices in failed_by_rank for index in indices}
         self.parts = [part for index, part in enumerate(self.parts) if index not in damaged]
         return not damaged
 
@@ -309,26 +334,34 @@ class _Survey:
             return snapshots.read(self._journal)
         if part.name != WHOLE:
             return {part.workers[0]: self._opened[part].state(like)}
-        total = len(part.workers)
-        stacked = jax.tree.map(lambda one: jax.ShapeDtypeStruct((total, *one.shape), one.dtype), like)
+        num_workers = len(part.workers)
+        stacked = jax.tree.map(
+            lambda leaf: jax.ShapeDtypeStruct((num_workers, *leaf.shape), leaf.dtype), like
+        )
         return states.split(self._opened[part].state(stacked), part.workers)
 
     def _require_same_model(self, start: Progress | None) -> None:
-        """Initial values matter only at the `start`."""
-        setup = self._setup
-        if self._group.size > 1:
-            first = like = setup.engine.worker_state
-            if start is not None:
-                models = states.to_host(setup, start.state._replace(opt_state=()))
-                first = models[setup.engine.local_workers[0]]
-            trees = {"the frozen parameter ": setup.engine.program.local_frozen}
-            trees |= {"the initial parameter ": first.params, "the model's state ": like.model_state}
-            agreement.require_same_arrays(self._group, trees)
+        """Compares the processes' models. The parameters' values count only at the run's `start`."""
+        if self._processes.size == 1:
+            return
+        engine = self._setup.engine
+        params = engine.worker_state.params
+        if start is not None:
+            models = states.to_host(self._setup, start.state._replace(opt_state=()))
+            params = models[engine.local_workers[0]].params
+        trees = {
+            "the frozen parameter ": engine.program.local_frozen,
+            "the initial parameter ": params,
+            "the model's state ": engine.worker_state.model_state,
+        }
+        agreement.require_same_arrays(self._processes, trees)
 
     def _warn(self, error: DamagedCheckpointError) -> None:
-        is_alone = self._group.size == 1
-        then = "trying the one before it, or starting from epoch 0" if is_alone else "it is skipped"
-        log.warning(f"{brief(error)}; {then}")
+        if self._processes.size == 1:
+            consequence = "trying the one before it, or starting from epoch 0"
+        else:
+            consequence = "it is skipped"
+        log.warning(f"{brief(error)}; {consequence}")
 
 
 def _refusal(
@@ -339,7 +372,10 @@ def _refusal(
         if setup.engine.processes.size == 1:
             return f"{path} holds checkpoints of different runs: separate them. Nothing was changed"
         newcomers = set(setup.engine.processes.newcomers)
-        first, other, *_ = sorted(outcome.processes.values(), key=lambda on: (set(on) <= newcomers, on))
+        # A run that only newcomers hold comes last, so that the message blames them.
+        first, other, *_ = sorted(
+            outcome.processes.values(), key=lambda holders: (set(holders) <= newcomers, holders)
+        )
         return (
             f"the directory of {_listed('process', other)} holds another run than that of "
             f"{_listed('process', first)}. Resume this run's directory, or join with the run's first "
@@ -350,7 +386,7 @@ def _refusal(
     else:
         lacking = set(setup.engine.workers) - outcome.incomplete.workers
         problem = (
-            f"the checkpoint of {_position(setup, outcome.incomplete)} in {path} lacks "
+            f"the checkpoint of {_describe_position(setup, outcome.incomplete)} in {path} lacks "
             f"{_listed('worker', lacking)}. Copy the run's folders from all machines together, or "
             f"resume on those machines"
         )
@@ -359,7 +395,9 @@ def _refusal(
     lines = [f"{problem}. Nothing was changed."]
     for state, marks in outcome.options:
         lines.append(f"To continue from {_describe(setup, state)},")
-        lines.append(f"  {hint(tuple(mark.text for mark in sorted({*abandoned, *marks})))}")
+        to_abandon = sorted({*abandoned, *marks})
+        command = hint(tuple(mark.text for mark in to_abandon))
+        lines.append(f"  {command}")
     lines.append(
         f"What you abandon is set aside, not deleted. One process with {flag('abandon')} is enough."
     )
@@ -368,32 +406,37 @@ def _refusal(
 
 def _warnings(setup: RunSpec, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
     """Yields a line if the run goes back behind a checkpoint, and one if workers lose their state."""
-    where = _position(setup, chosen)
-    saved = history.states_of(one for one in parts if one.name is not None)
-    if saved and (newest := saved[0]).position > chosen.position:
+    where = _describe_position(setup, chosen)
+    saved = history.states_of(part for part in parts if part.name is not None)
+    if saved and saved[0].position > chosen.position:
+        newest = saved[0]
         why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
-        yield f"the checkpoint of {_position(setup, newest)} {why}; resuming from {where}"
-    if chosen.position and (behind := chosen.missing & set(setup.engine.workers)):
+        yield f"the checkpoint of {_describe_position(setup, newest)} {why}; resuming from {where}"
+    behind = chosen.missing & set(setup.engine.workers)
+    if chosen.position and behind:
         yield f"no process holds {_listed('worker', behind)} at {where}: copying another worker's state"
 
 
 def _describe(setup: RunSpec, state: State) -> str:
     if not state.parts:
         return "the start"
-    workers = state.parts[0].members
-    holders = {part.process for part in state.parts}
-    held = f", held by {_listed('process', holders)}" * (setup.engine.processes.size > 1)
-    return f"{_position(setup, state)} (trained by {_listed('worker', workers)}{held})"
+    details = f"trained by {_listed('worker', state.parts[0].members)}"
+    if setup.engine.processes.size > 1:
+        holders = {part.process for part in state.parts}
+        details += f", held by {_listed('process', holders)}"
+    return f"{_describe_position(setup, state)} ({details})"
 
 
-def _position(setup: RunSpec, state: State) -> str:
+def _describe_position(setup: RunSpec, state: State) -> str:
     training = setup.config.training
-    (epoch, offset) = state.position
+    epoch, offset = state.position
     if training.steps is None or epoch > training.epochs:
         return str(state.position)
     return f"step {setup.engine.steps_after(epoch) + offset}"
 
 
 def _listed(noun: str, numbers: Collection[int]) -> str:
-    plural = "es" if noun.endswith("s") else "s"
-    return f"{noun}{plural * (len(numbers) > 1)} {', '.join(map(str, sorted(numbers)))}"
+    """Returns a text such as "worker 1" or "processes 0, 2"."""
+    if len(numbers) > 1:
+        noun += "es" if noun.endswith("s") else "s"
+    return f"{noun} {', '.join(map(str, sorted(numbers)))}"

@@ -34,7 +34,10 @@ def take(journal: Journal, progress: Progress) -> None:
 
 
 def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
-    """Like `take`, before a trainer's first step. A state that `is_held` only gets new notes."""
+    """Takes the snapshot before a trainer's first step.
+
+    If the snapshot already holds this state (`is_held`), only its notes are replaced.
+    """
     snapshots = journal.setup.engine.processes.snapshots
     if not snapshots:
         return
@@ -47,7 +50,8 @@ def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
 
 def _metadata(journal: Journal, progress: Progress, previous: Position | None) -> dict[str, Any]:
     notes = journal.notes(progress)
-    if previous and journal.setup.config.spec.survives_process_loss:  # else a loss needs a checkpoint
+    # With any other protocol, the run goes back to a checkpoint after the loss of a process.
+    if previous and journal.setup.config.spec.survives_process_loss:
         notes["confirmed"] = max(journal.confirmed, previous)
     return {"notes": notes, "workers": journal.setup.engine.local_workers}
 
@@ -57,8 +61,8 @@ def read(journal: Journal) -> states.States:
     snapshots = journal.setup.engine.processes.snapshots
     like = journal.setup.engine.worker_state
     assert snapshots is not None
-    found = states.split(snapshots.arrays(), snapshots.metadata()["workers"])
-    return {worker: leaves.to_tree(arrays, like) for worker, arrays in found.items()}
+    by_worker = states.split(snapshots.arrays(), snapshots.metadata()["workers"])
+    return {worker: leaves.to_tree(arrays, like) for worker, arrays in by_worker.items()}
 
 
 def read_notes(journal: Journal) -> dict[str, Any]:
@@ -77,10 +81,11 @@ def save(snapshots: SnapshotStore, checkpoints: Checkpoints) -> None:
         return
     metadata = snapshots.metadata()
     by_worker = states.split(snapshots.arrays(), metadata["workers"])
-    own = {parts.of_worker(worker): arrays for worker, arrays in by_worker.items()}
+    by_part = {parts.of_worker(worker): arrays for worker, arrays in by_worker.items()}
     try:
-        if WHOLE not in (saved := checkpoints.parts(position)) and not set(own) <= set(saved):
-            checkpoints.start_save_parts(position, own, metadata["notes"])
+        saved = checkpoints.parts(position)
+        if WHOLE not in saved and not set(by_part) <= set(saved):
+            checkpoints.start_save_parts(position, by_part, metadata["notes"])
             checkpoints.finish()
             log.info(f"saved this machine's workers at {position} in {checkpoints.path.parent}")
     except OSError as error:
@@ -104,13 +109,16 @@ def saved_if_stuck(
         return
 
     def watch() -> None:
-        while not (interrupts.received or has_ended.wait(_PATIENCE / 10)):
-            pass
+        while not interrupts.received:
+            if has_ended.wait(_PATIENCE / 10):
+                return
         has_ended.wait(_PATIENCE)
         with lock:
-            while journal.checkpoints.is_writing and not has_ended.wait(_PATIENCE / 10):
-                pass
-            if not has_ended.is_set():  # with another handle, so that the run still sees a failed save
+            while journal.checkpoints.is_writing:
+                if has_ended.wait(_PATIENCE / 10):
+                    return
+            if not has_ended.is_set():
+                # A new handle is used, so that the run's handle still reports a failed save.
                 save(snapshots, Checkpoints(journal.checkpoints.path))
 
     thread = threading.Thread(target=watch, daemon=True)
