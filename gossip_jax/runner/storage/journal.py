@@ -6,7 +6,7 @@ import functools
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -35,7 +35,16 @@ from gossip_jax.schedules.traffic import Traffic
 
 # The --on-nan policy that was applied, by the first word of a fault's action.
 _POLICY_OF = {"isolated": "isolate", "restarted": "restart", "continued": "continue"}
-_TYPED_NOTES = {"loss": EpochLoss, "exchange": ExchangeState, "shares": Shares | None}  # of `Progress`
+# The fields of `Progress` that msgspec converts to and from notes, with their types.
+_TYPED_NOTES = {"loss": EpochLoss, "exchange": ExchangeState, "shares": Shares | None}
+
+
+class _HeldEpoch(NamedTuple):
+    """The best epoch so far, in memory until it is written or beaten."""
+
+    progress: Progress  # without its state and its mean replica
+    arrays: leaves.Arrays
+    num_faults: int  # the length of `Journal.faults` at that epoch
 
 
 class Journal:
@@ -58,14 +67,14 @@ class Journal:
         self.setup = setup
         self.checkpoints = checkpoints
         self.metrics: list[EpochMetrics] = []
-        self._flat: list[dict[str, Any]] = []  # the same, as they are stored
+        self._flat_metrics: list[dict[str, Any]] = []  # the metrics in their stored form
         self.provenance: list[dict[str, Any]] = []
         self.faults: list[dict[str, Any]] = []
         self.confirmed = Position()
         self.is_unsaved = False
         self.has_directory = has_directory
         self._last_saved: Position | None = None
-        self._held: tuple[Progress, leaves.Arrays, int] | None = None  # with its number of faults
+        self._held: _HeldEpoch | None = None
 
     def hold(self, progress: Progress) -> bool:
         """Keeps the best epoch in memory. It is written before the next checkpoint, unless beaten.
@@ -74,16 +83,17 @@ class Journal:
         processes have a part of it, or its score changes if the run ends here.
         """
         setup = self.setup
+        processes = setup.engine.processes
         if (
             setup.engine.is_large
-            or setup.engine.processes.size > 1
-            or setup.engine.processes.snapshots
+            or processes.size > 1
+            or processes.snapshots
             or progress.exchange is not None
         ):
             return False
         self._held = None  # frees the earlier copy first
         arrays = parts.local_arrays(setup, progress)
-        self._held = progress._replace(state=None, mean=None), arrays, len(self.faults)
+        self._held = _HeldEpoch(progress._replace(state=None, mean=None), arrays, len(self.faults))
         return True
 
     def start_save(self, progress: Progress) -> None:
@@ -93,38 +103,47 @@ class Journal:
           OSError: the previous save failed. Earlier checkpoints are intact.
         """
         self._save_held(progress)
-        group = self.setup.engine.processes
+        processes = self.setup.engine.processes
         saved = self.checkpoints.positions()
-        group.barrier(f"the checkpoint of {progress.position}")
+        processes.barrier(f"the checkpoint of {progress.position}")
+        candidates = list(saved)
         # If the run ends here with an exchange to complete, this epoch gets another score.
-        rivals = [*saved, progress.position] if progress.exchange is None else saved
-        epochs = [epoch for epoch, offset in rivals if not offset]
-        spared = list(map(Position, self.ranking.worth_keeping(epochs)))
-        spared += filter(self.is_kept, saved)
-        if group.size > 1:  # until a save is confirmed, any earlier one may be the last that all have
-            spared += saved if self._last_saved is None else [self._last_saved]
-        self.confirmed = self._last_saved or self.confirmed
+        if progress.exchange is None:
+            candidates.append(progress.position)
+        epochs = [epoch for epoch, offset in candidates if not offset]
+        spared = [Position(epoch) for epoch in self.ranking.worth_keeping(epochs)]
+        spared += [position for position in saved if self.is_kept(position)]
+        if processes.size > 1:
+            # Until a save is confirmed, any earlier one may be the last that all processes have.
+            if self._last_saved is None:
+                spared += saved
+            else:
+                spared.append(self._last_saved)
+        if self._last_saved:
+            self.confirmed = self._last_saved
         self._last_saved = progress.position
         self.is_unsaved = False
         parts.start_save(self.setup, self.checkpoints, progress, self.notes(progress), spared)
 
     def is_kept(self, position: Position) -> bool:
-        """Returns whether other runs may start from there, also by an earlier `--keep-every`."""
+        """Returns whether `--keep-steps`, or the `--keep-every` of any start, names this position."""
         step = self.setup.engine.steps_done(position)
-        intervals = (one.get("keep_every") for one in self.provenance)
+        intervals = (start.get("keep_every") for start in self.provenance)
         is_multiple = any(every and step % every == 0 for every in intervals)
         return is_multiple or step in self.setup.config.output.keep_steps
 
-    def _save_held(self, now: Progress) -> None:
+    def _save_held(self, current: Progress) -> None:
+        """Starts to save the epoch that `hold` has in memory, unless the current one beats it."""
         if self._held is None:
             return
-        (held, arrays, num_faults) = self._held
+        held, arrays, num_faults = self._held
         self._held = None
-        is_final = not now.offset and now.exchange is None
-        is_beaten = is_final and self.ranking.best([held.epoch, now.epoch]) != held.epoch
-        if held.position < now.position and not is_beaten:
-            notes = self.notes(held) | {"faults": self.faults[:num_faults]}
-            notes["metrics"] = [one for one in notes["metrics"] if one["epoch"] <= held.epoch]
+        has_final_score = not current.offset and current.exchange is None
+        is_beaten = has_final_score and self.ranking.best([held.epoch, current.epoch]) != held.epoch
+        if held.position < current.position and not is_beaten:
+            notes = self.notes(held)
+            notes["faults"] = self.faults[:num_faults]
+            notes["metrics"] = [row for row in notes["metrics"] if row["epoch"] <= held.epoch]
             self.checkpoints.start_save_parts(held.position, {WHOLE: arrays}, notes)
 
     def confirm(self) -> None:
@@ -144,15 +163,18 @@ class Journal:
         """Records a pause. An epoch that is validated again keeps only the new metrics."""
         if metrics is not None:
             if self.metrics and self.metrics[-1].epoch == metrics.epoch:
-                del self.metrics[-1], self._flat[-1]
+                del self.metrics[-1], self._flat_metrics[-1]
             self.metrics.append(metrics)
-            self._flat.append(metrics.flat())
+            self._flat_metrics.append(metrics.flat())
         if progress.shares is not None:
-            self.provenance[-1]["shares"] = [[step, list(own)] for step, own in progress.shares.history]
+            self.provenance[-1]["shares"] = [
+                [step, list(shares)] for step, shares in progress.shares.history
+            ]
 
     def notes(self, progress: Progress) -> dict[str, Any]:
         """Returns everything that resuming needs besides the workers' state, as JSON values."""
-        progress, weights = progress.resumable, self.setup.mean_weights(progress)
+        weights = self.setup.mean_weights(progress)
+        progress = progress.resumable
         return {
             "settings": self._settings(),
             "steps_per_epoch": self.setup.engine.updates_per_epoch,
@@ -161,7 +183,7 @@ class Journal:
             "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
             "other_bytes": self.setup.log.other_bytes.total,
             "decisions": self.setup.log.control.recorded(self.setup.engine.steps_done(progress)),
-            "readings": _stored(progress.readings),
+            "readings": _readings_as_json(progress.readings),
             "seconds": progress.seconds,
             "examples": progress.examples,
             "units": progress.units,
@@ -171,7 +193,7 @@ class Journal:
             "isolated": self._inactive(progress, are_present=True),
             "lost": self._inactive(progress, are_present=False),
             "faults": self.faults,
-            "metrics": list(self._flat),
+            "metrics": list(self._flat_metrics),
             "provenance": self._with_totals(),
         }
 
@@ -181,14 +203,17 @@ class Journal:
         The record's `on_nan` is the policy last applied, or "stop" if there was no fault: such a run is
         the same under every policy.
         """
-        on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
+        on_nan = "stop"
+        if self.faults:
+            last_action = self.faults[-1]["action"]
+            on_nan = _POLICY_OF[last_action.split()[0]]
         at_end = {
-            "readings": _stored(progress.readings),
+            "readings": _readings_as_json(progress.readings),
             "decisions": self.setup.log.control.recorded(self.setup.engine.steps_done(progress)),
             "isolated": self._inactive(progress, are_present=True),
         }
         *earlier, last = self._with_totals()
-        provenance = [*earlier, last | {name: one for name, one in at_end.items() if one}]
+        provenance = [*earlier, last | {name: value for name, value in at_end.items() if value}]
         return Record(self._settings() | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
 
     def start(self, name: str | None = None) -> Progress:
@@ -198,7 +223,7 @@ class Journal:
         """
         progress = initial_progress(self.setup)
         self.metrics = []
-        self._flat = []
+        self._flat_metrics = []
         self.provenance = []
         self.faults = []
         self._add_provenance(progress)
@@ -212,7 +237,7 @@ class Journal:
         """Continues the history in `notes`, after any `accepted` changes. All must call it."""
         starts = changes.starts_in(notes)
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
-        self._flat = [metrics.flat() for metrics in self.metrics]
+        self._flat_metrics = [metrics.flat() for metrics in self.metrics]
         self.provenance = notes["provenance"]
         self.faults = notes["faults"]
         self.confirmed = position
@@ -229,25 +254,28 @@ class Journal:
     def progress(self, position: Position, notes: dict[str, Any]) -> Progress:
         """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
         setup = self.setup
-        (epoch, offset) = position
+        epoch, offset = position
         next_step = setup.engine.steps_after(epoch) + offset + 1
         isolated = {int(worker): int(step) for worker, step in notes["isolated"].items()}
         for worker in range(setup.config.training.workers):
             if worker not in setup.engine.workers:
                 isolated[worker] = int(notes["lost"].get(str(worker), next_step))
-        sizes = notes["bytes_sent"], notes["bytes_unneeded"]  # None becomes NaN: unknown
-        sent = Traffic(
-            np.nan if notes["exchanges"] is None else notes["exchanges"],
-            *(np.array(one, np.float64) for one in sizes),
-        )
+        # An unknown count is stored as None, and becomes NaN.
+        bytes_sent = np.array(notes["bytes_sent"], np.float64)
+        bytes_unneeded = np.array(notes["bytes_unneeded"], np.float64)
+        exchanges = np.nan if notes["exchanges"] is None else notes["exchanges"]
+        traffic = Traffic(exchanges, bytes_sent, bytes_unneeded)
         last = self.metrics[-1] if self.metrics else None
-        progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
-        typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
-        stored = notes.get("readings", {})
-        typed["readings"] = msgspec.convert(stored, dict[int, Reading], str_keys=True)
-        typed["examples"] = msgspec.convert(notes.get("examples"), int | None)
-        typed["units"] = msgspec.convert(notes.get("units"), float | None)
-        progress = progress._replace(diverged=bool(last and last.diverged), **typed)
+        progress = Progress(
+            None, epoch, traffic, float(notes["seconds"]), isolated, last, offset=offset
+        )
+        fields = {name: msgspec.convert(notes[name], type_) for name, type_ in _TYPED_NOTES.items()}
+        fields["readings"] = msgspec.convert(
+            notes.get("readings", {}), dict[int, Reading], str_keys=True
+        )
+        fields["examples"] = msgspec.convert(notes.get("examples"), int | None)
+        fields["units"] = msgspec.convert(notes.get("units"), float | None)
+        progress = progress._replace(diverged=bool(last and last.diverged), **fields)
         return upgrade_progress(setup, progress, notes)
 
     def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
@@ -259,16 +287,18 @@ class Journal:
         try:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self._settings()
-            free = {*names_that_may_change(), "reader", "task_info"}  # the identity decides
-            if notes["settings"].get("share_statistics") is None:  # resuming may have to say it
-                free.add("share_statistics")
-            changeable = {name: expected[name] for name in free & expected.keys()}
-            found = upgrade(notes["settings"]) | changeable
-            left = {name: found[name] for name in self.setup.config.left_to_factories}
-            records.require_equal(path, portable(found), portable(expected | left))
-            factory_arguments.require_same(self.setup.config, found, path)
-            _ = self.progress(Position(), notes), notes["metrics"], notes["provenance"][-1]
-            _ = notes["decisions"], notes["other_bytes"]
+            # Whether the reader or the task has changed is decided by the run's identity.
+            may_differ = {*names_that_may_change(), "reader", "task_info"}
+            if notes["settings"].get("share_statistics") is None:  # a resumed run may have to set it
+                may_differ.add("share_statistics")
+            changeable = {name: expected[name] for name in may_differ & expected.keys()}
+            stored = upgrade(notes["settings"]) | changeable
+            left_to_factories = {name: stored[name] for name in self.setup.config.left_to_factories}
+            records.require_equal(path, portable(stored), portable(expected | left_to_factories))
+            factory_arguments.require_same(self.setup.config, stored, path)
+            # Read every note that `resume` needs, so that a missing one raises here.
+            self.progress(Position(), notes)
+            _ = notes["metrics"], notes["provenance"][-1], notes["decisions"], notes["other_bytes"]
         except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
             raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
         return notes
@@ -292,6 +322,7 @@ class Journal:
         }
 
     def _add_provenance(self, progress: Progress, accepted: str = "") -> None:
+        """Appends the entry that describes this start. All processes must call it."""
         setup = self.setup
         began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         entry = {"from_epoch": progress.epoch, "began": began}
@@ -302,16 +333,14 @@ class Journal:
         )
         entry["protocol_revision"] = setup.config.spec.revision
         if self.has_directory:  # the seeds of a table have only one history
-            entry[parts.START_ID] = setup.engine.processes.barrier(
-                "the start's name", secrets.token_hex(8)
-            )[0]
+            proposals = setup.engine.processes.barrier("the start's name", secrets.token_hex(8))
+            entry[parts.START_ID] = proposals[0]
         if setup.engine.runs_at_once > 1:
             entry["runs_at_once"] = setup.engine.runs_at_once
         if not setup.engine.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
-        every = setup.config.output.keep_every
-        if every:
-            entry["keep_every"] = every
+        if setup.config.output.keep_every:
+            entry["keep_every"] = setup.config.output.keep_every
         entry["identity"] = self._identities()
         corrected = corrections.since(self.provenance, setup.engine.program.step)
         for sentence in corrected:
@@ -321,11 +350,13 @@ class Journal:
         if accepted:
             entry["accepted_changes"] = accepted
         task = setup.config.data.task
-        if task and (source := digest_of(task, setup.config.data.task_dir)):
-            entry["source"] = source
-        passed = factory_arguments.of(setup.config)
-        if passed:
-            entry["arguments"] = passed
+        if task:
+            code_digest = digest_of(task, setup.config.data.task_dir)
+            if code_digest:
+                entry["source"] = code_digest
+        arguments = factory_arguments.of(setup.config)
+        if arguments:
+            entry["arguments"] = arguments
         entry["validation_examples"] = number_of(setup.validation)
         if not setup.has_validation:
             entry["validated_on_test"] = True
@@ -337,23 +368,24 @@ class Journal:
             entry["frozen"] = True
         if setup.batches.label_counts is not None:
             recorded = [start["label_counts"] for start in self.provenance if "label_counts" in start]
-            if [counts := setup.batches.label_counts.tolist()] != recorded[-1:]:
+            counts = setup.batches.label_counts.tolist()
+            if not recorded or counts != recorded[-1]:
                 entry["label_counts"] = counts
         self.provenance.append(entry)
 
     def _identities(self) -> list[dict[str, Any]]:
-        """Returns those of all processes. Each names its workers, unless it stands for all."""
-        setup = self.setup
-        own = changes.described(self.setup.identity)
-        every = setup.engine.processes.gather(
-            (own, list(setup.engine.local_workers)), tuple[dict[str, Any], list[int]], "the identities"
+        """Returns each process's identity with its workers, or one identity if it holds for all."""
+        engine = self.setup.engine
+        local = changes.described(self.setup.identity)
+        gathered = engine.processes.gather(
+            (local, list(engine.local_workers)), tuple[dict[str, Any], list[int]], "the identities"
         )
-        if setup.engine.are_all_there and all(one == own for one, _ in every):
-            return [own]
-        return [one | {"workers": workers} for one, workers in every]
+        if engine.are_all_there and all(identity == local for identity, _ in gathered):
+            return [local]
+        return [identity | {"workers": workers} for identity, workers in gathered]
 
 
-def _stored(readings: Readings) -> dict[str, Any]:
+def _readings_as_json(readings: Readings) -> dict[str, Any]:
     return msgspec.to_builtins(dict(readings), str_keys=True)
 
 
@@ -368,7 +400,7 @@ class Ranking:
     Attributes:
       metrics: one entry for each validation.
       provenance: one entry for the start and for each resumption.
-      metric: the one that decides.
+      metric: the metric by which epochs are ranked.
     """
 
     metrics: Sequence[EpochMetrics]
@@ -378,30 +410,36 @@ class Ranking:
     def best(self, epochs: Iterable[int], held_out: HeldOut | None = None) -> int | None:
         """Returns the first of the best of some epochs; None if all lack a score or have diverged.
 
-        Only those compete that were validated on `held_out`; by default, on what the latest was.
-        None competes from before an accepted change of the data.
+        Only the epochs that were validated on `held_out` compete; by default, that is the data of the
+        latest epoch. Epochs from before an accepted change of the data do not compete.
         """
-        changed = (parts.began_at(one) for one in self.provenance if changes.has_new_data(one))
-        since = max(changed, default=Position())
+        data_changes = (
+            parts.began_at(start) for start in self.provenance if changes.has_new_data(start)
+        )
+        since = max(data_changes, default=Position())
         by_epoch = {
-            one.epoch: one for one in self.metrics if not one.diverged and one.epoch > since.epoch
+            row.epoch: row for row in self.metrics if not row.diverged and row.epoch > since.epoch
         }
         epochs = [epoch for epoch in epochs if epoch in by_epoch]
         if not epochs:
             return None
-        held_out = held_out or self.held_out(max(epochs))
+        if not held_out:
+            held_out = self.held_out(max(epochs))
         rivals = [by_epoch[epoch] for epoch in epochs if self.held_out(epoch) == held_out]
-        winner = self._first_best(filter(self.has_mean, rivals), "aggregate")
-        # The workers' scores stand in for a missing one of the mean, unless each has its own data.
+        winner = self._first_best([row for row in rivals if self.has_mean(row)], "aggregate")
+        # If the mean replica has no score, the workers' mean score stands in for it. With different
+        # data on each machine, it does so only if no epoch has a score of the mean replica.
         if winner is None or len(held_out) <= 1:
-            rivals = [one for one in rivals if one is winner or not self.has_mean(one)]
+            rivals = [row for row in rivals if row is winner or not self.has_mean(row)]
             winner = self._first_best(rivals, "mean")
         return None if winner is None else winner.epoch
 
     def worth_keeping(self, epochs: Sequence[int]) -> set[int]:
-        """Returns the best epoch, and the one that would be if absent machines came back."""
-        fullest = max(map(self.held_out, reversed(epochs)), key=len, default=None)
-        return {epoch for epoch in (self.best(epochs), self.best(epochs, fullest)) if epoch is not None}
+        """Returns the best epoch, and the epoch that would be best if absent machines came back."""
+        latest_first = [self.held_out(epoch) for epoch in reversed(epochs)]
+        fullest = max(latest_first, key=len, default=None)
+        winners = (self.best(epochs), self.best(epochs, fullest))
+        return {epoch for epoch in winners if epoch is not None}
 
     def has_mean(self, metrics: EpochMetrics) -> bool:
         """Returns whether a validation scored the mean replica. Across hosts, not all do."""
@@ -409,18 +447,22 @@ class Ranking:
 
     def held_out(self, epoch: int) -> HeldOut:
         """Returns what an epoch was validated on; nothing if all machines have the same data."""
-        earlier = (data for began, data in reversed(self._starts) if began < Position(epoch))
-        return next(earlier, frozenset())
+        for began, held_out in reversed(self._starts):
+            if began < Position(epoch):
+                return held_out
+        return frozenset()
 
     @functools.cached_property
     def _starts(self) -> list[tuple[Position, HeldOut]]:
+        """The position and the held-out data of each start; empty if all data is the same."""
         starts = [(parts.began_at(start), _checksums(start)) for start in self.provenance]
-        return starts if len({checksum for _, data in starts for checksum in data}) > 1 else []
+        checksums = {checksum for _, held_out in starts for checksum in held_out}
+        return starts if len(checksums) > 1 else []
 
-    def _first_best(self, rivals: Iterable[EpochMetrics], of: str) -> EpochMetrics | None:
-        key = f"validation_{self.metric.name}_{of}"
+    def _first_best(self, rivals: Iterable[EpochMetrics], suffix: str) -> EpochMetrics | None:
+        key = f"validation_{self.metric.name}_{suffix}"
         return self.metric.best(
-            rivals, key=lambda one: self.metric.or_worst(one.scores[key]), default=None
+            rivals, key=lambda row: self.metric.or_worst(row.scores[key]), default=None
         )
 
 

@@ -27,19 +27,20 @@ _PACKAGES: dict[LogName, str] = {"tensorboard": "tensorboardX", "wandb": "wandb"
 class Log:
     """Logs the metrics of a run. If logging fails, it warns once, and training continues.
 
-    Without a name, and in all but the first process, it does nothing.
+    It does nothing if `name` is None, and in all processes but the first.
 
     Args:
       name: the logger.
       journal: the run.
       progress: the point at which the run starts or resumes.
-      directory: the logger writes into a subfolder of it, with its name.
+      directory: the run's folder. The logger writes into the subfolder that has the logger's name.
     """
 
     def __init__(self, name: LogName | None, journal: Journal, progress: Progress, directory: Path):
         self._name = name if journal.setup.engine.processes.is_first else None
         self._journal = journal
         self._directory = directory
+        # The step and the time of the last logged epoch.
         self._previous = journal.setup.engine.steps_done(progress), progress.seconds
         self._opened = contextlib.ExitStack()
         self._write: Write | None = None
@@ -50,7 +51,8 @@ class Log:
         directory = self._directory
         with self._guarded():
             if self._name == "tensorboard":
-                writer = _tensorboard(directory / self._name, self._previous[0])
+                first_step, _ = self._previous
+                writer = _tensorboard(directory / self._name, first_step)
                 self._write = self._opened.enter_context(writer)
             elif self._name == "wandb":
                 # The folder of a table's run is named only after its seed.
@@ -82,6 +84,7 @@ class Log:
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
+        """Turns an error into a warning, and stops logging."""
         try:
             yield
         except Exception as error:  # a logger may raise anything
@@ -93,19 +96,23 @@ class Log:
 
 def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[str, float]:
     """Returns an epoch's scalars by tag. `previous` is the step and time of the last logged epoch."""
-    steps = metrics.updates - previous[0]
-    seconds = metrics.seconds - previous[1]
+    previous_step, previous_seconds = previous
+    steps = metrics.updates - previous_step
+    seconds = metrics.seconds - previous_seconds
     scalars = {
         "training/loss": metrics.training_loss,
         **{name.replace("_", "/", 1): score for name, score in metrics.scores.items()},
         "replicas/consensus_distance": metrics.consensus_distance,
         "traffic/exchanges": metrics.exchanges,
         "traffic/bytes_sent_per_worker": metrics.bytes_sent_per_worker,
-        # Asynchronous workers can pass several epochs between two reports.
-        **({"speed/updates_per_second": steps / seconds} if seconds > 0 else {}),
     }
+    if seconds > 0:  # asynchronous workers can pass several epochs between two reports
+        scalars["speed/updates_per_second"] = steps / seconds
     for name, value in (metrics.measurements or {}).items():
-        scalars[name.replace("_", "/", name.startswith(("training_", "protocol_")))] = value
+        if name.startswith(("training_", "protocol_")):
+            scalars[name.replace("_", "/", 1)] = value
+        else:
+            scalars[name] = value
     scalars |= _numbered("worker_loss/mean", metrics.worker_training_loss or ())
     scalars |= _numbered("worker_loss/largest", metrics.worker_largest_loss or ())
     for name, value in (metrics.speed or {}).items():
@@ -117,8 +124,10 @@ def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[st
         scalars["traffic/bytes_needed_per_worker"] = metrics.bytes_needed_per_worker
     if metrics.other_bytes_sent_per_worker:
         scalars["traffic/other_bytes_sent_per_worker"] = metrics.other_bytes_sent_per_worker
-    of_mean = ("_aggregate", "/consensus_distance") if metrics.mean_age else ()  # not measured now
-    return {tag: value for tag, value in scalars.items() if not tag.endswith(of_mean)}
+    if metrics.mean_age:  # the mean replica was not measured in this epoch
+        stale = ("_aggregate", "/consensus_distance")
+        return {tag: value for tag, value in scalars.items() if not tag.endswith(stale)}
+    return scalars
 
 
 def result_scalars(result: Result) -> dict[str, float]:
@@ -175,19 +184,24 @@ def _wandb(
     # A resumed run keeps its ID, even with more epochs or another --on-nan.
     fixed = {name: settings[name] for name in settings.keys() - names_that_may_change()}
     identity = hashlib.sha256(json.dumps([fixed, start], sort_keys=True).encode())
-    own = {
+    naming = {
         "name": title or os.fsencode(directory.name).decode(errors="replace"),
         "id": identity.hexdigest()[:16],
     }
-    with utf8_path(directory) as here:
-        defaults = own | {"project": "gossip_jax", "resume": "allow", "mode": "offline", "dir": here}
+    with utf8_path(directory) as folder:
+        defaults = naming | {
+            "project": "gossip_jax",
+            "resume": "allow",
+            "mode": "offline",
+            "dir": folder,
+        }
         # Arguments of `init` would override the user's environment.
         variables = {name: f"WANDB_{name.upper()}" for name in defaults} | {"id": "WANDB_RUN_ID"}
         arguments: dict[str, Any] = {
             name: os.environ.get(variables[name]) or default for name, default in defaults.items()
         }
         if wandb.run is not None or title:  # the environment names another run, which stays as it is
-            arguments |= own | {"resume": "allow", "reinit": "create_new"}
+            arguments |= naming | {"resume": "allow", "reinit": "create_new"}
         quiet = wandb.Settings(silent=True, console="off")
         with wandb.init(**arguments, config=settings, settings=quiet) as run:
             run.define_metric("*", step_metric="updates")

@@ -11,6 +11,7 @@ stacked states.
 """
 
 import dataclasses
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -40,7 +41,7 @@ RUN_ID = "run_id"
 
 
 def run_of(first: Mapping[str, Any]) -> str:
-    """Returns a run's name, from its first provenance entry. Without one, its time serves."""
+    """Returns a run's name, from its first provenance entry. An unnamed run goes by its start time."""
     return str(first.get(RUN_ID) or first.get(START_ID) or first.get("began", ""))
 
 
@@ -60,7 +61,7 @@ def worker_in(part: str) -> int:
 
 
 def began_at(start: Mapping[str, Any]) -> Position:
-    """Returns the position of a provenance entry."""
+    """Returns the position at which the start that a provenance entry describes began."""
     return Position(start.get("from_epoch", 0), start.get("from_offset", 0))
 
 
@@ -82,25 +83,28 @@ def start_save(
     spared: Collection[Position],
 ) -> None:
     """Starts to save this process's share of a checkpoint. All processes must call it."""
+    engine = setup.engine
     stacked = local_arrays(setup, progress)
-    if len(setup.engine.local_workers) == setup.config.training.workers:
+    if len(engine.local_workers) == setup.config.training.workers:
         checkpoints.start_save_parts(progress.position, {WHOLE: stacked}, notes, spared)
         return
-    own = states.split(stacked, setup.engine.local_workers)
-    parts = dict[str, leaves.Arrays]()
-    is_gathered = setup.config.output.checkpoints == "gathered"
-    for worker in setup.engine.workers if is_gathered else setup.engine.local_workers:
-        arrays = own.get(worker)
-        if is_gathered:
-            arrays = states.send(setup, arrays, setup.engine.rank_of(worker), 0)
-        if arrays is not None:
+    by_worker = states.split(stacked, engine.local_workers)
+    parts: dict[str, leaves.Arrays] = {}
+    if setup.config.output.checkpoints == "gathered":
+        for worker in engine.workers:
+            received = states.send(setup, by_worker.get(worker), engine.rank_of(worker), 0)
+            if received is not None:
+                parts[of_worker(worker)] = received
+    else:
+        for worker, arrays in by_worker.items():
             parts[of_worker(worker)] = arrays
     mean = progress.mean
     if mean is not None and checkpoints.is_owner:
-        equal = next((own[worker] for worker in mean.equals if worker in own), None)
-        if equal:
+        # If a local replica equals the mean, its arrays are already on the host.
+        equal_states = [by_worker[worker] for worker in mean.equals if worker in by_worker]
+        if equal_states and equal_states[0]:
             parts[MEAN] = {
-                name: equal[name] for name in equal if name.startswith((PARAMS, MODEL_STATE))
+                name: leaf for name, leaf in equal_states[0].items() if name.startswith(MODEL)
             }
         else:
             parts[MEAN] = leaves.views(WorkerState(mean.params, (), mean.model_state))
@@ -121,54 +125,68 @@ def local_arrays(setup: RunSpec, progress: Progress) -> leaves.Arrays:
         arrays = {name: leaf if is_last else leaves.owned(leaf) for name, leaf in fetched}
     if progress.before_end is not None:
         for name, final in states.local_leaves(setup, WorkerState(progress.state.params, (), ())):
-            arrays[name], arrays[f"{BEFORE_END}{name}"] = final, arrays[name]
+            # The final parameters take the usual name; a longer run resumes from the earlier ones.
+            arrays[f"{BEFORE_END}{name}"] = arrays[name]
+            arrays[name] = final
     return arrays
 
 
 def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None) -> None:
     """Copies the models in a checkpoint to process 0, one at a time. All processes must call it.
 
-    Only those travel that process 0 has neither on its disk, nor as an equal model of another worker.
+    A model is sent only if process 0 has neither that model nor an equal one of another worker.
 
     Args:
       setup: the run.
-      checkpoints: those of this process.
-      epoch: the checkpoint, or None for none. Only process 0's counts.
+      checkpoints: the checkpoints of this process.
+      epoch: the checkpoint's epoch, or None to collect nothing. Only process 0's argument is read.
     """
-    group = setup.engine.processes
+    engine = setup.engine
+    processes = engine.processes
     saved = None
     request = None
-    if group.is_first and epoch is not None and (saved := _intact(checkpoints, epoch)):
-        trained = [
-            worker for worker in setup.engine.workers if str(worker) not in saved.notes.get("lost", {})
-        ]
-        request = epoch, origin(saved), [worker for worker in trained if not saved.holds(worker)]
-    request = group.barrier("the replicas to collect", request)[0]
-    if request is None or not request[2]:
+    if processes.is_first and epoch is not None:
+        saved = _open_if_intact(checkpoints, epoch)
+        if saved is not None:
+            lost = saved.notes.get("lost", {})
+            trained = [worker for worker in engine.workers if str(worker) not in lost]
+            request = epoch, origin(saved), [worker for worker in trained if not saved.holds(worker)]
+    request = processes.barrier("the replicas to collect", request)[0]
+    if request is None:
         return
-    epoch, wanted, missing = request
+    epoch, wanted_origin, missing = request
+    if not missing:
+        return
     assert epoch is not None
-    saved = saved or _intact(checkpoints, epoch)
-    held = {} if saved is None or origin(saved) != wanted else saved.by_worker
-    own = [worker for worker in setup.engine.local_workers if worker in held]
-    digests = [[worker, digest(held[worker].arrays(PARAMS, MODEL_STATE))] for worker in own]
-    every = group.barrier("the checksums of the saved replicas", digests)
-    collected = {checksum: of_worker(worker) for worker, checksum in every[0]}  # parts at process 0
-    for worker, checksum in (pair for pairs in every[1:] for pair in pairs if pair[0] in missing):
+
+    if saved is None:
+        saved = _open_if_intact(checkpoints, epoch)
+    held: dict[int, Checkpoint] = {}
+    if saved is not None and origin(saved) == wanted_origin:
+        held = saved.by_worker
+    held_workers = [worker for worker in engine.local_workers if worker in held]
+    checksums = [[worker, digest(held[worker].arrays(*MODEL))] for worker in held_workers]
+    checksums_by_rank = processes.barrier("the checksums of the saved replicas", checksums)
+
+    # The names of the parts that process 0 has, by their checksums.
+    collected = {checksum: of_worker(worker) for worker, checksum in checksums_by_rank[0]}
+    for worker, checksum in itertools.chain.from_iterable(checksums_by_rank[1:]):
+        if worker not in missing:
+            continue
         if checksum not in collected:
-            model = held[worker].arrays(PARAMS, MODEL_STATE) if worker in own else None
-            model = states.send(setup, model, setup.engine.rank_of(worker), 0)
-        elif group.is_first:
-            model = checkpoints.open(epoch, collected[checksum]).arrays(PARAMS, MODEL_STATE)
+            model = held[worker].arrays(*MODEL) if worker in held_workers else None
+            model = states.send(setup, model, engine.rank_of(worker), 0)
+            collected[checksum] = f"replica-{worker}"
+        elif processes.is_first:
+            model = checkpoints.open(epoch, collected[checksum]).arrays(*MODEL)
         else:
             continue
-        collected.setdefault(checksum, f"replica-{worker}")
         if model is not None and saved is not None:
             checkpoints.start_save_parts(epoch, {f"replica-{worker}": model}, saved.notes)
             checkpoints.finish()
 
 
-def _intact(checkpoints: Checkpoints, epoch: int) -> Saved | None:
+def _open_if_intact(checkpoints: Checkpoints, epoch: int) -> Saved | None:
     try:
         return Saved.open(checkpoints, Position(epoch)) if epoch in checkpoints.epochs() else None
     except DamagedCheckpointError:
@@ -177,7 +195,7 @@ def _intact(checkpoints: Checkpoints, epoch: int) -> Saved | None:
 
 @dataclasses.dataclass(frozen=True)
 class Saved(Checkpoint):
-    """A whole checkpoint, or one of its parts, with the models that its directory holds of it.
+    """A whole checkpoint, or one of its parts, with the other parts that are in the same directory.
 
     Attributes:
       by_worker: the part with each worker's model; empty if the checkpoint is whole.
@@ -194,18 +212,18 @@ class Saved(Checkpoint):
         if WHOLE in names or not names:
             return cls(**vars(checkpoints.open(position)), by_worker={}, mean=None)
         opened = {name: checkpoints.open(position, name) for name in names}
-        first = max(opened.values(), key=lambda part: len(part.notes["provenance"]))
-        parts = {name: part for name, part in opened.items() if origin(part) == origin(first)}
+        latest = max(opened.values(), key=lambda part: len(part.notes["provenance"]))
+        parts = {name: part for name, part in opened.items() if origin(part) == origin(latest)}
         mean = parts.pop(MEAN, None)
         by_worker = {worker_in(name): part for name, part in parts.items()}
-        return cls(**vars(first), by_worker=by_worker, mean=mean)
+        return cls(**vars(latest), by_worker=by_worker, mean=mean)
 
     def holds(self, worker: int) -> bool:
         """Returns whether a worker's model is here."""
         return self.is_whole or worker in self.by_worker
 
     def model(self, worker: int, total: int, prefixes: tuple[str, ...] = MODEL) -> leaves.Arrays:
-        """Reads the model of one of the `total` workers alone, or those of its leaves with a prefix.
+        """Reads the model of one of the `total` workers: the leaves whose names have the `prefixes`.
 
         Raises:
           ValueError: the checkpoint has another number of replicas.
@@ -218,7 +236,7 @@ class Saved(Checkpoint):
     def models(
         self, workers: Sequence[int], total: int, prefixes: tuple[str, ...] = MODEL
     ) -> leaves.Arrays:
-        """Like `model`, with the stacked models of several workers."""
+        """Reads the models of several workers, stacked. See `model`."""
         if not self.is_whole:
             rows = [self.model(worker, total, prefixes) for worker in workers]
             return {name: np.stack([row.pop(name) for row in rows]) for name in list(rows[0])}

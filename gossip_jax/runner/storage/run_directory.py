@@ -2,7 +2,6 @@
 
 import contextlib
 import hmac
-import itertools
 import json
 import os
 import secrets
@@ -47,8 +46,8 @@ _COPIED = (
     "result.json",
     "config.json",
 )
-"""The last one marks the copy as a run."""
-_COPY_SECONDS = 3600.0  # for which a process waits for another one's copy
+"""What `copy_to` copies, in this order. The last file marks the copy as a run."""
+_COPY_SECONDS = 3600.0  # how long a process waits for another process's copy
 _TAIL_BYTES = 2**21  # of metrics.jsonl: two lines, even with dozens of metrics of 1,024 workers
 
 
@@ -60,7 +59,7 @@ def require_free(path: Path) -> None:
         raise ValueError(f"{flag('out', path)} cannot be used: {nearest} is not a directory")
     if not os.access(nearest, os.W_OK):
         raise ValueError(f"{flag('out', path)} cannot be used: {nearest} cannot be written to")
-    if path.is_dir() and any(map(_is_in_the_way, path.iterdir())):
+    if path.is_dir() and any(_is_in_the_way(entry) for entry in path.iterdir()):
         if exists(path / "config.json"):
             resume = (
                 f"or resume it with {flag('if_exists', 'resume')} or "
@@ -72,28 +71,29 @@ def require_free(path: Path) -> None:
 
 def _is_in_the_way(entry: Path) -> bool:
     if entry.name == "checkpoints" and entry.is_dir():  # such as a link to another disk
-        return not all(one.name.startswith(LOCK) for one in entry.iterdir())
+        return not all(child.name.startswith(LOCK) for child in entry.iterdir())
     return not (entry.name.startswith(LOCK) or files.is_partial(entry.name, "config.json"))
 
 
-def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:
+def is_first_on_its_disk(path: Path, processes: ProcessGroup) -> bool:
     """Returns whether no process of a lower rank sees the same directory. All processes must call it.
 
     Raises:
       OSError: the directory cannot be created or written to.
     """
-    if group.size == 1:
+    if processes.size == 1:
         return True
     make_directory(path, flag("out"))
+    # Each process leaves a marker file, and looks for the markers of the lower ranks.
     marker = path / f"{LOCK}-{secrets.token_hex(8)}"
     with os_errors_prefixed(f"{flag('out', path)} cannot be used"):
         marker.touch()
-    names = group.barrier("the run's directory", marker.name)
-    is_first = not any((path / name).exists() for name in names[: group.rank])
-    group.barrier("the owners of the run's directories")
+    names = processes.barrier("the run's directory", marker.name)
+    is_first = not any((path / name).exists() for name in names[: processes.rank])
+    processes.barrier("the owners of the run's directories")
     if is_first:
-        for one in path.glob(f"{LOCK}-{'[0-9a-f]' * 16}"):  # with those of killed processes
-            one.unlink(missing_ok=True)
+        for leftover in path.glob(f"{LOCK}-{'[0-9a-f]' * 16}"):  # also the markers of killed processes
+            leftover.unlink(missing_ok=True)
     return is_first
 
 
@@ -213,7 +213,11 @@ class RunDirectory:
         every = self.read_config().output.checkpoint_every
         epochs = [metrics.epoch if metrics else 0 for metrics in self.last_metrics()]
         # The first checkpoint is complete before the next epoch's metrics are written.
-        is_missing = len(epochs) > 1 if every is None else 0 < every < max(epochs, default=0)
+        if every is None:
+            is_missing = len(epochs) > 1
+        else:
+            last_epoch = max(epochs, default=0)
+            is_missing = 0 < every < last_epoch
         if is_missing:
             raise ValueError(
                 f"there is no checkpoint in {self.checkpoints.path}, though "
@@ -247,10 +251,13 @@ class RunDirectory:
             shutil.rmtree(copy, ignore_errors=True)
             try:
                 copy.mkdir()
-                for name in filter(lambda name: exists(self.path / name), _COPIED):
-                    files.copy_contents(self.path / name, copy / name)
+                for name in _COPIED:
+                    if exists(self.path / name):
+                        files.copy_contents(self.path / name, copy / name)
                 files.sync(copy)
-                for name in filter(lambda name: exists(copy / name), _COPIED):
+                for name in _COPIED:
+                    if not exists(copy / name):
+                        continue
                     if (path / name).is_dir():  # such as a link to another disk
                         files.copy_contents(copy / name, path / name)
                     else:
@@ -262,15 +269,19 @@ class RunDirectory:
 
     def clear(self) -> None:
         """Deletes the files of a run that has not trained, so that another one can start here."""
-        for name in ("config.json", "metrics.jsonl", "shards.png") if self.writes else ():
+        if not self.writes:
+            return
+        for name in ("config.json", "metrics.jsonl", "shards.png"):
             (self.path / name).unlink(missing_ok=True)
-        for name in get_args(LogName) if self.writes else ():
+        for name in get_args(LogName):
             shutil.rmtree(self.path / name, ignore_errors=True)
 
     def set_aside(self, folders: Sequence[Path]) -> str:
         """Moves checkpoints into a new run directory below this one, and returns how to use them."""
-        names = (self.path / f"{SET_ASIDE}{number}" for number in itertools.count(1))
-        aside = next(path for path in names if not os.path.lexists(path))
+        number = 1
+        while os.path.lexists(self.path / f"{SET_ASIDE}{number}"):
+            number += 1
+        aside = self.path / f"{SET_ASIDE}{number}"
         try:
             (aside / "checkpoints").mkdir(parents=True)
             for name in ("config.json", "metrics.jsonl", "result.json"):
@@ -310,7 +321,7 @@ class RunDirectory:
         if not (self.writes and (self._is_stale or again)):
             return
         if self._is_stale:
-            self._keep_edits(journal)
+            self._set_aside_edited_files(journal)
         (self.path / "result.json").unlink(missing_ok=True)
         started, *resumed = journal.provenance
         settings = to_stored(journal.setup.config)
@@ -337,29 +348,32 @@ class RunDirectory:
         if self.writes:
             records.write(self.path / "result.json", record)
 
-    def _keep_edits(self, journal: "Journal") -> None:
+    def _set_aside_edited_files(self, journal: "Journal") -> None:
         """Sets aside the files that were edited since the run stopped, before they are rewritten."""
         config = self.path / "config.json"
         metrics = self.path / "metrics.jsonl"
-        known = list(journal.metrics)
-        unsaved = journal.provenance[-1]["from_epoch"]
+        known_metrics = list(journal.metrics)
+        resumed_epoch = journal.provenance[-1]["from_epoch"]
         if self.has_result:
             try:
-                known += [one for one in self.read_result().metrics if one.epoch >= unsaved]
+                known_metrics += [
+                    row for row in self.read_result().metrics if row.epoch >= resumed_epoch
+                ]
             except ValueError:
                 ownership.set_aside(self.path / "result.json", "was edited")
-        texts = {strict_json.dumps(one.flat()) for one in known}
+        known_lines = {strict_json.dumps(row.flat()) for row in known_metrics}
 
-        def is_ours(line: bytes) -> bool:
-            """Nothing proves the values of epochs after the checkpoint, which are trained again."""
-            found = _parse_metrics(line)
-            return found is not None and (
-                found.epoch > unsaved or strict_json.dumps(found.flat()) in texts
-            )
+        def is_unedited(line: bytes) -> bool:
+            row = _parse_metrics(line)
+            if row is None:
+                return False
+            # Nothing proves the values of epochs after the checkpoint, which are trained again.
+            return row.epoch > resumed_epoch or strict_json.dumps(row.flat()) in known_lines
 
-        # A kill may have cut the last line short.
-        *lines, last = metrics.read_bytes().split(b"\n") if exists(metrics) else [b""]
-        if not (all(map(is_ours, lines)) and last[:1] in (b"", b"{")):
+        text = metrics.read_bytes() if exists(metrics) else b""
+        *lines, tail = text.split(b"\n")
+        is_tail_unedited = not tail or tail.startswith(b"{")  # a kill may have cut the last line short
+        if not (all(is_unedited(line) for line in lines) and is_tail_unedited):
             ownership.set_aside(metrics, "differs from the checkpoint's metrics")
         content = strict_json.read(config) if exists(config) else {}
         if "sha256" in content and content != records.with_checksum(content):
@@ -373,11 +387,15 @@ class RunDirectory:
 
 
 def _parse_metrics(line: bytes) -> EpochMetrics | None:
+    """Returns the metrics in a line of `metrics.jsonl`, or None if it is incomplete or damaged."""
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
         stored = strict_json.loads(line)
-        lists = [stored[name] for name in stored if name.startswith(("worker_", "process_"))]
-        values = [stored[name] for name in stored if not name.startswith(("worker_", "process_"))]
-        values += [value for one in lists for value in one]
+        values = []
+        for name in stored:
+            if name.startswith(("worker_", "process_")):  # a list, with a value for each
+                values.extend(stored[name])
+            else:
+                values.append(stored[name])
         if all(value is None or isinstance(value, int | float) for value in values):
             return records.metrics_from(stored)
     return None
@@ -385,8 +403,8 @@ def _parse_metrics(line: bytes) -> EpochMetrics | None:
 
 def sign(config: Config) -> str | None:
     """Returns this user's signature of a run's task; None if the home cannot hold a key."""
-    named = json.dumps([config.data.task, config.data.task_args, str(config.data.task_dir)])
-    with contextlib.suppress(OSError, RuntimeError):  # the latter if there is no home
+    task_description = json.dumps([config.data.task, config.data.task_args, str(config.data.task_dir)])
+    with contextlib.suppress(OSError, RuntimeError):  # RuntimeError if there is no home
         path = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip_jax/key")
         with contextlib.suppress(OSError):  # it usually exists
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -394,5 +412,5 @@ def sign(config: Config) -> str | None:
                 file.write(secrets.token_bytes(32))
         key = path.read_bytes()
         if key:
-            return hmac.new(key, named.encode(), "sha256").hexdigest()
+            return hmac.new(key, task_description.encode(), "sha256").hexdigest()
     return None

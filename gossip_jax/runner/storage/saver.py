@@ -10,9 +10,9 @@ from gossip_jax.runner.trainer.progress.state import Progress, position_of
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
 
-_TIME_SHARE = 0.05  # spent on checkpoints, if no interval is given
-_WITHIN_AN_EPOCH = 20.0  # seconds of steps, before which no such checkpoint pauses an epoch
-_BYTES_PER_SECOND = 1e9  # of a save, until one has been timed
+_TIME_SHARE = 0.05  # the share of the time that is spent on checkpoints, if no interval is given
+_WITHIN_AN_EPOCH = 20.0  # the seconds of training before such a checkpoint may pause an epoch
+_BYTES_PER_SECOND = 1e9  # the assumed speed of a save, until one has been timed
 
 
 class Saver:
@@ -22,14 +22,14 @@ class Saver:
       engine: what the runs of a group share. Its settings give the interval.
       journals: the history of each run.
       keeps_last: whether to save the last epoch and the best, as a single run with a directory does.
-        After an error, `save_now` saves the last either way.
+        After an error, `save_now` saves the last epoch either way.
       on_saved: called once a run's first checkpoint is on this disk, in the thread that wrote it.
 
     Attributes:
       interrupts: if it has received a signal, the run is saved, unless it has ended.
-      should_stop: likewise, if it returns True. Any thread may call it.
-      signal: that signal, in all processes, once it has made a checkpoint due; else 0.
-      is_stopped: whether either has made a checkpoint due.
+      should_stop: if it returns True, the run is saved in the same way. Any thread may call it.
+      signal: the received signal, in all processes, once it has made a checkpoint due; otherwise 0.
+      is_stopped: whether a signal or `should_stop` has made a checkpoint due.
     """
 
     def __init__(
@@ -48,18 +48,21 @@ class Saver:
         self.should_stop: Callable[[], bool] = lambda: False
         self.signal = 0
         self.is_stopped = False
-        self._decision = Position(), False  # a position, and whether it is saved
-        self._began = self._decided_at = time.monotonic()
-        self._training_since: float | None = None  # without a pause
-        self._saved = Position()
-        self._is_first_open = False  # the first save has started, and is not confirmed
+        # The latest decision of `is_due`: its position, its answer and its time.
+        self._decided_position = Position()
+        self._is_decided_due = False
+        self._decided_at = time.monotonic()
+        self._created_at = self._decided_at
+        self._training_since: float | None = None  # the start of the training since the last pause
+        self._saved_position = Position()
+        self._is_first_unconfirmed = False  # whether the first save has started, and is not confirmed
         # The best epochs so far. Each process's disk may hold other ones, and all must decide alike.
-        own = self._only_journal.checkpoints.epochs() if keeps_last else []
-        every = self._processes.gather(own, list[int], "the saved epochs")
-        self._best = {epoch for epochs in every for epoch in epochs}
+        local_epochs = self._only_journal.checkpoints.epochs() if keeps_last else []
+        epochs_by_rank = self._processes.gather(local_epochs, list[int], "the saved epochs")
+        self._best_epochs = {epoch for epochs in epochs_by_rank for epoch in epochs}
         self._saved_at: float | None = None  # the start of the last save
-        # Seconds for which it held up training, to copy or fetch the states; at first, an estimate.
-        self._blocked = engine.local_bytes / _BYTES_PER_SECOND
+        # The time for which the last save held up training, to copy the states; at first, an estimate.
+        self._blocked_seconds = engine.local_bytes / _BYTES_PER_SECOND
 
     @property
     def _only_journal(self) -> Journal:
@@ -72,43 +75,56 @@ class Saver:
             return PauseRequest.STOP
         settings = self._settings
         now = time.monotonic()
-        self._training_since = self._training_since or now
-        is_early = settings.checkpoint_seconds is None and now - self._training_since < _WITHIN_AN_EPOCH
-        is_due = settings.checkpoint_every is None and not is_early and self._is_time()
-        return PauseRequest.CHECKPOINT if is_due else PauseRequest.NONE
+        if not self._training_since:
+            self._training_since = now
+        if settings.checkpoint_every is not None:
+            return PauseRequest.NONE
+        if settings.checkpoint_seconds is None and now - self._training_since < _WITHIN_AN_EPOCH:
+            return PauseRequest.NONE
+        return PauseRequest.CHECKPOINT if self._is_time() else PauseRequest.NONE
 
     def is_due(self, position: Position, insists: bool = False) -> bool:
-        """Returns whether the run is to be saved there, as it is if any process `insists`.
+        """Returns whether the runs are to be saved at a position.
 
-        The first answer holds.
+        They are saved if all processes vote for it, or if any process stops or `insists`. Further
+        calls for the same position repeat the first answer.
         """
-        if self._decision[0] != position:
-            is_last = position.epoch == self._settings.epochs
-            received = 0 if self.interrupts is None or is_last else self.interrupts.received or 0
-            stops = bool(received) or (not is_last and self.should_stop())
-            vote = bool(position.offset) or self._is_due(position.epoch, is_last)
-            # All stop after the same step, whichever got the signal; the slowest disk sets the pace.
-            every = self._processes.all_gather(
-                (received, stops, insists, vote), f"whether {position} is saved"
-            )
-            signals, stopping, insisting, votes = zip(*every, strict=True)
-            self.signal = max(signals)
-            self.is_stopped = any(stopping)
-            self._decided_at = time.monotonic()
-            self._decision = position, self.is_stopped or any(insisting) or all(votes)
-        return self._decision[1]
+        if position == self._decided_position:
+            return self._is_decided_due
+        is_last = position.epoch == self._settings.epochs
+        signal = 0
+        if self.interrupts is not None and not is_last:
+            signal = self.interrupts.received or 0
+        stops = bool(signal) or (not is_last and self.should_stop())
+        vote = bool(position.offset) or self._is_due(position.epoch, is_last)
+        # All stop after the same step, whichever got the signal; the slowest disk sets the pace.
+        answers = self._processes.all_gather(
+            (signal, stops, insists, vote), f"whether {position} is saved"
+        )
+        signals, stopping, insisting, votes = zip(*answers, strict=True)
+        self.signal = max(signals)
+        self.is_stopped = any(stopping)
+        self._decided_at = time.monotonic()
+        self._decided_position = position
+        self._is_decided_due = self.is_stopped or any(insisting) or all(votes)
+        return self._is_decided_due
 
     def __call__(self, runs: Sequence[Progress]) -> None:
-        """Saves the runs if that is due. OSError if a save failed; earlier checkpoints are intact."""
+        """Saves the runs if a checkpoint is due.
+
+        Raises:
+          OSError: a save failed. Earlier checkpoints are intact.
+        """
         position = position_of(runs)
         is_first_save = self._saved_at is None
         self._training_since = None
-        faults = (fault for journal in self._journals for fault in journal.faults)
         # Each process runs the task's `finish` itself, so they may differ on which epoch is the best.
         is_best = self._is_best(runs)
         is_due = self.is_due(position, insists=is_best and self._processes.size > 1)
         # A replay cannot cross an epoch in which a worker was isolated or restarted.
-        is_due |= any(fault["epoch"] == position.epoch for fault in faults)
+        for journal in self._journals:
+            if any(fault["epoch"] == position.epoch for fault in journal.faults):
+                is_due = True
         if is_best and not is_due:
             (progress,) = runs
             is_due = not self._only_journal.hold(progress)
@@ -117,7 +133,7 @@ class Saver:
             if is_first_save:
                 for journal in self._journals:
                     journal.checkpoints.when_saved(self._on_saved)
-                self._is_first_open = True
+                self._is_first_unconfirmed = True
             if self.is_stopped:
                 self.confirm()
 
@@ -126,13 +142,13 @@ class Saver:
 
         `RunDirectory.require_checkpoints` relies on the first save preceding later metrics.
         """
-        if self._is_first_open:
+        if self._is_first_unconfirmed:
             self.confirm()
 
     def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
-        """Saves the runs, if that has not been done or is wanted `again`, and confirms it."""
+        """Saves the runs and confirms the save. Runs that are already saved are saved only `again`."""
         position = position_of(runs)
-        is_wanted = not self._is_needless(position) if again else position != self._saved
+        is_wanted = not self._is_needless(position) if again else position != self._saved_position
         if is_wanted:
             self._start_save(runs, time.monotonic())
         self.confirm()
@@ -140,8 +156,8 @@ class Saver:
     def confirm(self) -> None:
         """Waits until all processes have finished their saves. Raises like `finish`."""
         self.finish()
-        self._is_first_open = False
-        self._processes.barrier(f"the end of the checkpoint of {self._saved}")
+        self._is_first_unconfirmed = False
+        self._processes.barrier(f"the end of the checkpoint of {self._saved_position}")
         for journal in self._journals:
             journal.confirm()
 
@@ -154,21 +170,24 @@ class Saver:
         for journal, progress in zip(self._journals, runs, strict=True):
             journal.start_save(progress)
         self._saved_at = began
-        self._saved = position_of(runs)
-        self._blocked = time.monotonic() - began
+        self._saved_position = position_of(runs)
+        self._blocked_seconds = time.monotonic() - began
 
     def _is_needless(self, position: Position) -> bool:
         """Returns whether the run ends there, and its last checkpoint would be deleted at once."""
         return position.epoch == self._settings.epochs and not self._keeps_last
 
     def _is_due(self, epoch: int, is_last: bool) -> bool:
-        every = self._settings.checkpoint_every
+        """Returns whether this process votes for a checkpoint at the end of an epoch."""
+        settings = self._settings
+        every = settings.checkpoint_every
         if self._saved_at is None and any(journal.is_unsaved for journal in self._journals):
             return True  # the processes have changed
         if any(journal.is_kept(Position(epoch)) for journal in self._journals):
             return True
-        settings = self._settings
-        is_uneven = settings.steps and settings.eval_every and settings.steps % settings.eval_every
+        is_uneven = bool(
+            settings.steps and settings.eval_every and settings.steps % settings.eval_every
+        )
         if is_uneven and epoch == settings.epochs - 1 and self._keeps_last and every != 0:
             return True  # the last interval is shorter, so an extension continues from here
         if every is not None:
@@ -182,13 +201,16 @@ class Saver:
         (progress,) = runs
         if progress.offset or progress.state is None or self._settings.checkpoint_every == 0:
             return False
-        self._best = self._only_journal.ranking.worth_keeping(sorted({*self._best, progress.epoch}))
-        return progress.epoch in self._best
+        candidates = sorted(self._best_epochs | {progress.epoch})
+        self._best_epochs = self._only_journal.ranking.worth_keeping(candidates)
+        return progress.epoch in self._best_epochs
 
     def _is_time(self) -> bool:
-        checkpoints = [journal.checkpoints for journal in self._journals]
+        """Returns whether the interval since the last save has passed, and that save has ended."""
         interval = self._settings.checkpoint_seconds
         if interval is None:
-            interval = (self._blocked + sum(one.seconds for one in checkpoints)) / _TIME_SHARE
-        is_time = time.monotonic() - (self._saved_at or self._began) >= interval
-        return is_time and not any(one.is_writing for one in checkpoints)
+            writing_seconds = sum(journal.checkpoints.seconds for journal in self._journals)
+            interval = (self._blocked_seconds + writing_seconds) / _TIME_SHARE
+        last_save = self._created_at if self._saved_at is None else self._saved_at
+        has_passed = time.monotonic() - last_save >= interval
+        return has_passed and not any(journal.checkpoints.is_writing for journal in self._journals)

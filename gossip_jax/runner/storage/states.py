@@ -1,4 +1,4 @@
-"""The states of single workers on the host: off and onto the devices, and from process to process."""
+"""Moves the states of single workers between the devices and the host, and between processes."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
@@ -18,7 +18,7 @@ States = dict[int, WorkerState]
 
 
 def to_host(setup: RunSpec, stacked: WorkerState) -> States:
-    """Returns this process's part of a stacked state. On CPU, it is valid until the next epoch."""
+    """Returns this process's part of a stacked state. On CPU, the next epoch overwrites it."""
     program = setup.engine.program
     return split(program.local.gather(program.to_local(stacked)), setup.engine.local_workers)
 
@@ -31,18 +31,18 @@ def local_leaves(setup: RunSpec, stacked: object) -> Iterator[tuple[str, np.ndar
 
 
 def to_devices(setup: RunSpec, states: Mapping[int, WorkerState]) -> WorkerState:
-    """Inverts `to_host`, with a copy."""
+    """Copies the states of this process's workers to the devices, as a stacked state. See `to_host`."""
     program = setup.engine.program
     rows = [states[worker] for worker in setup.engine.local_workers]
     holders = rows[:: program.local.workers_per_device] if program.step.holds_one_model else rows
 
-    def placed(*trees: PyTree) -> PyTree:
+    def stack_on_devices(*trees: PyTree) -> PyTree:
         return jax.tree.map(lambda *leaf: program.local.scatter(stack(*leaf)), *trees)
 
     stacked = WorkerState(
-        params=placed(*(state.params for state in holders)),
-        opt_state=placed(*(state.opt_state for state in holders)),
-        model_state=placed(*(state.model_state for state in rows)),
+        params=stack_on_devices(*(state.params for state in holders)),
+        opt_state=stack_on_devices(*(state.opt_state for state in holders)),
+        model_state=stack_on_devices(*(state.model_state for state in rows)),
     )
     return program.from_local(stacked)
 
@@ -53,10 +53,10 @@ def split[Tree](stacked: Tree, workers: Sequence[int]) -> dict[int, Tree]:
     In an array with fewer rows, consecutive workers share a row.
     """
 
-    def of_worker(position: int) -> Tree:
+    def row_at(position: int) -> Tree:
         return jax.tree.map(lambda leaf: leaf[position * len(leaf) // len(workers), ...], stacked)
 
-    return {worker: of_worker(position) for position, worker in enumerate(workers)}
+    return {worker: row_at(position) for position, worker in enumerate(workers)}
 
 
 def stack(*rows: Any) -> Any:
@@ -73,22 +73,25 @@ def send(
 
     Args:
       setup: the run.
-      arrays: read only in the source.
+      arrays: what to send. Only the sender's argument is read.
       source: the rank of the sender.
       target: the rank of the receiver, which alone gets a result.
     """
-    group = setup.engine.processes
+    processes = setup.engine.processes
     if source == target:
-        return arrays if group.rank == target else None
-    received, size = group.send(arrays, source, target)
-    if group.spans_hosts:
+        return arrays if processes.rank == target else None
+    received, size = processes.send(arrays, source, target)
+    if processes.spans_hosts:
         setup.log.other_bytes.add(size)
     return received
 
 
 def donor_of(worker: int, healthy: Sequence[int]) -> int:
     """Returns the next healthy worker, in cyclic order."""
-    return next((other for other in healthy if other > worker), healthy[0])
+    for candidate in healthy:
+        if candidate > worker:
+            return candidate
+    return healthy[0]
 
 
 def restarted(
@@ -96,28 +99,34 @@ def restarted(
 ) -> States:
     """Returns the states after some workers have copied a healthy one's. All processes must call it.
 
-    What the protocol keeps for each worker is not copied. It stays as it is in `states`, or gets its
-    initial value if the worker has no state there. Random streams in the state get new keys.
+    The protocol's per-worker state is not copied. It stays as it is in `states`, or gets its initial
+    value if the worker is not in `states`. Random streams in the state get new keys.
     """
     if not workers:
         return states
-    kept = setup.config.spec.kept_at_restart
-    like = setup.engine.worker_state
-    found = dict(states)
-    own = (to_host(setup, _kept_of(initial_progress(setup).state, kept)) if kept else {}) | states
+    engine = setup.engine
+    kept_types = setup.config.spec.kept_at_restart
+    like = engine.worker_state
+    old_states = states
+    if kept_types:
+        old_states = to_host(setup, _select_types(initial_progress(setup).state, kept_types)) | states
+    new_states = dict(states)
     for worker in sorted(workers):
         donor = donor_of(worker, healthy)
-        given = leaves.views(states[donor]) if donor in states else None
-        copy = send(setup, given, setup.engine.rank_of(donor), setup.engine.rank_of(worker))
-        if copy is not None:
-            state = leaves.to_tree(copy, like)
-            own_keys = worker_keys.derived(worker_keys.select(state, setup.engine.own_keys), worker)
-            state = worker_keys.replaced(state, own_keys)
-            found[worker] = adopt(state, own[worker], kept) if kept else state
-    return found
+        donor_arrays = leaves.views(states[donor]) if donor in states else None
+        received = send(setup, donor_arrays, engine.rank_of(donor), engine.rank_of(worker))
+        if received is None:
+            continue
+        state = leaves.to_tree(received, like)
+        new_keys = worker_keys.derived(worker_keys.select(state, engine.own_keys), worker)
+        state = worker_keys.replaced(state, new_keys)
+        if kept_types:
+            state = adopt(state, old_states[worker], kept_types)
+        new_states[worker] = state
+    return new_states
 
 
-def _kept_of(state: WorkerState, kept: tuple[type, ...]) -> WorkerState:
+def _select_types(state: WorkerState, kept: tuple[type, ...]) -> WorkerState:
     """Returns the parts of the `kept` types, and None in place of all other arrays."""
     return jax.tree.map(
         lambda node: node if isinstance(node, kept) else None,
@@ -126,10 +135,10 @@ def _kept_of(state: WorkerState, kept: tuple[type, ...]) -> WorkerState:
     )
 
 
-def adopt(donor: Any, own: Any, kept: tuple[type, ...]) -> Any:
-    """Returns the donor's state, but with a worker's own parts of the `kept` types."""
+def adopt(donor: PyTree, own: PyTree, kept: tuple[type, ...]) -> PyTree:
+    """Returns the donor's state, with the nodes of the `kept` types taken from the state `own`."""
 
-    def is_kept(node: Any) -> bool:
+    def is_kept(node: object) -> bool:
         return isinstance(node, kept)
 
     return jax.tree.map(

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import msgspec
 import numpy as np
+from jaxtyping import PyTree
 
 from gossip_jax._training.migration import upgrade_state
 from gossip_jax.protocols.corrected_gossip import is_correction
@@ -27,8 +28,9 @@ from gossip_jax.schedules.traffic import Traffic
 UNDECLARED = 1
 """The format that has no `format.json`."""
 IN_ORBAX = range(4)
+"""The formats that orbax wrote."""
 WITH_SHA256 = range(5)
-"""The formats that orbax wrote, and those whose checksums are in `SHA256_FILE`."""
+"""The formats whose checksums are in `SHA256_FILE`."""
 SHA256_FILE = "sha256.json"
 
 # The local optimizer is the first or the second transformation of the chain with its protocol.
@@ -36,9 +38,9 @@ _SGD_MOMENTUM = re.compile(r"\.opt_state\[[01]\]\[0\]\.trace\b")
 
 
 def upgrade_leaves(
-    stored: leaves.Arrays, number: int, settings: Mapping[str, Any], like: Any
+    stored: leaves.Arrays, number: int, settings: Mapping[str, Any], like: PyTree
 ) -> leaves.Arrays:
-    """Returns a checkpoint's leaves under today's names, or raises ValueError if they do not fit.
+    """Returns a checkpoint's leaves under the current names, or raises ValueError if they do not fit.
 
     Args:
       stored: the leaves.
@@ -52,12 +54,13 @@ def upgrade_leaves(
     if number == 1 and settings.get("protocol") == "streaming_diloco":
         return leaves.by_name(upgrade_state(stored, like))  # it had an outer state for each fragment
     if number == 4 and settings.get("balance") and not settings["overlap"]:
-        gained = ".opt_state[1].correction"  # by mistake, when a worker returned
-        return {name: leaf for name, leaf in stored.items() if not name.startswith(gained)}
+        spurious = ".opt_state[1].correction"  # this format added it by mistake when a worker returned
+        return {name: leaf for name, leaf in stored.items() if not name.startswith(spurious)}
     if number == 6:  # corrected gossip did not store its gain
-        # If that varied, the corrections may stem from the largest one, and shrink at the next step.
-        is_built_in = settings.get("protocol") == "corrected_gossip"
-        gain = (settings["gain"] or GAIN_TIMES_LAG) if is_built_in else 0
+        # If the gain varied, the corrections may stem from the largest, and shrink at the next step.
+        gain = 0
+        if settings.get("protocol") == "corrected_gossip":
+            gain = settings["gain"] or GAIN_TIMES_LAG
         return stored | {
             f"{jax.tree_util.keystr(path)}.gain": np.full(node.gain.shape, gain, np.float32)
             for path, node in jax.tree.leaves_with_path(like, is_leaf=is_correction)
@@ -80,7 +83,7 @@ def upgrade_notes(
 
 
 def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any]) -> Progress:
-    """Adds the loop's state from the note `cursor` of format 4, which takes the run to interpret."""
+    """Adds the loop's state from format 4's note `cursor`, whose meaning depends on the settings."""
     cursor = notes.get("cursor")
     if cursor is None:
         return progress
@@ -96,7 +99,7 @@ def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any
         return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
     if delay and step > cursor["exchanged"]:
         rounds = drawn_rounds.of_single_run(setup, progress)
-        if rounds.communicates_at(step):  # it was counted before it had started
+        if rounds.communicates_at(step):  # format 4 counted this exchange before it had started
             total = progress.traffic
             early = drawn_rounds.sent(setup, rounds, [step])
             sent = Traffic(
@@ -113,8 +116,8 @@ def orbax_notes(path: Path) -> bytes:
 
 def orbax_leaves(path: Path, prefixes: tuple[str, ...]) -> dict[str, np.ndarray]:
     """Returns the arrays whose names start with one of the prefixes."""
-    with _checkpointer(path) as (checkpointer, source):
-        stored: Any = checkpointer.metadata(source).item_metadata
+    with _checkpointer(path) as (checkpointer, folder):
+        stored: Any = checkpointer.metadata(folder).item_metadata
     names = [name for name in stored.tree["leaves"] if name.startswith(prefixes)]
     return _restore(path, {"leaves": dict.fromkeys(names, 0)})["leaves"] if names else {}
 
@@ -124,8 +127,8 @@ def _restore(path: Path, selection: dict[str, Any]) -> dict[str, Any]:
 
     as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), selection)
     arguments = ocp.args.PyTreeRestore(item=selection, restore_args=as_numpy, partial_restore=True)
-    with _checkpointer(path) as (checkpointer, source):
-        return checkpointer.restore(source, args=arguments)
+    with _checkpointer(path) as (checkpointer, folder):
+        return checkpointer.restore(folder, args=arguments)
 
 
 @contextlib.contextmanager
@@ -133,9 +136,10 @@ def _checkpointer(path: Path) -> Iterator[tuple[Any, Path]]:
     """Yields a checkpointer that waits for no other process, and `path` in a form that it accepts."""
     import orbax.checkpoint as ocp
 
-    alone = ocp.options.MultiprocessingOptions(primary_host=0, active_processes={0})
+    single_process = ocp.options.MultiprocessingOptions(primary_host=0, active_processes={0})
     with contextlib.ExitStack() as stack:
-        for logger in map(logging.getLogger, ("absl", "asyncio")):
+        for name in ("absl", "asyncio"):
+            logger = logging.getLogger(name)
             stack.callback(logger.setLevel, logger.level)
             logger.setLevel(logging.CRITICAL)  # they log tracebacks of errors that are also raised
         if jax.process_index():  # each process reads as if it were the only one
@@ -143,6 +147,6 @@ def _checkpointer(path: Path) -> Iterator[tuple[Any, Path]]:
             stack.callback(setattr, module, "process_index", module.process_index)
             module.process_index = lambda: 0
         parent = stack.enter_context(utf8_path(path.parent))
-        handler = ocp.PyTreeCheckpointHandler(multiprocessing_options=alone)
-        with ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer:
+        handler = ocp.PyTreeCheckpointHandler(multiprocessing_options=single_process)
+        with ocp.Checkpointer(handler, multiprocessing_options=single_process) as checkpointer:
             yield checkpointer, parent / path.name
