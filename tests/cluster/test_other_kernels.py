@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from gossip_jax import runner
+from gossip_jax.cluster.messages import PEER_LOST
 from tests.cluster.test_distributed_runs import Run, results
 from tests.cluster.test_separate_machines import RUN, machines
 
@@ -60,5 +61,7 @@ def test_an_optimizer_with_other_kernels_and_other_rounding_leaves_equal_replica
 
 def test_processes_whose_exchanges_differ_are_refused(fork, tmp_path):
     run = start(fork, tmp_path, updates=("grads", "jnp.tanh(grads)"))
-    run.finish(2, 2)
-    assert "compile different programs" in "".join(run[0].output)
+    # A process that hears of the other's refusal before its own reports that one, and exits with 3.
+    assert sorted(process.wait() for process in run) in ([2, 2], [2, PEER_LOST])
+    for process in run:
+        assert "compile different programs" in process.output

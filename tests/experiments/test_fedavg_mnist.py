@@ -11,9 +11,7 @@ RECORDS = ROOT / "results" / "studies" / "fedavg_mnist.jsonl"
 
 def test_the_page_is_that_of_the_records():
     page = RECORDS.with_suffix(".md").read_text(encoding="utf-8")
-    assert page.partition("\nThese runs are from before")[0] == fedavg_mnist.page(
-        fedavg_mnist.read(RECORDS)
-    )
+    assert page == fedavg_mnist.page(fedavg_mnist.read(RECORDS))
 
 
 def test_gossip_gets_the_bytes_of_fedavg_to_the_nearest_exchange():
