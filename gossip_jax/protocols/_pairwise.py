@@ -19,7 +19,10 @@ from gossip_jax.spec import _arguments
 from gossip_jax.spec._protocol import Protocol, SendReceive
 
 Weights = Callable[[Round], tuple[Round, EdgeWeights]]
-"""round -> (the round with all routes needed, the weight of each contact)"""
+"""Maps a round to the round in which to exchange, and the weight of each contact.
+
+The new round uses every route on which the protocol needs to send.
+"""
 
 
 def mixing(
@@ -37,8 +40,10 @@ def mixing(
       weights: computes w_ik from the round.
       axis_name: the worker axis.
       wire_dtype: the dtype in which replicas are sent. Default: their own.
-      order: "awc" mixes the parameters from before the local step, "atc" those from after it.
-      wire_bits: the bits an entry from which differences are estimated, on a graph of matchings.
+      order: "awc" (adapt while communicating) mixes the parameters from before the local step, and
+        "atc" (adapt then combine) those from after it.
+      wire_bits: if given, peers estimate their difference from this many bits per entry, and do not
+        send their replicas. The graph's routes must be matchings.
 
     Raises:
       ValueError: `wire_dtype` or `wire_bits` is not supported.
@@ -46,6 +51,8 @@ def mixing(
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
     wire_bits = checks.wire_bits(owner, wire_bits, wire_dtype)
 
+    # `send` and `take` are the two halves of `update`, which `delayed` runs at different steps. `send`
+    # returns Σ_k w_ik θ_k and Σ_k w_ik, and `take` gets them as `total` and `weight`.
     def send(params: PyTree, state: PyTree, round: Round) -> tuple[PyTree, Array]:
         round, contact_weights = weights(round)
         total = exchange.weighted_neighbour_sum(params, round, contact_weights, axis_name, wire_dtype)
@@ -53,7 +60,8 @@ def mixing(
 
     def take(updates: PyTree, state: PyTree, params: PyTree, round: Round, total: Any, weight: Array):
         def move(update: Array, param: Array, arrived: Array) -> Array:
-            pull = wire.subtract_self(arrived, weight, param, wire_dtype)  # Σ_k w_ik (θ'_k - θ_i)
+            # This is Σ_k w_ik (θ_k - θ_i), with θ_k as it was sent and θ_i as it is now.
+            pull = wire.subtract_self(arrived, weight, param, wire_dtype)
             return _finite.cast(update.astype(pull.dtype) + pull, update.dtype)
 
         return jax.tree.map(move, updates, params, total), state
@@ -65,6 +73,7 @@ def mixing(
         if round.is_silent:
             return updates, state
         round, contact_weights = weights(round)
+        # A worker's mass is its weight in the mean replica, as opposed to the weight of a contact.
         masses = extra_args.get("worker_weights")
         if masses is not None:
             table = _weight_table(contact_weights, round)
@@ -81,27 +90,39 @@ def mixing(
 
 
 def _weight_table(weights: EdgeWeights, round: Round) -> Array:
-    """Returns the weights of all workers on all routes, [E, W]."""
+    """Returns the weight that each of W workers gives to its source on each of E routes, [E, W].
+
+    It is 0 where the two are not in contact.
+    """
     edges = contacts.on_route(round.graph)
     return jnp.where(contacts.is_contact(round, edges), weights.at(edges), 0)
 
 
 def _mass_factors(weights: Array, masses: Array, sources: np.ndarray) -> Array:
-    """Returns factors of the weights [E, W] by which the heavier of two workers moves less.
+    """Returns a factor for each contact's weight, so that the heavier of two workers moves less.
 
-    The mean weighted by the masses m is preserved. With `2 m_k / (m_i + m_k)`, a pair closes its gap as
-    fast as equal workers do, but a light worker with several peers can overshoot. A round in which that
-    would amplify the disagreement takes `min(1, m_k / m_i)`, which is as stable as equal masses.
+    The factors make a round preserve the mean that is weighted by the masses m. For worker i and its
+    peer k, the factor is usually `2 m_k / (m_i + m_k)`. A pair then closes its gap as fast as equal
+    workers do, but a light worker with several peers can overshoot. If that would amplify the
+    disagreement, the whole round uses `min(1, m_k / m_i)`, which is as stable as equal masses.
+
+    Args:
+      weights: the result of `_weight_table`, [E, W].
+      masses: the mass of each worker, [W].
+      sources: the worker from which each worker receives on each route, [E, W].
     """
     mine = masses[None]
     theirs = masses[sources]
     factors = 2 * theirs / (mine + theirs)
-    if len(masses) <= 2:
+    if len(masses) <= 2:  # no worker has several peers
         return factors
-    # With the diagonal matrix M of the masses and the Laplacian L of the couplings, the round maps θ to
-    # θ - M⁻¹Lθ. That is stable if 2M - L is positive semidefinite, which a Cholesky factor shows.
+    # The coupling of two workers is the mass of one times its scaled weight for the other. With the
+    # diagonal matrix M of the masses and the Laplacian L of the couplings, the round maps θ to
+    # θ - M⁻¹Lθ. That is stable if the margin 2M - L is positive semidefinite.
     couplings = mine * factors * weights.astype(factors.dtype)
-    diagonal = 2.001 * masses - couplings.sum(axis=0)  # a pair with α = 1 is on the border
+    # A Cholesky factor is NaN unless the matrix is positive definite. The excess over 2 lets a singular
+    # margin pass too, such as that of a pair with α = 1.
+    diagonal = 2.001 * masses - couplings.sum(axis=0)
     margin = jnp.diag(diagonal).at[np.arange(len(masses))[None], sources].add(couplings)
     is_stable = jnp.isfinite(jnp.linalg.cholesky(margin)).all()
     return jnp.where(is_stable, factors, jnp.minimum(1, theirs / mine))
