@@ -3,6 +3,10 @@
 A block holds what some consecutive steps read: each worker's batches, and the communication rounds.
 While the steps use one block, a thread sends the next to the devices. Arrays are indexed directly.
 A source or a stream is read in pieces by `ReadAhead`, and blocks are cut from those pieces.
+If a worker's shard is *resident*, it stays on the device, and a block holds only indices into it.
+
+A `step` argument is the number of steps that the run has done. Under --balance a slow worker skips some
+of the run's steps, so its batches are numbered by its *own steps*: those that it takes, from 1.
 """
 
 import functools
@@ -39,13 +43,14 @@ from gossip_jax.runner.util.flag_names import flag
 
 _BLOCKS_AHEAD = 3  # blocks for which a source or a stream is read, including the present one
 _FIRST_STEPS = 8  # steps in the first block of a source or a stream
+_INDEX_BYTES = 4  # an index into resident examples is an int32
 
 
 class _ResidentShards(NamedTuple):
     """The examples that one worker reads in any run of a group. Each is held once."""
 
     examples: np.ndarray  # their sorted indices in the training set
-    places: list[np.ndarray]  # for each of the feed's `Batches`, the positions of its shard among them
+    places: list[np.ndarray]  # for each of the feed's `Batches`, where its shard lies in `examples`
 
 
 class Feed:
@@ -54,8 +59,9 @@ class Feed:
     Attributes:
       rounds: the runs' rounds in the present epoch.
       batch: the shapes of that epoch's batches.
-      is_stoppable: whether the steps can end without their next block. They cannot if other processes
-        wait for them, or if an option asks for batches in the middle of a launch.
+      is_stoppable: whether a signal may interrupt the reading of the next block, so that the steps end
+        without it. It may not if other processes wait for these steps, or if an option asks for batches
+        in the middle of a launch.
     """
 
     rounds: GroupRounds
@@ -68,27 +74,31 @@ class Feed:
         self._group = group
         self._engine = engine
         self.batch = engine.batch
-        # Runs that read the same arrays share their `Batches`.
+        # Runs that read the same arrays share their `Batches`, so this list holds each only once. With
+        # a source or a stream, nothing is shared, and an index into it is that of a run.
         self._batches = list(dict.fromkeys(setup.batches for setup in members))
-        self._batches_of_run = [self._batches.index(setup.batches) for setup in members]
+        self._batches_index_of_run = [self._batches.index(setup.batches) for setup in members]
         self._ahead: ReadAhead | None = None
         if not engine.is_in_memory:
             needs_readings = any(setup.identity.data.needs_readings for setup in members)
             self._ahead = ReadAhead(self._batches, needs_readings)
-        self._local_rows = np.array(engine.rows(engine.local_workers))
-        self._is_sampled = settings.participation < 1
+        self._local_rows = np.array(engine.rows(engine.local_workers))  # among all present workers
+        self._is_sampled = settings.participation < 1  # whether only some workers train in a period
         self.is_stoppable = engine.processes.size == 1 and not (self._is_sampled or settings.balance)
         self._block_length = 0
         self._resident: Rows | None = None
-        self._first_step: int | None = None
+        self._first_step: int | None = None  # the steps done at the first `seek`
         self._block: Block | None = None
         self._next_block: Future[Block] | None = None
-        self._sender: tuple[Executor, int] | None = None  # with the step at which it stops
+        self._sender: tuple[Executor, int] | None = None  # in `serve`: its thread, and its `end`
         self._shares: Shares | None = None
 
+        # These inputs are the same for every block, so they are put on the devices only once.
+        # `program.stepping` is the placement on which steps run: that of all present workers or, with
+        # --balance or --participation, that of this process's workers.
         of_all_runs = Traced()
         workers = engine.workers if program.stepping is program.placement else engine.local_workers
-        if len(workers) < settings.num_workers:
+        if len(workers) < settings.num_workers:  # a row's number is then not its worker's ID
             of_all_runs[WORKERS] = np.array(workers, np.int32)
         if program.frozen is not None:
             of_all_runs[FROZEN] = layout.view(
@@ -115,7 +125,7 @@ class Feed:
             self._shuffle(self._steps_done(step, shares))
             return
         self._ahead.readings = [progress.readings for progress in runs]
-        self._read_ahead(step, shares)
+        self._advance_reader(step, shares)
         pieces = [self._ahead.get(key) for key in self._pieces(step, step + 1, shares)]
         if pieces and self._engine.is_streamed:  # a stream may pad each epoch differently
             self.batch = data.batch_shapes(data.take(pieces[0], 0), number_of(self.batch))
@@ -129,8 +139,9 @@ class Feed:
     ) -> T:
         """Returns the result of `take_steps`, and meanwhile prepares the blocks up to the step `end`.
 
-        `ReadAhead.serve` explains the other arguments. Blocks are sent to the devices from a further
-        thread, since a GPU blocks the thread that launches a compiled loop.
+        Blocks are sent to the devices from a separate thread, since a GPU blocks the thread that
+        launches a compiled loop. With a source or a stream, this thread reads and `take_steps` runs in
+        another. It stops reading ahead once `stopped` is set or `must_stop` returns True.
         """
         with ThreadPoolExecutor(1) as sender:
             self._sender = (sender, end)
@@ -142,31 +153,40 @@ class Feed:
                 self._sender = None
 
     def readings(self, carry: Carry) -> list[Readings]:
-        """Returns each run's digests of what all workers have read. All processes must call it."""
+        """Returns each run's digests of what all workers have read. All processes must call it.
+
+        Only the source or stream of a user's task has digests.
+        """
         members = self._group.members
         if self._ahead is None or not any(setup.identity.is_own for setup in members):
             return [{} for _ in members]
-        self._read_ahead(carry.step, carry.shares)
+        self._advance_reader(carry.step, carry.shares)  # brings the digests up to this step
         engine = self._engine
-        of_runs = list[Readings]()
+        barrier_name = "the digests of the data"
+        readings_by_run: list[Readings] = []
         for known in self._ahead.readings:
+            # Only the local workers' digests are up to date here. The other processes send theirs.
             by_worker = dict(known)  # a lost worker keeps its earlier digests
             local = [(worker, known[worker]) for worker in engine.local_workers if worker in known]
-            name = "the digests of the data"
-            for of_process in engine.processes.gather(local, list[tuple[int, Reading]], name):
-                by_worker.update(of_process)
-            of_runs.append(by_worker)
-        return of_runs
+            for gathered in engine.processes.gather(local, list[tuple[int, Reading]], barrier_name):
+                by_worker.update(gathered)
+            readings_by_run.append(by_worker)
+        return readings_by_run
 
     def use(self, blocks: BlockLayout) -> bool:
-        """Sets the layout of the next blocks. Returns False if resident shards do not fit."""
+        """Sets the layout of the next blocks, and returns whether that layout is possible.
+
+        It is impossible if it asks for resident shards, and they cannot stay on the devices.
+        """
         self._resident = self._resident_rows() if blocks.is_resident else None
         self._block = None
-        # A batch of resident examples consists of their indices, as int32.
-        batch_bytes = 4 * number_of(self.batch) if blocks.is_resident else num_bytes(self.batch)
+        if blocks.is_resident:  # a batch consists of the indices of its examples
+            batch_bytes = _INDEX_BYTES * number_of(self.batch)
+        else:
+            batch_bytes = num_bytes(self.batch)
         steps_that_fit = max(blocks.max_bytes // (batch_bytes * self._engine.runs_at_once), 1)
         self._block_length = min(blocks.max_steps, self._engine.updates_per_epoch, steps_that_fit)
-        return blocks.is_resident == (self._resident is not None)
+        return not blocks.is_resident or self._resident is not None
 
     def release(self) -> None:
         """Frees all examples on the devices."""
@@ -179,11 +199,11 @@ class Feed:
         if self._block is None or carry.step not in self._block.steps or carry.shares != self._shares:
             sent_ahead = self._next_block
             self._shares = carry.shares
-            self._block = None  # frees its memory first
+            self._block = None  # frees the old block's memory before another is built
             self._next_block = None
             with self._engine.timesheet.during(DATA):
                 block = None if sent_ahead is None else sent_ahead.result()
-                self._read_ahead(carry.step, carry.shares)
+                self._advance_reader(carry.step, carry.shares)
                 self._block = self._block_after(carry.step) if block is None else block
         # With --balance the shares may change before the next block, so it cannot be sent ahead.
         if self._sender and self._next_block is None and self._shares is None:
@@ -194,15 +214,18 @@ class Feed:
         return self._block
 
     def for_cohort(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
-        """Returns the inputs of the workers that train together under --participation. See `Block`."""
+        """Returns the inputs of a cohort: the workers that train together under --participation.
+
+        The arguments are those of `_send`.
+        """
         with self._engine.timesheet.during(DATA):
             return self._send(steps, rows, trains)
 
     def _steps_done(self, step: int, shares: Shares | None) -> dict[int, int]:
-        """Returns how many of the run's first steps each local worker takes: fewer, with --balance."""
-        (of_present,) = drawn_rounds.own_steps(self._engine, shares, np.array([step]))
-        of_local = of_present[self._local_rows].tolist()
-        return dict(zip(self._engine.local_workers, of_local, strict=True))
+        """Returns the own steps that each local worker has taken after `step` steps of the run."""
+        (own_steps,) = drawn_rounds.own_steps(self._engine, shares, np.array([step]))
+        local_steps = own_steps[self._local_rows].tolist()
+        return dict(zip(self._engine.local_workers, local_steps, strict=True))
 
     def _shuffle(self, steps_done: dict[int, int]) -> None:
         """Shuffles each worker's shard for the epoch of that worker's next step."""
@@ -212,25 +235,28 @@ class Feed:
                 workers = [worker for worker in epoch_of if epoch_of[worker] == epoch]
                 batches.order.shuffle(workers, epoch)
 
-    def _read_ahead(self, step: int, shares: Shares | None) -> None:
+    def _advance_reader(self, step: int, shares: Shares | None) -> None:
+        """Tells `ReadAhead` how far the workers have come, and which pieces the next blocks need."""
         if self._ahead is not None:
             stop = step + _BLOCKS_AHEAD * max(self._block_length, 1)
             self._ahead.advance(self._steps_done(step, shares), self._pieces(step, stop, shares))
 
     def _pieces(self, start: int, stop: int, shares: Shares | None) -> Iterator[PieceKey]:
-        """Yields the pieces that the steps from `start` to `stop` read, in the order of those steps."""
+        """Returns the pieces that steps `start + 1` to `stop` read, in the order of first use."""
         engine = self._engine
         workers = engine.local_workers
         steps = np.arange(start, min(stop, engine.num_steps) + 1)
         own_steps = drawn_rounds.own_steps(engine, shares, steps)[:, self._local_rows]
-        reads = np.diff(own_steps, axis=0) > 0
+        reads = np.diff(own_steps, axis=0) > 0  # bool [steps, workers]: who reads a batch in which step
         if self._is_sampled:
             reads &= sampled(self._group.only.config, engine.workers, steps[1:])[:, list(workers)]
+        # Both of these have an entry for each batch that is read, in the order of the run's steps.
         _, row_of_read = np.nonzero(reads)
-        by_first_read = list[tuple[int, PieceKey]]()
+        own_step_of_read = own_steps[1:][reads]
+        by_first_read: list[tuple[int, PieceKey]] = []
         for run, batches in enumerate(self._batches):
             # One number for each pair of a piece and a worker lets NumPy find the distinct pairs.
-            pairs = batches.piece_of(own_steps[1:][reads]) * len(workers) + row_of_read
+            pairs = batches.piece_of(own_step_of_read) * len(workers) + row_of_read
             distinct, first_reads = np.unique(pairs, return_index=True)
             for pair, first_read in zip(distinct.tolist(), first_reads.tolist(), strict=True):
                 piece, row = divmod(pair, len(workers))
@@ -241,7 +267,7 @@ class Feed:
         """Returns the block that begins after a number of steps."""
         rounds = self.rounds
         steps = range(step, self._end_of_block(step))
-        start = 1 + step - rounds.first_step
+        start = 1 + step - rounds.first_step  # the index of the block's first step in the rounds
         part = slice(start, start + len(steps))
         communicates = np.any([of_run.communicates[part] for of_run in rounds.of_runs], axis=0)
         trains = drawn_rounds.trains(self._engine, rounds, self._shares, steps.start, steps.stop)
@@ -255,36 +281,53 @@ class Feed:
         """Returns the last step of the block that begins after a number of steps."""
         engine = self._engine
         end = min(step + self._block_length, self.rounds.last_step)
-        if self._ahead is not None:  # blocks grow, so that the first steps need not wait for a long one
-            grows = self.is_stoppable or engine.is_streamed  # or a signal would wait for one
-            taken = step - (self._first_step or 0) if grows else 0
-            end = min(end, step + max(taken, _FIRST_STEPS))
+        if self._ahead is not None:
+            # The first block is short, so that training starts soon. A later block may be as long as
+            # all before it together. But the blocks of a source stay short if a signal cannot interrupt
+            # their reading, since a stop would have to wait for it.
+            max_length = _FIRST_STEPS
+            if self.is_stoppable or engine.is_streamed:
+                steps_fed = step - (self._first_step or 0)
+                max_length = max(steps_fed, _FIRST_STEPS)
+            end = min(end, step + max_length)
         if self._is_sampled:  # the next period has other cohorts
             period = self._group.only.config.sync_period
             end = min(end, (step // period + 1) * period)
-        # A block ends before a slow worker's next epoch, which shuffles its shard anew.
+        # A slow worker's epochs end at other steps than the run's. A block ends before any worker
+        # begins another epoch, since that worker's shard is then shuffled again.
         own_steps = drawn_rounds.own_steps(engine, self._shares, np.arange(step, end + 1))
         epoch_ends = (own_steps[0] // engine.updates_per_epoch + 1) * engine.updates_per_epoch
-        return step + int((own_steps[1:] <= epoch_ends).all(axis=1).sum())
+        is_within_epochs = (own_steps[1:] <= epoch_ends).all(axis=1)  # for each step up to `end`
+        return step + int(is_within_epochs.sum())
 
     def _send(self, steps: range, rows: np.ndarray, trains: np.ndarray) -> Inputs:
-        """Puts the inputs of some of this process's workers on the devices. See `Block`."""
+        """Puts the inputs of some of this process's workers on the devices.
+
+        Args:
+          steps: the block's steps, each as the number of steps before it.
+          rows: the workers, as indices into `Engine.local_workers`.
+          trains: bool [steps, rows]: which of these workers takes which step.
+        """
         engine = self._engine
         program = engine.program
         step_keys, traced, of_all_runs = self._constants
         # All blocks have one length, so a shorter one repeats its last step.
         padded_steps = np.minimum(steps.start + 1 + np.arange(self._block_length), steps.stop)
         indices = padded_steps - self.rounds.first_step
-        of_runs = [(of_run.rounds, of_run.absent, of_run.varying) for of_run in self.rounds.of_runs]
-        rounds, absent, varying = stack(jax.tree.map(lambda leaf: leaf[indices], of_runs))
-        reads = np.zeros((self._block_length, len(rows)), bool)
-        reads[: len(steps)] = True
-        if self._shares is not None or self._is_sampled:  # one run, and a program for these workers
+        epoch_by_run = [(run.rounds, run.absent, run.varying) for run in self.rounds.of_runs]
+        block_by_run = jax.tree.map(lambda leaf: leaf[indices], epoch_by_run)
+        rounds, absent, varying = stack(block_by_run)
+        reads = np.zeros((self._block_length, len(rows)), bool)  # nobody reads in the padding
+        if self._shares is not None or self._is_sampled:
+            # With --balance or --participation, the group has one run, and the program holds only the
+            # workers of `rows`. So `absent` gets a column for each of them, and not for all workers.
             reads[: len(steps)] = trains
             absent = ~reads
+        else:
+            reads[: len(steps)] = True
         workers = np.array(engine.local_workers, np.int32)[rows]
         own_steps = drawn_rounds.own_steps(engine, self._shares, padded_steps)
-        batches = self._gather(workers, own_steps[:, self._local_rows[rows]], reads)
+        batches = self._host_batches(workers, own_steps[:, self._local_rows[rows]], reads)
         if self._is_sampled:
             batches = program.cohorts.placement.scatter(batches)
             of_all_runs = of_all_runs | {WORKERS: program.stepping.share(workers)}
@@ -296,8 +339,17 @@ class Feed:
         shared = Shared(rounds, absent, step_keys, settings=traced, common=of_all_runs, varying=varying)
         return Inputs(batches, shared)
 
-    def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
-        """Returns the batches, or their indices, of the workers' own steps [K, workers]."""
+    def _host_batches(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
+        """Returns the batches of a block of K steps. With resident shards, a batch holds indices.
+
+        Args:
+          workers: the IDs of the workers.
+          steps: int [K, workers]: each worker's own step at each step of the block.
+          reads: bool [K, workers]: where a batch is needed. The other batches are zeros.
+
+        Returns:
+          NumPy arrays [workers, K, B, ...], or for several runs [workers, runs, K, B, ...].
+        """
         batch = self.batch if self._resident is None else np.empty(number_of(self.batch), np.int32)
         batch_leaves, structure = jax.tree.flatten(batch)
         shape = (len(workers), len(self._batches), len(steps))
@@ -306,39 +358,50 @@ class Feed:
             slots = np.flatnonzero(reads[:, row])  # the steps of the block in which the worker reads
             if not len(slots):
                 continue
-            for run, batches in enumerate(self._batches):
+            own_steps = steps[slots, row]
+            for batches_index, batches in enumerate(self._batches):
                 if self._resident is not None:
-                    in_shard = batches.order.places(worker, steps[slots, row])
-                    leaves[0][row, run, slots] = self._shards[worker].places[run][in_shard]
+                    (indices,) = leaves
+                    shard_on_device = self._shards[worker].places[batches_index]
+                    places_in_shard = batches.order.places(worker, own_steps)
+                    indices[row, batches_index, slots] = shard_on_device[places_in_shard]
                     continue
-                for chosen, examples in self._read(run, worker, steps[slots, row]):
+                for chosen, examples in self._read(batches_index, worker, own_steps):
                     for leaf, values in zip(leaves, jax.tree.leaves(examples), strict=True):
-                        leaf[row, run, slots[chosen]] = values
+                        leaf[row, batches_index, slots[chosen]] = values
         if self._engine.runs_at_once == 1:
             return structure.unflatten(leaf[:, 0] for leaf in leaves)
-        return structure.unflatten(leaf[:, self._batches_of_run] for leaf in leaves)
+        return structure.unflatten(leaf[:, self._batches_index_of_run] for leaf in leaves)
 
     def _read(
-        self, run: int, worker: int, steps: np.ndarray
+        self, batches_index: int, worker: int, steps: np.ndarray
     ) -> Iterator[tuple[np.ndarray | slice, PyTree]]:
-        """Yields a worker's batches piece by piece, each with an index into `steps`."""
-        batches = self._batches[run]
+        """Reads a worker's batches for some of its own steps: arrays at once, and otherwise by pieces.
+
+        Yields:
+          A mask or a slice that selects some of `steps`, and the batches of the selected steps.
+        """
+        batches = self._batches[batches_index]
         if self._ahead is None:
             yield slice(None), batches.read(worker, steps)
             return
         pieces = batches.piece_of(steps)
         for piece in np.unique(pieces).tolist():
-            examples = self._ahead.get(PieceKey(run, worker, piece))
+            examples = self._ahead.get(PieceKey(batches_index, worker, piece))
             chosen = pieces == piece
             _require_like(self.batch, examples)
             yield chosen, data.take(examples, steps[chosen] - batches.steps_of(piece).start)
 
     def _scatter(self, local_rows: PyTree) -> PyTree:
+        """Puts each local worker's row on its devices, and returns arrays as the steps expect them."""
         program = self._engine.program
         return layout.view(program.local.scatter(local_rows), program.local, program.stepping)
 
     def _resident_rows(self) -> Rows | None:
-        """Returns the shards of this process's workers on the devices, if they can stay there."""
+        """Puts the shards of this process's workers on the devices, unless they are there already.
+
+        Returns None if they cannot stay there.
+        """
         engine = self._engine
         local = engine.program.local
         rows = engine.resident.get(*self._batches)
@@ -346,14 +409,16 @@ class Feed:
             return rows
         if self._ahead or self._is_sampled or engine.settings.devices_per_worker > 1:
             return None
+        # All sizes are for one device. Each shard is padded to the longest by repeating its examples.
         length = max(len(shards.examples) for shards in self._shards.values())
         state_bytes = engine.runs_at_once * local.workers_per_device * num_bytes(engine.worker_state)
-        used = 2 * state_bytes + num_bytes(engine.program.frozen)
-        size = local.workers_per_device * length * num_bytes(self.batch) // number_of(self.batch)
-        if not resident.fits(size, capacity.free(local, engine.host, used)):
+        # This leaves room for a second copy of the state.
+        reserved_bytes = 2 * state_bytes + num_bytes(engine.program.frozen)
+        shard_bytes = local.workers_per_device * length * num_bytes(self.batch) // number_of(self.batch)
+        if not resident.fits(shard_bytes, capacity.free(local, engine.host, reserved_bytes)):
             return None
         padded = np.stack([np.resize(shards.examples, length) for shards in self._shards.values()])
-        rows = self._scatter(Rows.of(data.take(engine.train, padded), 2))
+        rows = self._scatter(Rows.of(data.take(engine.train, padded), num_axes=2))
         engine.resident.put(rows, *self._batches)
         return rows
 
@@ -370,7 +435,10 @@ class Feed:
 
 
 def _require_like(batch: PyTree, batches: PyTree) -> None:
-    """Raises ValueError unless each step's batch in `batches` has the shapes and dtypes of `batch`."""
+    """Raises UserCodeError unless each step's batch in `batches` has the shapes of `batch`.
+
+    Each dtype must be that of `batch`, or one that can be promoted to it.
+    """
     expected = jax.tree.leaves(batch)
     actual = jax.tree.leaves(batches)
 
@@ -391,9 +459,13 @@ def _require_like(batch: PyTree, batches: PyTree) -> None:
 
 
 def stack(trees: Sequence[PyTree], axis: int = 0) -> PyTree:
-    """Stacks the values of several runs along a new axis. A single run's stay as they are."""
+    """Stacks the trees of several runs along a new axis. The tree of a single run gets no new axis."""
+    if len(trees) == 1:
+        return trees[0]
 
-    def of_leaves(*leaves: PyTree) -> PyTree:
-        return (jnp if isinstance(leaves[0], jax.Array) else np).stack(leaves, axis)
+    def stack_leaves(*leaves: PyTree) -> PyTree:
+        if isinstance(leaves[0], jax.Array):
+            return jnp.stack(leaves, axis)
+        return np.stack(leaves, axis)  # values on the host stay there
 
-    return trees[0] if len(trees) == 1 else jax.tree.map(of_leaves, *trees)
+    return jax.tree.map(stack_leaves, *trees)

@@ -1,4 +1,8 @@
-"""`--balance`: sets the workers' shares by their speeds, and says why processes wait."""
+"""`--balance`: sets the workers' shares by their speeds, and says why processes wait.
+
+A worker's *share* is the number of steps that it takes while the fastest worker takes the full share.
+The speeds come from *polls*, at which all processes exchange their timings (`Polls`).
+"""
 
 from collections.abc import Sequence
 
@@ -16,34 +20,54 @@ from gossip_jax.runner.util.messages import log
 # How long the speeds are measured before the balancer acts on them.
 _SECONDS_BEFORE_SHARES = 0.25
 _SECONDS_BEFORE_ADVICE = 10.0
-_TOLERANCE = 0.08  # by which a speed may be off, before the shares change
+_TOLERANCE = 0.08  # the relative margin around a share, within which a change of speed is ignored
 
 
 class Balancer:
-    """Sets the shares by the measured speeds, or advises the user. All processes decide alike.
+    """Sets the shares by the measured speeds, and warns once if the processes mostly wait.
+
+    All processes see the same timings, so they choose the same shares.
+
+    Args:
+      setup: the run.
+      is_replay: whether steps are being repeated. They then keep their shares, and cause no warning.
 
     Attributes:
-      may_advise: whether it may still say why processes wait, for which exchanges must be timed.
+      may_advise: whether the warning may still be given. While it may, `Timed` times the exchanges.
     """
 
     def __init__(self, setup: RunSpec, is_replay: bool = False):
         self._setup = setup
         self._is_replay = is_replay
         is_sampled = setup.config.communication.participation < 1  # then some processes wait by design
-        can_be_helped = setup.engine.processes.size > 1 and setup.config.spec.can_overlap
-        self.may_advise = can_be_helped and not (is_replay or is_sampled)
+        # The warning recommends --balance or --overlap, which not every protocol supports.
+        has_remedy = setup.engine.processes.size > 1 and setup.config.spec.can_overlap
+        self.may_advise = has_remedy and not (is_replay or is_sampled)
 
     def follow(
         self, shares: Shares | None, step: int, active: np.ndarray, polls: Polls
     ) -> Shares | None:
-        """Returns the shares after a step if they change, given the IDs of the workers that train."""
+        """Adapts the shares to the latest timings. If they stay, it may log the warning instead.
+
+        Args:
+          shares: the shares so far; None if the run has none.
+          step: the number of steps done, after which new shares apply.
+          active: the IDs of the workers that train.
+          polls: holds the timings.
+
+        Returns:
+          The new shares, or None if they do not change.
+        """
         setup = self._setup
         if shares is not None and not self._is_replay:
             timings = polls.timings if polls.seconds >= _SECONDS_BEFORE_SHARES else []
-            fixed = setup.config.communication.shares
-            wanted = np.array(fixed if fixed else _measured(setup, shares.latest, active, timings))
-            # If the fastest workers are lost or isolated, the next take every step.
-            wanted = np.minimum(wanted, wanted[active].max()).tolist()
+            fixed_shares = setup.config.communication.shares
+            if fixed_shares:
+                uncapped = np.array(fixed_shares)
+            else:
+                uncapped = _shares_by_speed(setup, shares.latest, active, timings)
+            # If the fastest workers are lost or isolated, the fastest active worker takes every step.
+            wanted = np.minimum(uncapped, uncapped[active].max()).tolist()
             if wanted != shares.latest.tolist():
                 log.info(
                     f"from step {step + 1}, the workers take these of every {max(wanted)} steps: "
@@ -59,7 +83,7 @@ class Balancer:
 
 
 class Balancing(Wrapper):
-    """Follows the speeds before the first step, and after each poll."""
+    """Lets the `Balancer` change the shares, before the first step and after each poll."""
 
     def __init__(self, inner: Steps, balancer: Balancer, polls: Polls, feed: Feed):
         super().__init__(inner)
@@ -70,18 +94,22 @@ class Balancing(Wrapper):
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        if self._next_poll != self._polls.next:
+        if self._next_poll != self._polls.next:  # each poll sets the step of the next one
             self._next_poll = self._polls.next
             active = self._feed.rounds.only.active
             shares = self._balancer.follow(carry.shares, carry.step, active, self._polls)
             if shares:
                 carry = carry._replace(shares=shares)
-                block = self._feed.next(carry)
+                block = self._feed.next(carry)  # other shares need other batches
         return self._inner.take(carry, block, limit)
 
 
 class Timed(Wrapper):
-    """Tells the polls which steps this process takes at its own speed."""
+    """Measures this process's speed: it reports to `Polls` the steps in which the process works.
+
+    While the balancer may still warn, steps that communicate are launched separately from silent steps,
+    and their time counts as waiting.
+    """
 
     def __init__(self, inner: Steps, balancer: Balancer, polls: Polls):
         super().__init__(inner)
@@ -90,11 +118,12 @@ class Timed(Wrapper):
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        if self._balancer.may_advise:  # silent and communicating steps are timed separately
+        if self._balancer.may_advise:
             communicates = block.communicates[carry.step - block.steps.start :]
-            differs_from_next = communicates != communicates[0]
-            if differs_from_next.any():
-                limit = min(limit, carry.step + int(differs_from_next.argmax()))
+            # The launch ends where the steps change between silent and communicating.
+            differs_from_first = communicates != communicates[0]
+            if differs_from_first.any():
+                limit = min(limit, carry.step + int(differs_from_first.argmax()))
             if communicates[0]:
                 jax.block_until_ready(carry.state)
                 with self._polls.waiting():
@@ -115,14 +144,20 @@ class Skipping(Wrapper):
         has_work = block.has_work(carry.step, limit)
         if has_work[0]:
             return self._inner.take(carry, block, limit)
-        idle = int(has_work.argmax()) if has_work.any() else len(has_work)
-        return carry._replace(step=carry.step + idle)
+        num_idle_steps = int(has_work.argmax()) if has_work.any() else len(has_work)
+        return carry._replace(step=carry.step + num_idle_steps)
 
 
-def _measured(
+def _shares_by_speed(
     setup: RunSpec, shares: np.ndarray, active: np.ndarray, timings: Sequence[Timing]
 ) -> np.ndarray:
-    """Returns the shares of all W workers, with new ones for the active workers if any is off."""
+    """Returns the shares of all W workers, given their `shares` so far and each process's timing.
+
+    A worker's ideal share is proportional to its speed. So that noise does not change the shares, they
+    stay as long as each active worker's lies in a band just below its ideal, and one has the full
+    share. Otherwise every active worker gets the middle of its band, or the full share if it is nearly
+    as fast as the fastest.
+    """
     if not timings:
         return shares
     speeds = _speeds([timings[setup.engine.rank_of(worker)] for worker in active])
@@ -131,45 +166,53 @@ def _measured(
     full = full_share(setup.config)
     ideal = np.array(speeds) / max(speeds) * full
 
-    def below_ideal(margin: int) -> np.ndarray:
-        # The shares are rounded down, since one step too many keeps all other workers waiting.
-        return np.maximum(ideal * (1.01 - margin * _TOLERANCE), 1).astype(int)
+    def below_ideal(num_tolerances: int) -> np.ndarray:
+        # The shares are rounded down, since one step too many keeps all other workers waiting. The
+        # extra 1% lets a value just below a whole number count as that number.
+        return np.maximum(ideal * (1.01 - num_tolerances * _TOLERANCE), 1).astype(int)
 
     is_fast = ideal * (1 + _TOLERANCE) >= full
     lowest = below_ideal(2)
     best = np.where(is_fast, full, below_ideal(1))
     highest = np.where(is_fast, full, below_ideal(0))
-    present = shares[active]
+    active_shares = shares[active]
+    is_outside_band = (active_shares < lowest) | (active_shares > highest)
     new_shares = shares.copy()
-    if ((present < lowest) | (present > highest)).any() or present.max() < full:
+    if is_outside_band.any() or active_shares.max() < full:
         new_shares[active] = best
     return new_shares
 
 
 def why_waiting(setup: RunSpec, timings: Sequence[Timing]) -> str | None:
-    """If the fastest process mostly waits, says for what, and names the flag that helps."""
+    """Returns a warning if the fastest process waits more than half of the time, and otherwise None.
+
+    The warning names each cause that accounts for over a third of the wait, and the flag that helps.
+    The causes are a slower process and the network.
+    """
     speeds = _speeds(timings)
     if not speeds:
         return None
     settings = setup.config.communication
-    pace = max(timing.seconds / timing.steps for timing in timings)
-    # With --balance, the slowest process may have been waited for before the shares followed it.
+    step_seconds = max(timing.seconds / timing.steps for timing in timings)  # including the wait
     if settings.balance:
-        busy = max(timing.busy_seconds / timing.steps for timing in timings)
+        # The timings may include waits for a slow process from before its share was lowered. Using
+        # the busiest process leaves those waits out.
+        busy_seconds = max(timing.busy_seconds / timing.steps for timing in timings)
+        waiting_for_slowest = 0
     else:
-        busy = 1 / max(speeds)
-    waiting = 1 - busy / pace
+        busy_seconds = 1 / max(speeds)
+        waiting_for_slowest = (1 / min(speeds) - 1 / max(speeds)) / step_seconds
+    waiting = 1 - busy_seconds / step_seconds  # like `waiting_for_slowest`, a fraction of the time
     if waiting <= 0.5:
         return None
-    for_slowest = 0 if settings.balance else (1 / min(speeds) - 1 / max(speeds)) / pace
     causes = []
-    if for_slowest > waiting / 3:
+    if waiting_for_slowest > waiting / 3:
         slowest = list(setup.engine.processes.hosts)[speeds.index(min(speeds))]
         ratio = max(speeds) / min(speeds)
         causes.append(
             f"for process {slowest}, which is {ratio:.1f} times slower ({flag('balance', True)} helps)"
         )
-    if for_slowest < waiting * 2 / 3:
+    if waiting_for_slowest < waiting * 2 / 3:
         longer = f"a longer {flag('overlap')} or {flag('period')}"
         remedy = longer if settings.overlap else f"{flag('overlap')} STEPS"
         causes.append(f"for the network ({remedy} helps)")
@@ -177,7 +220,7 @@ def why_waiting(setup: RunSpec, timings: Sequence[Timing]) -> str | None:
 
 
 def _speeds(timings: Sequence[Timing]) -> list[float]:
-    """Returns the steps a second that each process would take alone; empty if one is unknown."""
+    """Returns each process's steps per second without its waits, or [] if any speed is unknown."""
     if not all(timing.busy_steps > 0 and timing.busy_seconds > 0 for timing in timings):
         return []
     return [timing.busy_steps / timing.busy_seconds for timing in timings]
