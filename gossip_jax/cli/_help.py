@@ -1,7 +1,11 @@
-"""`-h` and `--help`: describes the flags that tyro makes of a dataclass, and has argparse show them.
+"""Prints a command's `-h` and `--help`.
 
-tyro's own help keeps the line breaks of docstrings, adds "(default: None)" to a text that states the
-default, and puts groups side by side on a wide terminal. It has no public way to list its flags.
+tyro parses the command line into a dataclass, but its help does not suit: it keeps the line breaks of
+docstrings, adds "(default: None)" to a text that states the default, and puts sections side by side on
+a wide terminal. tyro also has no public way to list its flags. So this module derives the same flags
+from the dataclass, and lets argparse format them.
+
+A field's *markers* are the metadata of its `Annotated` type, such as `tyro.conf.Positional`.
 """
 
 import argparse
@@ -22,7 +26,10 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.util import flag_names
 from gossip_jax.runner.util.cli import make_console
 
-_STATES_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
+_MENTION_OF_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
+
+_LONG_DEFAULT = 80  # characters, from which `-h` omits the sentence that states a default
+_LONGEST_METAVAR = 40  # characters; `-h` replaces a longer list of choices by NAME
 
 _EXAMPLES = {
     "train": """Examples:
@@ -68,7 +75,10 @@ class Section(NamedTuple):
 
 
 def show(command: str, options: type, is_short: bool) -> None:
-    """Prints the help of a command whose flags are the fields of the dataclass `options`."""
+    """Prints the help of a command whose flags are the fields of the dataclass `options`.
+
+    With `is_short`, as for `-h`, a command that has common flags shows only those.
+    """
     program = f"gossip-jax {command}"
     top_level, *nested = groups_of(options)
     flags_by_name = {flag.name: flag for section in (top_level, *nested) for flag in section.flags}
@@ -80,7 +90,7 @@ def show(command: str, options: type, is_short: bool) -> None:
         epilog = f"{program} --help lists all flags and explains the protocols."
     else:
         help_flag = Flag("help", "-h, --help", "", "Show this help.")
-        sections = [Section("Common options", common)]
+        sections = [Section("Common options", common)]  # argparse omits a section without flags
         for section in (Section("Options", [*top_level.flags, help_flag]), *nested):
             other_flags = [flag for flag in section.flags if flag not in common]
             sections.append(Section(section.text, other_flags))
@@ -100,7 +110,7 @@ def show(command: str, options: type, is_short: bool) -> None:
     )
     for section in sections:
         _add_section(parser, section)
-    make_console()  # which escapes α where the encoding lacks it
+    make_console()  # called for its effect on stdout, which then escapes α if its encoding lacks it
     print(parser.format_help(), end="", flush=True)
 
 
@@ -108,7 +118,8 @@ def _add_section(parser: argparse.ArgumentParser, section: Section) -> None:
     heading, _, _ = section.text.partition(".")
     argument_group = parser.add_argument_group(heading)
     for flag in section.flags:
-        names = (flag.spelling or flag.name).split(", ")
+        is_positional = not flag.spelling
+        names = [flag.name] if is_positional else flag.spelling.split(", ")
         text = flag.text.replace("%", "%%")  # argparse treats it as a format string
         if flag.metavar:
             argument_group.add_argument(*names, metavar=flag.metavar, help=text)
@@ -117,17 +128,18 @@ def _add_section(parser: argparse.ArgumentParser, section: Section) -> None:
 
 
 def _shortened(flag: Flag) -> Flag:
-    """Returns a flag with only its first sentence and a short default, and no long list of choices."""
-    first, *others = re.split(r"(?<=\.) ", flag.text)
-    defaults = [
-        sentence for sentence in others if sentence.startswith("Default") and len(sentence) < 80
-    ]
-    metavar = "NAME" if len(flag.metavar) > 40 else flag.metavar
-    return flag._replace(metavar=metavar, text=" ".join([first, *defaults]))
+    """Returns a flag as `-h` shows it: with its first sentence, and its default if that is short."""
+    first_sentence, *later_sentences = re.split(r"(?<=\.) ", flag.text)
+    sentences = [first_sentence]
+    for sentence in later_sentences:
+        if sentence.startswith("Default") and len(sentence) < _LONG_DEFAULT:
+            sentences.append(sentence)
+    metavar = "NAME" if len(flag.metavar) > _LONGEST_METAVAR else flag.metavar
+    return flag._replace(metavar=metavar, text=" ".join(sentences))
 
 
 def groups_of(options: type) -> Iterator[Section]:
-    """Yields the flags of a dataclass, and then those of each dataclass within it."""
+    """Yields the section of a dataclass, and then that of each nested dataclass that has flags."""
     hints = get_type_hints(options, include_extras=True)
     flags: list[Flag] = []
     nested: list[Section] = []
@@ -152,10 +164,10 @@ def _describe_field(
     field: dataclasses.Field[object], hint: object, markers: list[object], text: str
 ) -> Flag:
     """Returns the flag of a field with this type, these markers of tyro, and this help."""
-    if tyro.conf.DisallowNone in markers:
+    if tyro.conf.DisallowNone in markers:  # the type is `X | None`, but a user can type only an X
         (hint,) = (alternative for alternative in get_args(hint) if alternative is not NoneType)
     default = _format_default(field.default)
-    if default and not _STATES_DEFAULT.search(text):
+    if default and not _MENTION_OF_DEFAULT.search(text):
         text += f" Default: {default}."
     name = _from_markers(markers, "name") or field.name
     if hint is bool:
@@ -166,7 +178,10 @@ def _describe_field(
 
 
 def _from_markers(markers: list[object], attribute: str) -> str:
-    """Returns an attribute of a field's `tyro.conf.arg` or constructor, or "" if none sets it."""
+    """Returns the "help", "name" or "metavar" that one of a field's markers sets, or else "".
+
+    The markers that can set them are `tyro.conf.arg` and tyro's specifications of constructors.
+    """
     for marker in markers:
         value = getattr(marker, attribute, None)
         if value:
@@ -191,7 +206,7 @@ def _metavar_of(hint: object) -> str:
 
 
 def _format_default(default: object) -> str:
-    """Returns a default as it would be typed; nothing if the flag is off or unset by default."""
+    """Returns a default as it would be typed, or "" if the flag is off or unset by default."""
     if default is None or default is False or default is dataclasses.MISSING:
         return ""
     if isinstance(default, tuple):
@@ -201,12 +216,15 @@ def _format_default(default: object) -> str:
 
 @functools.cache
 def _docstrings(options: type) -> dict[str, str]:
-    """Returns the string below each field of a class and its bases."""
+    """Returns the docstring below each field of a class and its bases, by the field's name.
+
+    Python discards these strings, so they are read from the source code.
+    """
     docstrings: dict[str, str] = {}
     for base in reversed(options.__mro__[:-1]):  # without object
         (definition,) = ast.parse(inspect.getsource(base)).body
         for pair in itertools.pairwise(ast.iter_child_nodes(definition)):
-            match pair:
+            match pair:  # `name: type`, followed by a string
                 case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
                     docstrings[name] = text
                 case _:

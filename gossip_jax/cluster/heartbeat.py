@@ -2,7 +2,8 @@
 
 The heartbeats come from a thread, so they continue while the main thread hangs in a collective. Such
 hangs are found by the barriers instead: the coordinator sees who is late, or that nobody arrives.
-While data moves, the heartbeats say so, and the barriers keep waiting.
+A slow transfer is no hang: while this process sends or receives data, it sends `Transferring` in place
+of `Heartbeat`, and the coordinator keeps waiting at the barrier.
 """
 
 import ctypes
@@ -22,17 +23,19 @@ from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, PEER_LOST, Timeout
 from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.awake_clock import Clock
 
-_SAMPLE_INTERVAL = 1.0  # seconds between two samples
-_MIN_BYTES = 2048  # on one connection in an interval; the heartbeats of JAX's runtime are far below
-# Linux's `tcp_info`, of which only `tcpi_bytes_acked` and `tcpi_bytes_received` are read.
+_SAMPLE_INTERVAL = 1.0  # seconds between two samples of the connections' byte counts
+# A connection is transferring if it carries this many bytes between two samples. The heartbeats of
+# JAX's runtime are far smaller.
+_MIN_BYTES = 2048
+# Linux's `struct tcp_info`: it skips 120 bytes, and reads `tcpi_bytes_acked` and `tcpi_bytes_received`.
 _TCP_INFO = struct.Struct("120xQQ")
 
 
 class HeartbeatClient:
     """Sends heartbeats from a thread, from its creation until `leave`.
 
-    If the supervisor is gone or silent, it ends this process, which would otherwise keep holding
-    devices and the run's lock.
+    If the supervisor is gone or silent, the thread ends this process, which would otherwise keep
+    holding devices and the run's lock.
 
     Attributes:
       seconds_waited: the total time spent waiting at barriers.
@@ -41,7 +44,7 @@ class HeartbeatClient:
     def __init__(self, supervisor: Connection):
         self._supervisor = supervisor
         self._has_left = threading.Event()
-        self._released: dict[int, list[Any]] = {}  # the gathered values, by barrier
+        self._released: dict[int, list[Any]] = {}  # the values of all trainers, by barrier number
         self._on_release = threading.Condition()
         self._num_barriers = 0
         self._on_stop: Callable[[], object] = lambda: None
@@ -49,7 +52,12 @@ class HeartbeatClient:
         threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
 
     def set_interruptible(self, resume_hint: str, on_stop: Callable[[], object]) -> None:
-        """Tells the supervisor that signals now save the run. See `ProcessGroup.set_interruptible`."""
+        """Tells the supervisor that the trainer now saves the run when it gets a signal.
+
+        Args:
+          resume_hint: ends the error message if a lost peer stops the run.
+          on_stop: is called in the heartbeat thread when a `Stop` message asks the trainer to save.
+        """
         self._on_stop = on_stop
         self._supervisor.try_send(messages.Interruptible(resume_hint))
 
@@ -66,29 +74,39 @@ class HeartbeatClient:
         next_timeout: Timeout,
         is_epoch_start: bool = False,
     ) -> Callable[[], list[Any]]:
-        """Arrives at a barrier, and returns a function that waits for the value of each trainer.
+        """Announces that this trainer has reached a barrier, without waiting for the others.
 
-        All trainers must pass the same barriers in the same order. See `AtBarrier` for the arguments.
+        All trainers must pass the same barriers in the same order.
+
+        Args:
+          name: the barrier's name.
+          value: what this trainer contributes.
+          timeout: the time for the others to arrive after the first.
+          next_timeout: the time for all to pass the next barrier.
+          is_epoch_start: whether all have a snapshot here, so that waiting processes may join.
+
+        Returns:
+          A function that waits until all trainers have arrived, and returns the value of each.
         """
         self._num_barriers += 1
         number = self._num_barriers
         arrival = messages.AtBarrier(number, name, value, timeout, next_timeout, is_epoch_start)
         self._supervisor.try_send(arrival)  # if this fails, the thread ends the process
 
-        def values() -> list[Any]:
+        def wait_for_values() -> list[Any]:
             with self._on_release:
                 began = awake_clock.seconds()
                 self._on_release.wait_for(lambda: number in self._released)
                 self.seconds_waited += awake_clock.seconds() - began
                 return self._released.pop(number)
 
-        return values
+        return wait_for_values
 
     def _run(self) -> None:
         """Exchanges messages with the supervisor. This is the body of the thread."""
         supervisor = self._supervisor
-        clock = Clock()
-        last_heard = 0.0
+        clock = Clock()  # starts at 0, and stands still while the process is suspended
+        last_received = 0.0
         transfers = TransferMonitor()
         try:
             while not self._has_left.is_set():
@@ -99,10 +117,10 @@ class HeartbeatClient:
                 readable, _, _ = select.select([supervisor], [], [], HEARTBEAT_INTERVAL)
                 now = clock.update(supervisor.timeout)
                 if not readable:
-                    if now - last_heard > supervisor.timeout:
+                    if now - last_received > supervisor.timeout:
                         raise TimeoutError
                     continue
-                last_heard = now
+                last_received = now
                 for message in supervisor.receive():
                     if isinstance(message, messages.Released):
                         with self._on_release:
@@ -110,7 +128,7 @@ class HeartbeatClient:
                             self._on_release.notify_all()
                     elif isinstance(message, messages.Stop):
                         self._on_stop()
-        except OSError:
+        except OSError:  # a broken connection, or the TimeoutError above
             if not self._has_left.is_set():
                 os._exit(PEER_LOST)  # the main thread may be blocked in a collective
 
@@ -137,15 +155,17 @@ class TransferMonitor:
 
 
 def _byte_counts() -> dict[int, int]:
-    """Returns the bytes that each TCP connection has delivered and received, by file descriptor."""
+    """Returns the total bytes that each TCP connection has delivered or received, by descriptor."""
     if sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
         return {}
-    # This avoids `socket.socket`, which would own the descriptor, and may make it non-blocking.
+    # This is the C library's function. A `socket.socket` around a descriptor would take ownership of
+    # it, and may make it non-blocking.
     getsockopt = ctypes.PyDLL(None).getsockopt
     counts = {}
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         info = ctypes.create_string_buffer(_TCP_INFO.size)
         size = ctypes.c_uint(_TCP_INFO.size)
-        if getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)) == 0:
+        status = getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
+        if status == 0:  # the call fails unless the descriptor is a TCP socket
             counts[descriptor] = sum(_TCP_INFO.unpack(info.raw))
     return counts

@@ -33,7 +33,8 @@ __all__ = [
     "train",
 ]
 
-# Imported on first use, so that a command loads only the subpackages that it needs.
+# The public names of each module. `__getattr__` imports a module when one of its names is first used,
+# so that a command loads only the subpackages that it needs.
 _MODULES = {
     "api": ("FinishedRun", "evaluate", "load_dataset", "load_model", "train"),
     "config": ("Config",),

@@ -10,9 +10,10 @@ import psutil
 
 from gossip_jax.runner.util.flag_names import flag
 
-ALL_INTERFACES = ""
+ALL_INTERFACES = ""  # the host with which a socket listens on every interface
 
-# The `is_private` of ipaddress does not suit: it includes reserved ranges, and lacks that of Tailscale.
+# The `is_private` of ipaddress does not suit: it includes reserved ranges, and lacks 100.64.0.0/10,
+# which the VPN Tailscale uses.
 _LOOPBACK = ("127.0.0.0/8", "::1/128")
 _LINK_LOCAL = ("169.254.0.0/16", "fe80::/10")
 _PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
@@ -20,7 +21,13 @@ _PRIVATE_NETWORKS = [ip_network(network) for network in (*_LOOPBACK, *_LINK_LOCA
 
 
 class UntrustedNetworkError(ValueError):
-    """An address is outside the private ranges, and --trust-network is not given."""
+    """An address is outside the private ranges, and --trust-network is not given.
+
+    Args:
+      owner: the words that say whose address it is, such as "the coordinator".
+      host: the address.
+      command: the words that say where the user must give the flag.
+    """
 
     def __init__(self, owner: str, host: str, command: str = "every process"):
         super().__init__(
@@ -49,28 +56,32 @@ class Address(NamedTuple):
 
 
 def first_public(hosts: Iterable[str]) -> str | None:
-    """Returns the first host that is not a loopback, link-local or private IP address."""
+    """Returns the first host that is not a loopback, link-local or private IP address, or else None.
+
+    A peer may send any text as its address. A text that is no IP address counts as public.
+    """
     for host in hosts:
-        with contextlib.suppress(ValueError):  # a peer may send any text
-            host = plain(host)
-            if any(ip_address(host) in network for network in _PRIVATE_NETWORKS):
-                continue
-        return host
+        try:
+            plain_host = plain(host)
+        except ValueError:
+            return host
+        if not any(ip_address(plain_host) in network for network in _PRIVATE_NETWORKS):
+            return plain_host
     return None
 
 
 def require_private(owner: str, hosts: Iterable[str]) -> None:
-    """Raises UntrustedNetworkError if one of the owner's IP addresses is public."""
+    """Raises UntrustedNetworkError if one of the hosts is public. Its message names their `owner`."""
     public = first_public(hosts)
     if public:
         raise UntrustedNetworkError(owner, public)
 
 
 def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> list[str]:
-    """Returns the IP addresses of a host that may be used: its private ones, or all if trusted.
+    """Returns a host's private IP addresses, or with `trust_network` all of its addresses.
 
     Raises:
-      UntrustedNetworkError: it has only public ones.
+      UntrustedNetworkError: the host has only public addresses, and the network is not trusted.
       OSError: the name does not resolve.
     """
     addresses: list[str] = []
@@ -80,21 +91,24 @@ def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> l
     usable = [address for address in addresses if trust_network or not first_public([address])]
     if usable:
         return usable
-    if host != addresses[0]:  # it is a name
+    if host != addresses[0]:  # the host was given by name, so the message shows that name too
         owner = f"{owner} ({host})"
     raise UntrustedNetworkError(owner, addresses[0])
 
 
 def listening_addresses(coordinator: Address, trust_network: bool) -> list[Address]:
-    """Returns where to listen so as to be found at the coordinator's address. Raises as `resolve`.
+    """Returns the addresses at which the coordinator must listen, given the one that others connect to.
 
-    Those are all of the name's addresses that this machine has, IPv4 first, since other machines may
-    know it by any of them. If it has none, as for the name of a service, the connections may arrive at
-    any interface.
+    They are all addresses of the coordinator's host that belong to this machine, IPv4 first, since
+    other machines may resolve the host to any of them. If none belongs to this machine, as with the
+    name of a service that forwards connections, the result is `ALL_INTERFACES`.
+
+    Raises:
+      UntrustedNetworkError, OSError: see `resolve`.
     """
     local_hosts = [host for host in resolve(coordinator.host, trust_network) if is_local(host)]
-    name = coordinator.host.partition(".")[0].lower()
-    if name != "localhost" and name == socket.gethostname().partition(".")[0].lower():
+    name = _without_domain(coordinator.host)
+    if name != "localhost" and name == _without_domain(socket.gethostname()):
         # Debian resolves the machine's own name to 127.0.1.1, but other machines do not.
         local_hosts = [host for host in local_hosts if not ip_address(host).is_loopback]
     if not local_hosts:
@@ -104,13 +118,19 @@ def listening_addresses(coordinator: Address, trust_network: bool) -> list[Addre
     return [Address(host, coordinator.port) for host in distinct_hosts]
 
 
+def _without_domain(host: str) -> str:
+    """Returns the first label of a host name, in lower case."""
+    return host.partition(".")[0].lower()
+
+
 def listen(address: Address) -> socket.socket:
     """Listens at an address, or at `ALL_INTERFACES`. Raises OSError if the port is in use."""
     try:
         if address.host == ALL_INTERFACES and socket.has_dualstack_ipv6():
             return socket.create_server(address, family=socket.AF_INET6, dualstack_ipv6=True)
         if ":" in address.host:
-            # Resolve an IPv6 address first, so that a link-local one does not lose its interface.
+            # This is IPv6. A link-local address ends in %INTERFACE, which binding to a pair of host
+            # and port would ignore. `getaddrinfo` turns it into the scope ID of a socket address.
             *_, socket_address = socket.getaddrinfo(address.host, address.port)[0]
             return socket.create_server(socket_address, family=socket.AF_INET6)
         return socket.create_server(address)
@@ -123,39 +143,43 @@ def listen(address: Address) -> socket.socket:
 def is_local(host: str) -> bool:
     """Returns whether a host name or IP address belongs to this machine."""
     try:
-        family, kind, protocol, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.bind(address)
+        candidates = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        family, socket_type, protocol, _, address = candidates[0]
+        with socket.socket(family, socket_type, protocol) as probe:
+            probe.bind(address)  # fails for the address of another machine
     except OSError:
         return False
     return True
 
 
 def plain(host: str) -> str:
-    """Returns an IP address in its usual form. A dual-stack socket shows IPv4 as ::ffff:a.b.c.d."""
+    """Returns an IP address in its canonical form. Raises ValueError if the text is no IP address.
+
+    The form ::ffff:a.b.c.d, in which a dual-stack socket shows an IPv4 address, becomes a.b.c.d.
+    """
     address = ip_address(host)
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         return str(address.ipv4_mapped)
     return str(address)
 
 
-def own_address(given: str) -> str:
+def own_address(advertised: str) -> str:
     """Returns the IP address for --advertise-address, which is an address or the name of an interface.
 
     Raises:
       ValueError: this machine has no such address or interface.
     """
     interfaces = _interfaces()
-    if interfaces.get(given):
-        return interfaces[given][0]
-    with contextlib.suppress(ValueError):
-        host = plain(given.strip("[]"))
+    if interfaces.get(advertised):
+        return interfaces[advertised][0]
+    with contextlib.suppress(ValueError):  # a text that is no IP address gets the error below
+        host = plain(advertised.strip("[]"))
         if interface_of(host) or ip_address(host).is_loopback:
             return host
     listed = ", ".join(f"{name} ({', '.join(hosts)})" for name, hosts in interfaces.items() if hosts)
     raise ValueError(
         f"--advertise-address must be an interface or IP address of this machine, which has {listed}; "
-        f"got {given!r}. Behind NAT, use a VPN"
+        f"got {advertised!r}. Behind NAT, use a VPN"
     )
 
 

@@ -4,6 +4,7 @@ With non-IID data, batch statistics differ between workers, and averaging replic
 that. Decentralised methods are therefore usually compared on models without them.
 
 A model computes in the dtype of its input. Its parameters and the statistics of its norms are float32.
+The layers use `convolve` and `multiply` in place of the convolution and the matrix product of `lax`.
 """
 
 import functools
@@ -19,7 +20,7 @@ from gossip_jax._base.wire import at_least_float32
 from gossip_jax.runner.tasks.images.convolution import convolve
 from gossip_jax.runner.tasks.images.dense import multiply
 
-_GROUPS = 32
+_EVONORM_GROUPS = 32
 
 _he_normal = nn.initializers.variance_scaling(2.0, "fan_in", "normal")
 _uniform_by_fan_in = nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform")  # ±1/√fan_in
@@ -52,8 +53,8 @@ class PreActResNet18(nn.Module):
 
     By default, weights start He-normal (fan-in, not truncated) and the norms' scales at 1. The last
     layer's biases start uniform(±1/√fan_in). The running statistics, in the collection `batch_stats`,
-    are local to each worker and have a momentum of 0.9. With CIFAR-10's images it has 11,171,146
-    parameters at the usual `width`, the channels of the first stage.
+    are local to each worker and have a momentum of 0.9. `width` is the number of channels of the first
+    stage. With its default and CIFAR-10's images, the model has 11,171,146 parameters.
 
     References:
       He et al. (2016), Identity Mappings in Deep Residual Networks, https://arxiv.org/abs/1603.05027.
@@ -67,12 +68,15 @@ class PreActResNet18(nn.Module):
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
         """Maps images [B, height, width, channels] to logits [B, num_classes]."""
-        normed = functools.partial(_normed_relu, scale_init=self.scale_init)
+        preactivation = functools.partial(_batch_norm_relu, scale_init=self.scale_init)
         x = _conv(images, self.width, size=3, init=self.kernel_init)
-        for factor, stride in ((1, 1), (2, 2), (4, 2), (8, 2)):
+        # There are four stages of two blocks. Only the first block of a stage may downsample.
+        for width_factor, stride in ((1, 1), (2, 2), (4, 2), (8, 2)):
+            features = width_factor * self.width
             for block_stride in (stride, 1):
-                x = PreActBlock(factor * self.width, block_stride, normed, self.kernel_init)(x, train)
-        # The paper has another norm and ReLU here; as in kuangliu's pytorch-cifar, the thesis has none.
+                x = PreActBlock(features, block_stride, preactivation, self.kernel_init)(x, train)
+        # He et al. have another norm and ReLU here. The thesis, like kuangliu's pytorch-cifar,
+        # has none.
         return _dense(x.mean(axis=(1, 2)), self.num_classes, self.kernel_init)
 
 
@@ -140,48 +144,53 @@ class EvoNormS0(nn.Module):
         v = self.param("v", nn.initializers.ones, (channels,))
         scale = self.param("scale", nn.initializers.ones, (channels,))
         bias = self.param("bias", nn.initializers.zeros, (channels,))
-        groups = x.reshape(*x.shape[:-1], min(_GROUPS, channels), -1)
+        num_groups = min(_EVONORM_GROUPS, channels)
+        groups = x.reshape(*x.shape[:-1], num_groups, -1)  # [B, h, w, groups, channels of a group]
         deviation = jnp.sqrt(groups.var(axis=(1, 2, 4), keepdims=True) + 1e-5)
         v, scale, bias = (vector.reshape(1, 1, 1, channels) for vector in (v, scale, bias))
         normed = (groups / deviation).reshape(x.shape)
         return (normed * nn.sigmoid(v * x) * scale + bias).astype(dtype)
 
 
-def _normed_relu(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
-    """Applies a new batch norm and ReLU.
+def _batch_norm_relu(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
+    """Adds a batch norm to the calling module, and applies it and a ReLU.
 
     Unlike in PyTorch, the running variance has no factor n / (n - 1).
     """
-    norm = nn.BatchNorm(not train, momentum=0.9, epsilon=1e-5, dtype=x.dtype, scale_init=scale_init)
+    norm = nn.BatchNorm(
+        use_running_average=not train, momentum=0.9, epsilon=1e-5, dtype=x.dtype, scale_init=scale_init
+    )
     return nn.relu(norm(x))
 
 
 def _evonorm(x: Array, train: bool) -> Array:
+    """Applies EvoNorm-S0 as a block's `preactivation`. It has no statistics, so it ignores `train`."""
     return EvoNormS0()(x)
 
 
 class PreActBlock(nn.Module):
-    """Two 3 x 3 convolutions, each preceded by `normed` (by default, batch norm and ReLU).
+    """Two 3 x 3 convolutions, each preceded by `preactivation` (by default, batch norm and ReLU).
 
-    The shortcut is the input or, if the block changes the shape, a 1 x 1 convolution of the first
-    `normed` output.
+    The shortcut is the input or, if the block changes the shape, a 1 x 1 convolution of the
+    preactivated input.
     """
 
     features: int
     stride: int = 1
-    normed: Callable[[Array, bool], Array] = _normed_relu
+    preactivation: Callable[[Array, bool], Array] = _batch_norm_relu
     kernel_init: Initializer = _he_normal
 
     @nn.compact
     def __call__(self, x: Array, train: bool) -> Array:
         """Maps [B, h, w, channels] to [B, ⌈h / stride⌉, ⌈w / stride⌉, features]."""
         conv = functools.partial(_conv, features=self.features, init=self.kernel_init)
-        out = self.normed(x, train)
+        activated = self.preactivation(x, train)
+        shortcut = x
         if self.stride != 1 or x.shape[-1] != self.features:
-            x = conv(out, size=1, stride=self.stride)
-        out = conv(out, size=3, stride=self.stride)
-        out = conv(self.normed(out, train), size=3)
-        return out + x
+            shortcut = conv(activated, size=1, stride=self.stride)
+        out = conv(activated, size=3, stride=self.stride)
+        out = conv(self.preactivation(out, train), size=3)
+        return out + shortcut
 
 
 def _conv(
@@ -206,6 +215,7 @@ def _conv(
 
 
 def _dense(x: Array, features: int, init: Initializer = _he_normal) -> Array:
+    """Applies a new dense layer, whose biases start uniform(±1/√fan_in), as in PyTorch."""
     bound = x.shape[-1] ** -0.5
 
     def uniform(key: Array, shape: tuple[int, ...], dtype: jax.typing.DTypeLike = jnp.float32) -> Array:
