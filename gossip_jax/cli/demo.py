@@ -76,8 +76,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     results = {}
     # A terminal shows a bar while a protocol trains. Elsewhere, progress would be many lines.
     bar = make_console(quiet=not console.is_terminal or console.is_dumb_terminal)
-    compiler = ThreadPoolExecutor(2)
-    setups = {name: compiler.submit(_warm_up, config, dataset) for name, config in configs.items()}
+    executor = ThreadPoolExecutor(2)
+    setups = {name: executor.submit(_warm_up, config, dataset) for name, config in configs.items()}
     with reported(OSError, kept=out), redirected(log, bar):
         try:
             for name, setup in setups.items():
@@ -86,7 +86,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 results[name] = frontend.train(Run.open(setup.result(), directory), bar).result
                 announce(f"{len(results)}/{len(setups)} {name}: done")
         finally:
-            compiler.shutdown(cancel_futures=True)
+            executor.shutdown(cancel_futures=True)
         write_png(plot(results), out / "accuracy.png")
     console.print(result_grid(results, resolve(SETTINGS).task.metric).rich(console.width))
     announce(conclusion(results))
@@ -112,9 +112,11 @@ def _accuracy(result: Result) -> float:
 
 def conclusion(results: Mapping[str, Result]) -> str:
     """Returns a sentence with the range of the protocols' results, and the two baselines."""
-    shown = [one for name, one in results.items() if name not in _BASELINES] or list(results.values())
-    sent = _span(percent, [one.share_of_all_reduce_bytes for one in shown])
-    reached = _span("{:.3f}".format, list(map(_accuracy, shown)))
+    compared = [result for name, result in results.items() if name not in _BASELINES]
+    if not compared:
+        compared = list(results.values())
+    sent = _span(percent, [result.share_of_all_reduce_bytes for result in compared])
+    reached = _span("{:.3f}".format, [_accuracy(result) for result in compared])
     baselines = [
         f"{_accuracy(results[name]):.3f} {text}" for name, text in _BASELINES.items() if name in results
     ]
@@ -123,17 +125,22 @@ def conclusion(results: Mapping[str, Result]) -> str:
 
 
 def _span(to_text: Callable[[float], str], values: Sequence[float]) -> str:
-    return " to ".join(dict.fromkeys(map(to_text, (min(values), max(values)))))
+    """Formats the range of some values, or a single value if both ends read the same."""
+    lowest = to_text(min(values))
+    highest = to_text(max(values))
+    return lowest if lowest == highest else f"{lowest} to {highest}"
 
 
 def plot(results: Mapping[str, Result]) -> Figure:
-    """Plots each protocol's accuracy against its bytes. One that sends nothing is a line."""
+    """Plots each protocol's accuracy against its bytes. A protocol that sends nothing is a line."""
     series = []
     styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
     for (name, result), (color, marker) in zip(results.items(), styles, strict=False):
         sent = result.bytes_sent_per_worker / 1e6
-        x, dash, marker = ([sent], "", marker) if sent else ([], "--", "")
-        series.append(Series(name, x, [_accuracy(result)], color, dash, marker))
+        if sent:
+            series.append(Series(name, [sent], [_accuracy(result)], color, "", marker))
+        else:
+            series.append(Series(name, [], [_accuracy(result)], color, "--", ""))
     axes = (
         Axis("MB sent by a worker (log scale)", is_log=True),
         Axis("test accuracy, mean over workers"),

@@ -20,7 +20,9 @@ from gossip_jax.runner.trainer.update import optimizer_needs
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
 
-_MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
+# One warning has at most so many clauses, and a clause names at most so many workers.
+_MOST_CLAUSES = 3
+_MOST_WORKERS = 8
 _SAMPLED_ROUNDS = 128
 
 
@@ -38,7 +40,7 @@ def warnings(setup: RunSpec) -> list[str]:
         _unequal_weights,
         _wire_bits_save_little,
         _unequal_shares,
-        _own_schedule_lags,
+        _user_schedule_lags,
         _wasted_bytes,
         _unread_examples,
         _statistics,
@@ -46,12 +48,18 @@ def warnings(setup: RunSpec) -> list[str]:
         _narrow_parameters,
         lambda setup: changes.warning(setup.identity),
     )
-    return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
+    messages = list(setup.warnings)
+    for check in checks:
+        warning = check(setup)
+        if warning:
+            messages.append(warning)
+    return messages
 
 
 def _second_momentum(setup: RunSpec) -> str | None:
+    """Warns of SGD's momentum under a protocol that brings a momentum itself."""
     config = setup.config
-    momentum = setup.config.optimization.momentum
+    momentum = config.optimization.momentum
     if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
         return None
     return (
@@ -61,30 +69,38 @@ def _second_momentum(setup: RunSpec) -> str | None:
 
 
 def _disconnected(setup: RunSpec) -> str | None:
+    """Warns if the graph, the pace or lost workers leave sets of workers without any contact."""
     config = setup.config
     workers = setup.engine.workers
-    pace = setup.config["pace"]
+    pace = config["pace"]
     routes = routes_of(config["graph"], config["routes"])
     is_paced = pace and config["peers"] == "graph" and routes == "in_turn"
-    may_be = is_paced or config.has_own_graph or not setup.engine.are_all_there
-    if not (config.spec.needs_schedule and may_be):
+    may_be_disconnected = is_paced or config.has_own_graph or not setup.engine.are_all_there
+    if not (config.spec.needs_schedule and may_be_disconnected):
         return None
     graph = setup.draw.graph
-    cause = "" if setup.engine.are_all_there else "without the lost workers, "
-    left = graph if setup.engine.are_all_there else graph.subgraph(workers)
-    groups = groups_in_turn(left, 1, (1,) * len(workers))
+    if setup.engine.are_all_there:
+        cause = ""
+        remaining = graph
+    else:
+        cause = "without the lost workers, "
+        remaining = graph.subgraph(workers)
+    components = groups_in_turn(remaining, 1, (1,) * len(workers))
     why = f"{graph.name} does not connect them"
-    if len(groups) == 1 and is_paced:
-        groups = groups_in_turn(left, config["period"], [pace[worker] for worker in workers])
+    if len(components) == 1 and is_paced:
+        components = groups_in_turn(remaining, config["period"], [pace[worker] for worker in workers])
         cause += f"with {flag('pace')} {' '.join(map(str, pace))}, "
         why = (
             f"a slow worker always takes part in the same of the {graph.num_turns} phases of "
             f"{graph.name}. Give {flag('pace')} numbers that share no factor with {graph.num_turns}"
         )
-    if len(groups) == 1:
+    if len(components) == 1:
         return None
-    named = " and ".join(f"({' '.join(str(workers[i]) for i in group)})" for group in groups)
-    return f"{cause}the groups of workers {named} never learn from each other: {why}"
+    listed = []
+    for component in components:
+        members = " ".join(str(workers[index]) for index in component)
+        listed.append(f"({members})")
+    return f"{cause}the groups of workers {' and '.join(listed)} never learn from each other: {why}"
 
 
 def _period_too_long(setup: RunSpec) -> str | None:
@@ -101,7 +117,8 @@ def _period_too_long(setup: RunSpec) -> str | None:
 
 
 def _warmup_too_long(setup: RunSpec) -> str | None:
-    warmup = optimizers.steps_of(setup.config["warmup"], steps := setup.batches.num_steps)
+    steps = setup.batches.num_steps
+    warmup = optimizers.steps_of(setup.config["warmup"], steps)
     if warmup <= steps or "warmup" in setup.config.unused:
         return None
     return (
@@ -127,14 +144,16 @@ def _milestones_after_the_end(setup: RunSpec) -> str | None:
 
 
 def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
+    """Warns if a large outer momentum gets late exchanges, or too few of them to settle."""
     config = setup.config
-    momentum = setup.config["outer_momentum"]
+    momentum = config["outer_momentum"]
     if "outer_momentum" in config.unused or momentum <= 0.5:
         return None
-    if config["overlap"] > (most := config.sync_period // 4):
+    max_overlap = config.sync_period // 4
+    if config["overlap"] > max_overlap:
         return (
             f"an outer momentum of {momentum} overshoots if exchanges are over a quarter of a period "
-            f"late: give {flag('overlap', most)}, a longer {flag('period')}, or "
+            f"late: give {flag('overlap', max_overlap)}, a longer {flag('period')}, or "
             f"{flag('outer_momentum', 0)}"
         )
     synchronisations = setup.engine.steps_after(config.training.epochs) // config.sync_period
@@ -150,10 +169,12 @@ def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
 
 
 def _weight_drains(setup: RunSpec) -> str | None:
+    """Warns if fast workers on a directed graph give away their push-sum weight."""
     pace = setup.config.faults.pace
     if not (setup.config.spec.conserved and pace):
         return None
-    fastest = setup.draw.graph.subgraph([worker for worker, one in enumerate(pace) if one == min(pace)])
+    fastest_workers = [worker for worker, interval in enumerate(pace) if interval == min(pace)]
+    fastest = setup.draw.graph.subgraph(fastest_workers)
     if without_one_way_edges(fastest) == fastest:
         return None
     return (
@@ -167,8 +188,9 @@ def _mixes_too_rarely(setup: RunSpec) -> str | None:
     if not config.spec.is_of_every_update or config.varies("p") or config.has_own_peers:
         return None
     p = config["p"] if config.depends_on_p else 1
-    involved = p if config.communication.peers == "graph" else 1 - (1 - p) ** 2  # a peer may pick, too
-    frequency = involved / config["period"]
+    picks_or_is_picked = 1 - (1 - p) ** 2
+    contact_probability = p if config.communication.peers == "graph" else picks_or_is_picked
+    frequency = contact_probability / config["period"]
     if not 0 < frequency < 1 / 8:
         return None
     return (
@@ -178,6 +200,7 @@ def _mixes_too_rarely(setup: RunSpec) -> str | None:
 
 
 def _unequal_weights(setup: RunSpec) -> str | None:
+    """Warns if mixing does not preserve the mean replica, so that some workers count more."""
     spec = setup.config.spec
     some_are_missing = len(set(setup.config.faults.pace)) > 1 or not setup.engine.are_all_there
     if spec.rounds not in ("graph", "fixed graph") or spec.conserved:
@@ -190,8 +213,9 @@ def _unequal_weights(setup: RunSpec) -> str | None:
             "so the data of some workers counts more than that of others. With non-IID data, use an "
             "undirected graph or push_sum"
         )
-    who = f"with {flag('pace')}, workers do not"
-    if not setup.engine.are_all_there:
+    if setup.engine.are_all_there:
+        who = f"with {flag('pace')}, workers do not"
+    else:
         who = "without the lost workers, the others no longer"
     return (
         f"{who} count equally, since they do not give each other equal weights on "
@@ -205,24 +229,26 @@ def _wire_bits_save_little(setup: RunSpec) -> str | None:
         return None
     leaves = jax.tree.leaves(setup.engine.worker_state.params)
     sent = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
-    whole = traffic.num_bytes(leaves)
+    uncoded = traffic.num_bytes(leaves)
     ideal = sum(leaf.size for leaf in leaves) * bits / 8
     if sent < 2 * ideal:
         return None
-    remedy = f". {flag('wire_dtype', 'bfloat16')} in its place sends less" * (sent > ideal * 16 / bits)
+    remedy = ""
+    if sent > ideal * 16 / bits:
+        remedy = f". {flag('wire_dtype', 'bfloat16')} in its place sends less"
     return (
-        f"{flag('wire_bits', bits)} sends {sent / whole:.0%} of a replica's bytes instead of about "
-        f"{ideal / whole:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
+        f"{flag('wire_bits', bits)} sends {sent / uncoded:.0%} of a replica's bytes instead of about "
+        f"{ideal / uncoded:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
         f"entries, and sends smaller leaves as they are{remedy}"
     )
 
 
 def _unequal_shares(setup: RunSpec) -> str | None:
+    """Warns of the effect of --shares or --balance on the data, and of --balance in one process."""
     config = setup.config
     if config.communication.shares:
-        return unequal_data(
-            setup, Shares.initial(config), setup.engine.steps_after(config.training.epochs)
-        )
+        steps = setup.engine.steps_after(config.training.epochs)
+        return unequal_data(setup, Shares.initial(config), steps)
     if config.communication.balance and setup.engine.processes.size == 1 and setup.engine.are_all_there:
         return (
             f"{flag('balance', True)} compares the speeds of processes, and there is only one; "
@@ -238,38 +264,49 @@ def _unequal_shares(setup: RunSpec) -> str | None:
 
 
 def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
-    """Says what the data of slower workers counts in a run of so many steps, if there are any."""
-    starts, weights = map(np.array, zip(*shares.up_to(steps).history, strict=True))
-    between = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
-    taken = between.sum(axis=0)
+    """Describes how much the data of slow workers counts after `steps` steps, or None without any."""
+    history = shares.up_to(steps).history
+    starts = np.array([start for start, _ in history])
+    weights = np.array([worker_shares for _, worker_shares in history])
+    # Each row is an interval in which the shares are constant, and each column is a worker.
+    steps_by_interval = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
+    steps_taken = steps_by_interval.sum(axis=0)
     if setup.config.communication.worker_weights != "steps":
         weights = np.ones(weights.shape) * (1 if setup.examples is None else setup.examples)
     # A slow worker takes fewer steps, and its replica weighs less in each exchange.
-    influence = (between * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
+    influence = (steps_by_interval * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
     settings = setup.config.training
     clauses = list[str]()
-    counts = np.unique(taken[taken < steps])
+    counts = np.unique(steps_taken[steps_taken < steps])
     for count in counts[:_MOST_CLAUSES]:
-        workers = np.flatnonzero(taken == count)
-        named = " ".join(map(str, workers[:_MOST_WORKERS])) + " ..." * (len(workers) > _MOST_WORKERS)
-        unread = f"{1 - count / steps:.0%} of its batches stay unread"
-        if setup.batches.shards is not None:
-            shard = sizes_of(setup.batches.shards)[workers].mean()
-            passes = count * (settings.batch_size // settings.workers) / shard
-            unread = (
-                f"{1 - passes:.0%} of it stays unread" if passes < 1 else f"it gets {passes:.1f} passes"
-            )
+        workers = np.flatnonzero(steps_taken == count)
+        named = " ".join(map(str, workers[:_MOST_WORKERS]))
+        if len(workers) > _MOST_WORKERS:
+            named += " ..."
+        noun = "workers" if len(workers) > 1 else "worker"
+        if setup.batches.shards is None:
+            unread = f"{1 - count / steps:.0%} of its batches stay unread"
+        else:
+            shard_size = sizes_of(setup.batches.shards)[workers].mean()
+            passes = count * (settings.batch_size // settings.workers) / shard_size
+            if passes < 1:
+                unread = f"{1 - passes:.0%} of it stays unread"
+            else:
+                unread = f"it gets {passes:.1f} passes"
         clauses.append(
-            f"the data of worker{'s' * (len(workers) > 1)} {named} is "
-            f"{taken[workers].sum() / taken.sum():.0%} of the examples trained on, counts "
+            f"the data of {noun} {named} is "
+            f"{steps_taken[workers].sum() / steps_taken.sum():.0%} of the examples trained on, counts "
             f"{influence[workers].sum() / influence.sum():.1%} in the model, and {unread}"
         )
     if len(counts) > _MOST_CLAUSES:
-        clauses.append(f"{np.isin(taken, counts[_MOST_CLAUSES:]).sum()} more workers skip fewer steps")
+        clauses.append(
+            f"{np.isin(steps_taken, counts[_MOST_CLAUSES:]).sum()} more workers skip fewer steps"
+        )
     return f"with unequal shares, {'; '.join(clauses)}" if clauses else None
 
 
-def _own_schedule_lags(setup: RunSpec) -> str | None:
+def _user_schedule_lags(setup: RunSpec) -> str | None:
+    """Warns of a schedule inside a user's optimizer if some workers skip steps."""
     config = setup.config
     if not (config["balance"] or config.skips_steps or config["participation"] < 1):
         return None
@@ -282,6 +319,7 @@ def _own_schedule_lags(setup: RunSpec) -> str | None:
 
 
 def _wasted_bytes(setup: RunSpec) -> str | None:
+    """Warns if the run sends over twice the bytes that its active workers or its contacts need."""
     config = setup.config
     if config["participation"] < 0.5 and setup.engine.processes.spans_hosts:
         return (
@@ -297,7 +335,8 @@ def _wasted_bytes(setup: RunSpec) -> str | None:
     rounds = drawn_rounds.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
     counted = traffic.point_to_point(rounds, np.zeros(1))
     sent = counted.bytes_sent.sum()
-    if sent <= 2 * (needed := counted.bytes_needed.sum()):
+    needed = counted.bytes_needed.sum()
+    if sent <= 2 * needed:
         return None
     period = max(round(config["period"] / (2 * config["p"])), 1)
     return (
@@ -310,7 +349,7 @@ def _wasted_bytes(setup: RunSpec) -> str | None:
 
 def _unread_examples(setup: RunSpec) -> str | None:
     config = setup.config
-    share = setup.config["participation"]
+    share = config["participation"]
     if setup.batches.shards is None:
         unread = f"about {1 - share:.0%} of the stream's batches stay unread"
         return f"with {flag('participation')}, {unread}" if share < 1 else None
@@ -322,18 +361,20 @@ def _unread_examples(setup: RunSpec) -> str | None:
     unread = np.maximum(sizes - read, 0).sum()
     if not unread:
         return None
+    about = "about " if share < 1 else ""
+    at_least = "at least " if share < 1 else ""
     return (
-        f"a worker reads {'about ' * (share < 1)}{read:,} examples in this run, and the largest shard "
-        f"has {sizes.max():,}, so {'at least ' * (share < 1)}{unread:,} of all {sizes.sum():,} stay "
-        f"unread: train for longer"
+        f"a worker reads {about}{read:,} examples in this run, and the largest shard has "
+        f"{sizes.max():,}, so {at_least}{unread:,} of all {sizes.sum():,} stay unread: train for longer"
     )
 
 
 def _narrow_parameters(setup: RunSpec) -> str | None:
+    """Warns of parameters with fewer than 32 bits, in which small updates are rounded away."""
     config = setup.config
     step = setup.engine.program.step
     params = setup.engine.worker_state.params
-    if step.usage.accepted_by_wrapper is not None:  # it may keep master weights
+    if step.usage.accepted_by_wrapper is not None:  # A wrapper may hold master weights.
         params = optimizer_needs.inside_wrapper(config, step.parts(config.traced)[0], params)
     narrow = {leaf.dtype.name for leaf in jax.tree.leaves(params) if leaf.dtype.itemsize < 4}
     if not narrow:
@@ -345,6 +386,7 @@ def _narrow_parameters(setup: RunSpec) -> str | None:
 
 
 def _statistics(setup: RunSpec) -> str | None:
+    """Warns if --share-statistics has no effect, or is missing where workers sit out some rounds."""
     is_shared = setup.config["share_statistics"]
     is_sampled = setup.config["participation"] < 1
     has_state = statistics.has_any(setup.engine.worker_state.model_state)
@@ -361,15 +403,20 @@ def _statistics(setup: RunSpec) -> str | None:
 
 
 def _three_axes(setup: RunSpec) -> str | None:
+    """Warns of arrays with three axes, which may be stacked layers, under a layer-wise optimizer."""
     config = setup.config
-    name = setup.config["optimizer"]
+    name = config["optimizer"]
     if name not in LAYERWISE or not config["layerwise"]:
         return None
-    marks = config.task.stacked(params := setup.engine.worker_state.params)
-    if name != "muon" and (marks is not None or config.data.task is None):
+    params = setup.engine.worker_state.params
+    stacked_axes = config.task.stacked(params)
+    if name != "muon" and (stacked_axes is not None or config.data.task is None):
         return None
-    axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)]) - (jax.tree.leaves(marks) or 0)
-    count = (axes == 3).sum()
+    layer_axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)])
+    stacked_leaves = jax.tree.leaves(stacked_axes)
+    if stacked_leaves:
+        layer_axes = layer_axes - stacked_leaves
+    count = (layer_axes == 3).sum()
     if not count:
         return None
     fate = "trains with Adam" if name == "muon" else "takes for one layer"

@@ -1,4 +1,4 @@
-"""What all Python calls that train have in common: the process belongs to their caller."""
+"""The context of every Python call that trains. It leaves the caller's process as it found it."""
 
 import contextlib
 import functools
@@ -20,11 +20,11 @@ from gossip_jax.runner.util.flag_names import in_python
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 
 _CELL_WIDTH = 100  # characters
-_FROZEN_BY_PYTHON = 10_000  # objects, at most
+_FROZEN_BY_PYTHON = 10_000  # If more objects than this are frozen, the caller has frozen them.
 
 
 class _Console(Console):
-    """Prints text literally. If quiet, it issues its warnings as Python's."""
+    """Prints text literally. A quiet console turns its warnings into Python warnings."""
 
     def __init__(self, quiet: bool, cell: Cell | None):
         in_cell = {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
@@ -33,11 +33,12 @@ class _Console(Console):
         super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal, **in_cell)
 
     def print(self, *objects: Any, **options: Any) -> None:
-        for one in objects if self.quiet else ():
-            if isinstance(one, str) and one.startswith(WARNING):
-                warnings.warn(one.removeprefix(WARNING), stacklevel=2)
-        if not self.quiet:  # rich would render them first
+        if not self.quiet:  # rich would render the objects even if it is quiet.
             super().print(*objects, **options)
+            return
+        for message in objects:
+            if isinstance(message, str) and message.startswith(WARNING):
+                warnings.warn(message.removeprefix(WARNING), stacklevel=2)
 
 
 @contextlib.contextmanager
@@ -46,18 +47,20 @@ def call(quiet: bool) -> Iterator[Console]:
     loading.forget_edited()
     user_objects.forget_graphs()
     retracing.begin_call()
-    freezes = gc.get_freeze_count() < _FROZEN_BY_PYTHON
-    if freezes:  # else the caller has done so
-        gc.freeze()  # the collector then scans only what the call makes
+    should_freeze = gc.get_freeze_count() < _FROZEN_BY_PYTHON
+    if should_freeze:
+        gc.freeze()  # The collector then scans only the objects that the call creates.
     try:
-        with in_python(), contextlib.ExitStack() as held:
-            cell = held.enter_context(Cell()) if not quiet and Console().is_jupyter else None
+        with in_python(), contextlib.ExitStack() as stack:
+            cell = None
+            if not quiet and Console().is_jupyter:
+                cell = stack.enter_context(Cell())
             console = _Console(quiet, cell)
-            held.enter_context(redirected(log, console))
+            stack.enter_context(redirected(log, console))
             stderr = functools.partial(announce, stream="stderr")
-            held.enter_context(redirected(progress, console if quiet or cell else stderr))
-            held.enter_context(jax.set_mesh(None))  # a run has a mesh of its own
-            held.enter_context(loading.noting_imports())  # a task's functions may import modules too
+            stack.enter_context(redirected(progress, console if quiet or cell else stderr))
+            stack.enter_context(jax.set_mesh(None))  # A run creates its mesh itself.
+            stack.enter_context(loading.noting_imports())  # A task's functions may import modules too.
             yield console
     except BaseException as error:
         _clear_frames(error)
@@ -65,24 +68,28 @@ def call(quiet: bool) -> Iterator[Console]:
     finally:
         loading.forget_tasks()
         free_memory()
-        if freezes:
+        if should_freeze:
             gc.unfreeze()
 
 
 def free_memory() -> None:
-    """Frees what finished runs do not keep for later ones, and returns its memory to the system."""
-    gc.collect()  # programs are in reference cycles, and the collector does not know their size
+    """Collects the garbage of finished runs, and returns its memory to the system."""
+    gc.collect()  # Programs are in reference cycles, and the collector does not know their size.
     memory.trim()
 
 
 def _clear_frames(raised: BaseException) -> None:
-    """Frees the run behind an error, which a notebook keeps. A user's frames stay for the debugger."""
+    """Clears the libraries' frames in an error's traceback, which would keep a run's arrays alive.
+
+    A notebook stores the last error. The frames of a user's code stay intact for the debugger.
+    """
     errors = [raised]
-    for error in errors:  # with all those during or because of which it was raised
-        errors += [one for one in (error.__cause__, error.__context__) if one and one not in errors]
+    for error in errors:  # The list grows by each error's cause and context.
+        linked = (error.__cause__, error.__context__)
+        errors += [earlier for earlier in linked if earlier and earlier not in errors]
         for frame, _ in traceback.walk_tb(error.__traceback__):
             if is_library(frame.f_code.co_filename):
-                with contextlib.suppress(RuntimeError):  # it is still running
+                with contextlib.suppress(RuntimeError):  # The frame is still running.
                     frame.clear()
         if error.__suppress_context__ and error.__cause__ is None:
-            error.__context__ = None  # a cleared frame may keep what its function encloses
+            error.__context__ = None  # A cleared frame may still refer to its function's closure.

@@ -1,4 +1,4 @@
-"""Runs on the terminal or in a notebook: their progress, and a table of results."""
+"""Shows the progress of runs and a table of their results, on a terminal or in a notebook."""
 
 import datetime
 import html
@@ -43,9 +43,9 @@ class Cell:
     It is a file for a console, and only its own thread draws it while the call runs.
 
     Attributes:
-      most_messages: how many of the latest messages it shows. Warnings always stay.
+      most_messages: how many of the latest messages it shows. Warnings are always shown.
       run: returns the position of the run that is training.
-      table: that of its table, which then has the bar.
+      table: the position of the run's table. If there is a table, the bar shows its position.
     """
 
     def __init__(self) -> None:
@@ -89,15 +89,24 @@ class Cell:
 
     def _content(self) -> dict[str, str]:
         messages = list(self._messages)
-        first = len(messages) - self.most_messages
-        lines = [text for index, text in enumerate(messages) if index >= first or "warning: " in text]
-        run = self.run
-        positions = list(filter(None, (self.table, run and run())))
+        first_recent = len(messages) - self.most_messages
+        lines = [
+            text for index, text in enumerate(messages) if index >= first_recent or "warning: " in text
+        ]
+        # Each attribute is read once, since the training thread may reset it.
+        run_position = self.run
+        table_position = self.table
+        positions = list[Position]()
+        if table_position is not None:
+            positions.append(table_position)
+        if run_position is not None:
+            positions.append(run_position())
         status = [text for _, text in positions]
-        bar = "".join(
-            f'<progress value="{share:.3f}" max="1" style="width: 100%; max-width: 40em"></progress>'
-            for share, _ in positions[:1]
-        )
+        bar = ""
+        if positions:
+            share, _ = positions[0]
+            style = "width: 100%; max-width: 40em"
+            bar = f'<progress value="{share:.3f}" max="1" style="{style}"></progress>'
         return {
             "text/plain": "\n".join([*lines, *status]),
             "text/html": _preformatted(lines) + bar + _preformatted(status),
@@ -120,7 +129,7 @@ class Status(NamedTuple):
 
     @property
     def reached(self) -> str:
-        """Such as "epoch 3/20"."""
+        """The position as text, such as "epoch 3/20"."""
         return f"{self.unit} {int(self.position)}/{self.total}"
 
 
@@ -135,7 +144,7 @@ def cell_of(console: Console) -> Cell | None:
 
 
 def _bars(runs: Sequence[tuple[str, Status | None]], width: int) -> Table:
-    """Returns a line with a bar for each run, by its label. One without a status is starting."""
+    """Returns a line with a bar for each labelled run. A run without a status is starting."""
     label = Column(no_wrap=True, max_width=width // 2)
     columns = label, Column(no_wrap=True), Column(width=10), Column(ratio=1)
     grid = Table.grid(*columns, padding=(0, 1), expand=True)
@@ -151,8 +160,9 @@ def _bars(runs: Sequence[tuple[str, Status | None]], width: int) -> Table:
 def _range_of(values: Sequence[float], format_spec: str) -> str:
     """Formats the value of a run, or the lowest and the highest of a group. NaN is the highest."""
     ordered = np.sort(values)
-    ends = (format(value, format_spec) for value in (ordered[0], ordered[-1]))
-    return " to ".join(dict.fromkeys(ends))
+    lowest = format(ordered[0], format_spec)
+    highest = format(ordered[-1], format_spec)
+    return lowest if lowest == highest else f"{lowest} to {highest}"
 
 
 class EpochProgress:
@@ -177,8 +187,9 @@ class EpochProgress:
         self._epochs = engine.settings.epochs
         self._step = done
         steps = engine.settings.steps
-        self._unit, self._total = ("epoch", self._epochs) if steps is None else ("step", steps)
-        self._last_line = -_SECONDS_BETWEEN_LINES
+        self._unit = "epoch" if steps is None else "step"
+        self._total = self._epochs if steps is None else steps
+        self._last_line = -_SECONDS_BETWEEN_LINES  # when the last line about an epoch was printed
         self._loss = self._score = self._phase = ""
         self._scored_at = 0
         self._began = self._entered = awake_clock.seconds()
@@ -187,9 +198,9 @@ class EpochProgress:
         self._cell = cell_of(console)
         self._has_bar = has_bars(console) or self._cell is not None
         self._status = ""
-        self._first = done
-        self._seconds: tuple[float, float] | None = None
-        self._printed = self._began
+        self._first_step = done
+        self._seconds: tuple[float, float] | None = None  # see `Status.seconds`
+        self._printed = self._began  # when the last line of any sort was printed
         self._has_ended = threading.Event()
         self._reminder = threading.Thread(target=self._remind, daemon=True)
         self._bar = Live(
@@ -234,7 +245,8 @@ class EpochProgress:
 
     def step(self, step: int, losses: Sequence[float]) -> None:
         """Notes the steps done, and the recent training loss of each run."""
-        self._loss = f"{'local ' * (self._engine.processes.size > 1)}loss {_range_of(losses, '.4g')}, "
+        name = "local loss" if self._engine.processes.size > 1 else "loss"
+        self._loss = f"{name} {_range_of(losses, '.4g')}, "
         self._reach(step)
         self._tell()
 
@@ -254,31 +266,46 @@ class EpochProgress:
         self._reach(self._engine.steps_after(progress.epoch))
         now = awake_clock.seconds()
         if not self._is_settled:
-            self._is_settled, self._timed_from = True, (now, self._step)
+            self._is_settled = True
+            self._timed_from = now, self._step
         since_line = now - self._last_line
-        apart = _TIME_BETWEEN_LINES * (now - self._began)
-        is_due = since_line >= max(_SECONDS_BETWEEN_LINES, apart)
+        min_interval = _TIME_BETWEEN_LINES * (now - self._began)
+        is_due = since_line >= max(_SECONDS_BETWEEN_LINES, min_interval)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
             self._last_line = now
             self._print(f"{self._now().reached}, {self._status}")
         self._tell()
 
     def _tell(self) -> None:
-        text = ", ".join(filter(None, (self._status, self._phase * (self._phase != "training"))))
-        self._on_status(self._now()._replace(text=text or self._phase))  # its clock would stand still
+        """Passes the status to `on_status`, without the phase's clock, which would stand still."""
+        if not self._status:
+            text = self._phase
+        elif self._phase in ("", "training"):
+            text = self._status
+        else:
+            text = f"{self._status}, {self._phase}"
+        self._on_status(self._now()._replace(text=text))
 
     def _reach(self, step: int) -> None:
-        since, first = self._timed_from
+        """Notes the steps done, and updates the rate, the remaining time and the status text."""
+        start_time, start_step = self._timed_from
         self._step = step
-        if step > first and (seconds := awake_clock.seconds() - since):
-            rate = (step - first) / seconds  # this includes evaluations and checkpoints
-            left = (self._engine.steps_after(self._epochs) - step) / rate
-            self._seconds = self._first / rate + awake_clock.seconds() - self._began + left, left
-            age = f" at step {self._scored_at}" * (0 < self._scored_at < step)
-            self._status = (
-                f"{f'step {step}, ' * (self._unit == 'epoch')}{self._loss}{format_rate(rate)} steps/s"
-                f"{self._score}{age}, left {datetime.timedelta(seconds=round(left))}"
-            )
+        if step <= start_step:
+            return
+        seconds = awake_clock.seconds() - start_time
+        if not seconds:
+            return
+        rate = (step - start_step) / seconds  # This includes evaluations and checkpoints.
+        remaining = (self._engine.steps_after(self._epochs) - step) / rate
+        before_resuming = self._first_step / rate
+        total = before_resuming + awake_clock.seconds() - self._began + remaining
+        self._seconds = total, remaining
+        step_text = f"step {step}, " if self._unit == "epoch" else ""
+        scored_at = f" at step {self._scored_at}" if 0 < self._scored_at < step else ""
+        self._status = (
+            f"{step_text}{self._loss}{format_rate(rate)} steps/s{self._score}{scored_at}, "
+            f"left {datetime.timedelta(seconds=round(remaining))}"
+        )
 
     def _remind(self) -> None:
         """Prints the bar's text whenever a log has been silent for long."""
@@ -288,14 +315,17 @@ class EpochProgress:
                 self._print(self._line())
 
     def _now(self) -> Status:
+        """Returns the current status. Its text ends with the phase, unless steps are being counted."""
         seconds = datetime.timedelta(seconds=round(awake_clock.seconds() - self._entered))
-        is_shown = self._phase and not (self._phase == "training" and self._status)
-        phase = f"{self._phase} {seconds}" if is_shown else ""
-        text = ", ".join(filter(None, (self._status, phase)))
+        parts = [self._status] if self._status else []
+        if self._phase and not (self._phase == "training" and self._status):
+            parts.append(f"{self._phase} {seconds}")
+        text = ", ".join(parts)
         return Status(self._unit, self._position, self._total, text, self._seconds)
 
     def _line(self) -> str:
-        return f"{(now := self._now()).reached}, {now.text}"
+        status = self._now()
+        return f"{status.reached}, {status.text}"
 
     @property
     def _position(self) -> float:
@@ -333,14 +363,19 @@ class RunsProgress:
         self._live.stop()
 
     def show(self, runs: Sequence[tuple[str, Status | None]], summary: Callable[[], str]) -> None:
-        """Shows these runs, by their labels, if it is time to. One without a status is starting."""
+        """Shows labelled runs, if a frame or a line is due. A run without a status is starting."""
         now = time.monotonic()
-        apart = max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began))
-        if now - self._shown < (_SECONDS_BETWEEN_FRAMES if self._live.is_started else apart):
+        if self._live.is_started:
+            min_interval = _SECONDS_BETWEEN_FRAMES
+        else:
+            min_interval = max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began))
+        if now - self._shown < min_interval:
             return
-        self._shown, before, self._summary = now, self._summary, summary()
+        previous_summary = self._summary
+        self._summary = summary()
+        self._shown = now
         if not self._live.is_started:
-            if self._summary != before:
+            if self._summary != previous_summary:
                 self._console.print(self._summary, soft_wrap=True)
             return
         self._live.update(Group(_bars(runs, self._console.width), Text(self._summary)), refresh=True)
@@ -349,23 +384,27 @@ class RunsProgress:
 def describe(config: Resolved) -> Iterator[str]:
     """Yields a line each for a run's task, its optimizer and, unless it is a user's, its protocol."""
 
-    def with_settings(name: str, *settings: str) -> str:
-        used = (one for one in settings if config[one] is not None and one not in config.unused)
-        return ", ".join([name, *(f"{one.replace('_', ' ')} {config[one]}" for one in used)])
+    def with_settings(title: str, *names: str) -> str:
+        parts = [title]
+        for name in names:
+            if config[name] is not None and name not in config.unused:
+                parts.append(f"{name.replace('_', ' ')} {config[name]}")
+        return ", ".join(parts)
 
     task = config.task
-    optimizer = config["optimizer"]
     model = f"task: {task.name}" if config.data.task else f"model: {config['model']} on {task.name}"
     yield f"{model}, scored by {task.metric.label}"
-    optimizer = "the task's own" if optimizer == OWN else optimizer
+    optimizer = "the task's own" if config["optimizer"] == OWN else config["optimizer"]
     yield with_settings(f"optimizer: {optimizer}", "learning_rate", "momentum")
-    if not isinstance(config.spec, OwnSpec):  # `factory_arguments.describe` shows that
-        names = "peers", "graph", "p", "period", "alpha", "gain", *outer.settings(config)
-        line = with_settings(f"protocol: {config.spec.name}", *names)
-        is_plain = [config[name] for name in outer.settings(config)] == [1, 0]
-        yield line + " (plain averages, as in local_sgd)" * (
-            is_plain and not config.spec.needs_schedule
-        )
+    if isinstance(config.spec, OwnSpec):  # `factory_arguments.describe` shows a user's protocol.
+        return
+    outer_names = outer.settings(config)
+    names = "peers", "graph", "p", "period", "alpha", "gain", *outer_names
+    line = with_settings(f"protocol: {config.spec.name}", *names)
+    is_plain = [config[name] for name in outer_names] == [1, 0]  # outer learning rate and momentum
+    if is_plain and not config.spec.needs_schedule:
+        line += " (plain averages, as in local_sgd)"
+    yield line
 
 
 def result_grid(
@@ -374,17 +413,16 @@ def result_grid(
     """Returns a table with a row for each run.
 
     Args:
-      results: by the runs' labels.
+      results: the result of each run, by its label.
       metric: the score that is shown.
       gone: the workers that the range of scores leaves out.
       shows_needed: whether to give the bytes that the contacts need, in place of those that are sent.
     """
     lines = []
     for label, result in results.items():
-        rank0, aggregate, workers = (
-            result.scores[f"{of}_{metric.name}"] for of in ("rank0", "aggregate", "worker")
-        )
-        workers = np.delete(workers, gone)
+        rank0 = result.scores[f"rank0_{metric.name}"]
+        aggregate = result.scores[f"aggregate_{metric.name}"]
+        workers = np.delete(result.scores[f"worker_{metric.name}"], gone)
         worst, best = metric.worst_and_best(workers)
         size = result.bytes_sent_per_worker
         share = result.share_of_all_reduce_bytes

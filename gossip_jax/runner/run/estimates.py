@@ -8,6 +8,7 @@ from rich.filesize import decimal
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer import drawn_rounds, mean_replica
 from gossip_jax.runner.trainer.devices.capacity import memory_of, num_bytes
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.progress.state import MEAN_SHARE, bytes_of_mean
 from gossip_jax.runner.trainer.setup import RunSpec, traffic_of
 
@@ -16,7 +17,7 @@ _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 
 def describe(setup: RunSpec) -> str:
     """Returns lines on parameters, memory and traffic. The steps must have been compiled."""
-    return "\n".join([_parameters(setup), _memory(setup), _traffic(setup)])
+    return "\n".join([_parameters(setup), _memory(setup.engine), _traffic(setup)])
 
 
 def _parameters(setup: RunSpec) -> str:
@@ -31,19 +32,20 @@ def _parameters(setup: RunSpec) -> str:
     return trained if frozen is None else f"{trained}, {size(frozen)} frozen"
 
 
-def _memory(setup: RunSpec) -> str:
-    if setup.engine.program.memory is None:
+def _memory(engine: Engine) -> str:
+    program = engine.program
+    if program.memory is None:
         return "memory: this backend gives no estimate"
-    (held, temporary), host = setup.engine.program.memory
-    sharing, _ = memory_of(setup.engine.program.placement)
-    held = sharing * held
-    temporary = sharing * temporary
+    (held, temporary), host = program.memory
+    devices_sharing_memory, _ = memory_of(program.placement)
+    held *= devices_sharing_memory
+    temporary *= devices_sharing_memory
     copied = decimal(host.needed)
     parts = (
         f"{decimal(held)} for weights, optimizer state and data, {decimal(temporary)} for activations, "
         f"gradients and exchanges"
     )
-    if setup.engine.program.placement.devices[0].platform != "cpu":
+    if program.placement.devices[0].platform != "cpu":
         return f"memory: {decimal(held + temporary)} a device: {parts}; and {copied} on the host"
     total = decimal(held + temporary + host.needed)
     return f"memory: {total} in this process: {parts}, and {copied} for the copy that is saved"
@@ -51,56 +53,62 @@ def _memory(setup: RunSpec) -> str:
 
 def _traffic(setup: RunSpec) -> str:
     config = setup.config
-    steps = setup.engine.steps_after(setup.config.training.epochs)
+    steps = setup.engine.steps_after(config.training.epochs)
     if config.is_controlled:
         return "network: as the controller decides"
     is_steady = not (config.varies("p") or config.has_own_peers)
-    counted = min(steps, max(_MAX_COUNTED_STEPS, config.sync_period)) if is_steady else steps
-    sent = traffic_of(setup, drawn_rounds.draw(setup, 1, counted))
-    protocol = float(sent.bytes_sent.mean()) * steps / counted
-    if math.isnan(protocol):
+    counted_steps = steps
+    if is_steady:
+        counted_steps = min(steps, max(_MAX_COUNTED_STEPS, config.sync_period))
+    sent = traffic_of(setup, drawn_rounds.draw(setup, 1, counted_steps))
+    protocol_bytes = float(sent.bytes_sent.mean()) * steps / counted_steps
+    if math.isnan(protocol_bytes):
         return "network: unknown in advance, since the protocol has no Spec that counts its traffic"
-    others = _other_traffic(setup, protocol)
-    if not protocol:
-        return f"network: no bytes are sent in these {steps:,} steps{others}"
+    other_line = _other_traffic(setup, protocol_bytes)
+    if not protocol_bytes:
+        return f"network: no bytes are sent in these {steps:,} steps{other_line}"
     if config.spec.needs_schedule:
         volume = sent.bytes_sent.sum()
         unit = "an exchange between two workers"
     else:
         volume = sent.bytes_sent.mean()
         unit = "a synchronisation from each worker"
-    each = f"{decimal(round(volume / sent.exchanges))} {unit}"
-    return f"network: {each}; {decimal(round(protocol))} from each worker in {steps:,} steps{others}"
+    per_exchange = f"{decimal(round(volume / sent.exchanges))} {unit}"
+    total = decimal(round(protocol_bytes))
+    return f"network: {per_exchange}; {total} from each worker in {steps:,} steps{other_line}"
 
 
-def _other_traffic(setup: RunSpec, protocol: float) -> str:
-    """Returns a line on what a worker sends between hosts beside `protocol` bytes, if anything."""
+def _other_traffic(setup: RunSpec, protocol_bytes: float) -> str:
+    """Returns a line on the bytes that a worker sends between hosts outside the protocol, if any."""
     config = setup.config
-    state = setup.engine.worker_state
     settings = config.training
-    size = num_bytes(state)
+    processes = setup.engine.processes
+    num_present = len(setup.engine.workers)
+    state = setup.engine.worker_state
+    state_bytes = num_bytes(state)
     if config.asynchrony.ray is not None:
-        return f"\nbeside the protocol: {decimal(size)} from each worker for each checkpoint"
-    if not setup.engine.processes.spans_hosts:
+        return f"\nbeside the protocol: {decimal(state_bytes)} from each worker for each checkpoint"
+    if not processes.spans_hosts:
         return ""
-    mean, final = (
-        bytes_of_mean(state, len(setup.engine.workers), setup.engine.processes.size, is_coded)
-        / settings.workers
-        for is_coded in (False, mean_replica.is_final_coded(setup))
-    )
-    earlier = (-(-settings.epochs // settings.validate_every) - 1) * mean
+
+    def bytes_per_mean(is_coded: bool) -> float:
+        return bytes_of_mean(state, num_present, processes.size, is_coded) / settings.workers
+
+    num_validations = math.ceil(settings.epochs / settings.validate_every)
+    earlier_bytes = (num_validations - 1) * bytes_per_mean(is_coded=False)
     if settings.evaluate_mean == "auto":
-        earlier = min(earlier, MEAN_SHARE * protocol)
-    remote = sum(setup.engine.processes.worker_counts(len(setup.engine.workers))[1:]) / settings.workers
-    other = earlier + final
+        earlier_bytes = min(earlier_bytes, MEAN_SHARE * protocol_bytes)
+    other_bytes = earlier_bytes + bytes_per_mean(mean_replica.is_final_coded(setup))
+    # The workers outside process 0 send their models and checkpoints to that process.
+    remote_share = sum(processes.worker_counts(num_present)[1:]) / settings.workers
     models = ""
     if config.output.collect_models:
-        other += 2 * remote * num_bytes((state.params, state.model_state))
+        other_bytes += 2 * remote_share * num_bytes((state.params, state.model_state))
         models = " and the final and best models"
     line = (
-        f"\nbeside the protocol: about {decimal(round(other))} from each worker for the mean replica"
-        f"{models}; {decimal(round(protocol + other))} in all"
+        f"\nbeside the protocol: about {decimal(round(other_bytes))} from each worker for the mean "
+        f"replica{models}; {decimal(round(protocol_bytes + other_bytes))} in all"
     )
     if config.output.checkpoints == "gathered":
-        line += f", and {decimal(round(remote * size))} for each checkpoint"
+        line += f", and {decimal(round(remote_share * state_bytes))} for each checkpoint"
     return line

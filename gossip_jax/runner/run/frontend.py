@@ -49,7 +49,7 @@ CountWorkers = Callable[[Config], tuple[int, ...]]
 """Returns the number of workers of each process."""
 
 MIN_WORKERS = 2
-"""Of `--workers auto`. A single one would have nobody to communicate with."""
+"""The fewest workers that `--workers auto` chooses. A single worker could not communicate."""
 
 
 def configure(
@@ -64,7 +64,7 @@ def configure(
     they need, resolves them, warns of those without effect, and turns on the cache.
 
     Args:
-      given: what the user said.
+      given: the settings as the user gave them.
       count_workers: called for `--workers auto`.
       may_use_jax: False in a supervisor, whose children create the devices.
       divide: divides the workers among the processes, if there may be several.
@@ -74,10 +74,11 @@ def configure(
       OSError: that run cannot be read or copied.
     """
     given = _with_stored_spelling(with_workers(given, count_workers))
-    sources = given["init_from"]
-    if sources:  # the run may be started again from another directory
+    parents = given["init_from"]
+    if parents:  # The paths become absolute, since the run may be started again from another directory.
         values.require_types(given.training)
-        given = given.replace(init_from=[one and os.path.join(Path.cwd(), one) for one in sources])
+        absolute = [os.path.join(Path.cwd(), parent) if parent else parent for parent in parents]
+        given = given.replace(init_from=absolute)
     path = given.output.resume
     if path is not None:
         stored = resume.stored_config(path)
@@ -105,10 +106,14 @@ def configure(
 def _with_stored_spelling(given: Config) -> Config:
     """Spells the arguments as the run that continues does, if they have its values."""
     arguments = given.select(values.ARGUMENTS)
-    if not (any(arguments.values()) and (path := resume.stored_run(given.output))):
+    if not any(arguments.values()):
+        return given
+    path = resume.stored_run(given.output)
+    if path is None:
         return given
     spelled = values.stored_spelling(arguments, resume.stored_config(path).select(values.ARGUMENTS))
-    return given.replace(**{name: one for name, one in spelled.items() if one != arguments[name]})
+    respelled = {name: value for name, value in spelled.items() if value != arguments[name]}
+    return given.replace(**respelled)
 
 
 def with_workers(given: Config, count_workers: CountWorkers) -> Config:
@@ -118,9 +123,12 @@ def with_workers(given: Config, count_workers: CountWorkers) -> Config:
     settings = auto_workers(given, count_workers)
     size = given.training.batch_size
     is_default = "batch_size" not in given.given() and given.output.resume is None
-    if is_default and (missing := -size % (workers := settings["workers"])):
-        settings["batch_size"] = size + missing
-        log.info(f"with {workers} workers, {flag('batch_size')} is rounded up to {size + missing}")
+    if is_default:
+        workers = settings["workers"]
+        missing = -size % workers
+        if missing:
+            settings["batch_size"] = size + missing
+            log.info(f"with {workers} workers, {flag('batch_size')} is rounded up to {size + missing}")
     return given.replace(**settings)
 
 
@@ -138,7 +146,10 @@ def auto_workers(given: Config, count_workers: CountWorkers) -> dict[str, Any]:
     if counts:
         return {"workers": max(sum(counts), 1)}
     counts = count_workers(given)
-    return {"workers": sum(counts)} | ({"workers_per_process": counts} if len(set(counts)) > 1 else {})
+    settings: dict[str, Any] = {"workers": sum(counts)}
+    if len(set(counts)) > 1:
+        settings["workers_per_process"] = counts
+    return settings
 
 
 def make_devices(config: Config) -> None:
@@ -177,7 +188,7 @@ def prepare(
     console: Console,
     held: contextlib.ExitStack,
     on_phase: OnPhase = lambda phase: None,
-    group: ProcessGroup = SINGLE_PROCESS,
+    processes: ProcessGroup = SINGLE_PROCESS,
     flags: str = "",
 ) -> Run:
     """Loads the data, locks the run directory for as long as `held`, and starts or restores the run.
@@ -189,8 +200,8 @@ def prepare(
       OSError: a file cannot be read or written.
     """
     # If all processes that trained are lost, those that joined since resume from their checkpoint.
-    has_files = group.has_trained and RunDirectory(out).has_config
-    is_new = config.output.resume is None and not group.has_snapshots and not has_files
+    has_files = processes.has_trained and RunDirectory(out).has_config
+    is_new = config.output.resume is None and not processes.has_snapshots and not has_files
     if is_new:
         require_free(out)
     elif config.output.resume is not None:
@@ -200,41 +211,48 @@ def prepare(
     if config.output.export is not None:
         export.require_free(config)
     lines = list(describe(config))
-    is_open = bool(outer.open_defaults(config))  # the protocol's line then waits for the run's length
-    for line in (*lines[: len(lines) - is_open], f"reading {config.task.name}"):
+    # The line about the protocol is shown later if its defaults depend on the run's length.
+    has_open_defaults = bool(outer.open_defaults(config))
+    if has_open_defaults:
+        lines.pop()
+    for line in lines:
         log.info(line)
+    log.info(f"reading {config.task.name}")
     dataset = config.load()
     on_phase("compiling")
-    of_source = out.absolute() / f"{LOCK}.source-{group.processes[group.rank]}"  # it is not in the way
-    held.callback(shutil.rmtree, of_source, ignore_errors=True)
-    branched = with_origin(config, dataset, group, _begun(out, group), of_source)
-    setup = set_up(branched, dataset, processes=group)
+    # This folder's name begins like the lock's, so that the run directory still counts as empty.
+    parent_folder = out.absolute() / f"{LOCK}.source-{processes.processes[processes.rank]}"
+    held.callback(shutil.rmtree, parent_folder, ignore_errors=True)
+    branched = with_origin(config, dataset, processes, _stored_settings(out, processes), parent_folder)
+    setup = set_up(branched, dataset, processes=processes)
     require_same_data(setup)
-    if is_open:
+    if has_open_defaults:
         log.info(list(describe(setup.config))[-1])
-    directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
-    if directory.writes and not group.is_first:
+    directory = RunDirectory(out, writes=is_first_on_its_disk(out, processes))
+    if directory.writes and not processes.is_first:
         console.quiet = False
     if config.asynchrony.ray is None:
-        log.info(layout.describe(setup.engine.program.placement, group))
+        log.info(layout.describe(setup.engine.program.placement, processes))
     for line in factory_arguments.describe(setup.config):
         log.info(line)
     with ahead.compiling(setup):
-        of_arguments = factory_arguments.warnings(setup.config) if is_new else ()
-        for warning in (*of_arguments, *advice.warnings(setup)):
+        argument_warnings = factory_arguments.warnings(setup.config) if is_new else ()
+        for warning in (*argument_warnings, *advice.warnings(setup)):
             log.warning(warning)
         # The previous first process may be about to exit, or hang for good.
-        if directory.writes and not held.enter_context(lock_directory(out, group.lock_timeout)):
-            log.warning(f"a process that was lost still holds {out}")
+        if directory.writes:
+            is_locked = held.enter_context(lock_directory(out, processes.lock_timeout))
+            if not is_locked:
+                log.warning(f"a process that was lost still holds {out}")
         if is_new:
             directory.make()
         return Run.open(setup, directory, flags)
 
 
-def _begun(out: Path, group: ProcessGroup) -> dict[str, Any] | None:
+def _stored_settings(out: Path, processes: ProcessGroup) -> dict[str, Any] | None:
     """Returns the stored settings of the run, if this process has a snapshot or a directory of it."""
-    if group.snapshots and group.snapshots.position is not None:
-        return group.snapshots.metadata()["notes"]["settings"]
+    if processes.snapshots and processes.snapshots.position is not None:
+        return processes.snapshots.metadata()["notes"]["settings"]
     return RunDirectory(out).read_config().settings() if RunDirectory(out).has_config else None
 
 
@@ -259,9 +277,9 @@ def train(
     callback: Callback | None = None,
     source: EpochSource | None = None,
 ) -> Record:
-    """`Run.train` for a run with a directory: it adds the estimates, the notes, and how to resume.
+    """Trains a run that has a directory, and prints estimates, notes and how to resume it.
 
-    `flags` end each command that is suggested for resuming.
+    `flags` are appended to each command that is suggested for resuming.
 
     Raises:
       Interrupted: a signal arrived; the run has been saved.
@@ -288,16 +306,19 @@ def train(
             log.info(estimates.describe(setup))
         on_phase(phase)
 
-    shown = EpochProgress(console, config.spec.name, setup.engine, run.step)
+    display = EpochProgress(console, config.spec.name, setup.engine, run.step)
     try:
-        records = run.train(shown, interrupts, enter, callback=callback, source=source)
+        records = run.train(display, interrupts, enter, callback=callback, source=source)
     except Diverged as diverged:
-        can_isolate = config.spec.tolerates_dropout and config.faults.on_nan == "stop"
-        can_isolate &= not config.asynchrony.asynchronous
+        can_isolate = (
+            config.spec.tolerates_dropout
+            and config.faults.on_nan == "stop"
+            and not config.asynchrony.asynchronous
+        )
         remedy = resume.hint(out, config, flags, on_nan="isolate" if can_isolate else "continue")
         raise Diverged(f"{diverged}; {remedy}") from None
     except DoesNotFitError:
-        if config.output.resume is None and not run.step:  # the advised command needs its --out
+        if config.output.resume is None and not run.step:  # The advised command needs --out empty.
             run.directory.clear()
         raise
     except OSError as error:
@@ -308,15 +329,17 @@ def train(
     for worker, step in progress.isolated.items():
         fate = "isolated" if worker in setup.engine.workers else "lost"
         log.info(f"worker {worker} is {fate} since step {step}")
-    shares = progress.shares  # those that never changed were described at the start
-    if shares and len(shares.history) > 1 and (cost := advice.unequal_data(setup, shares, run.step)):
-        log.warning(cost)
+    shares = progress.shares
+    if shares and len(shares.history) > 1:  # Shares that never changed were described at the start.
+        warning = advice.unequal_data(setup, shares, run.step)
+        if warning:
+            log.warning(warning)
     if setup.has_own_data:
         log.info("each worker is scored on its own process's data, and the mean replica on that of all")
     text = evaluation.sample(setup, progress)
     if text is not None:
         log.info(f"the mean replica writes:\n{as_text(text)}")
-    setup.engine.processes.barrier("the result")  # until then, a signal ends no process
+    setup.engine.processes.barrier("the result")  # Until here, a signal ends no process.
     return records[0]
 
 
@@ -331,9 +354,9 @@ def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Re
         return None
     directory = RunDirectory(directory_of(config))
     compare = functools.partial(_compare_finished, config, directory)
-    found = compare() if may_use_jax else children.ask(compare, "the run's code", on_cpu=True)
-    if found:
-        log.warning(f"{found}; the stored result is used")
+    differences = compare() if may_use_jax else children.ask(compare, "the run's code", on_cpu=True)
+    if differences:
+        log.warning(f"{differences}; the stored result is used")
     record = directory.read_result()
     log.info(f"the run in {directory.path} has finished already")
     show_result(config, record, directory.path, console)
@@ -341,28 +364,42 @@ def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Re
 
 
 def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
-    """Returns and records the changes since a run finished. ValueError unless they are accepted."""
+    """Returns and records the changes to a finished run's code and data.
+
+    Raises:
+      ValueError: there are changes, and --accept-changes is not given.
+    """
     record = directory.read_result()
-    now = None
     try:
         dataset = changes.load(config)
         if dataset is None:
             return Changes()
-        now = Identity(config, dataset, functools.cache(config.task.frozen))
-        workers = range(config["workers"])
-        # With several streaming processes, this machine may have had the data of only some workers.
-        has_some = "by_worker" in record.provenance[-1].get("data", {})
-        choices = ([one] for one in workers) if has_some else [workers]
-        each = (changes.since(record.provenance, now, some) for some in choices)
-        found = Changes() if not (first := next(each)) or not all(each) else first
+        current = Identity(config, dataset, functools.cache(config.task.frozen))
+        differences = _changes_since(record, current, config["workers"])
     except (ValueError, OSError) as error:
-        now = None
-        found = changes.unreadable(error)
-    if found and not config.output.accept_changes:
-        raise ValueError(found.refusal(f"the run in {directory.path}", f"name another {flag('out')}"))
-    if found and now:
-        directory.write_result(changes.accepted_later(record, found, now))
-    return found
+        current = None
+        differences = changes.unreadable(error)
+    if differences and not config.output.accept_changes:
+        remedy = f"name another {flag('out')}"
+        raise ValueError(differences.refusal(f"the run in {directory.path}", remedy))
+    if differences and current:
+        directory.write_result(changes.accepted_later(record, differences, current))
+    return differences
+
+
+def _changes_since(record: Record, current: Identity, num_workers: int) -> Changes:
+    """Returns how the current code and data differ from those of a record."""
+    if "by_worker" not in record.provenance[-1].get("data", {}):
+        return changes.since(record.provenance, current, range(num_workers)) or Changes()
+    # With several streaming processes, this machine may have had the data of only some workers.
+    # So nothing has changed if any worker matches.
+    by_worker = list[Changes]()
+    for worker in range(num_workers):
+        differences = changes.since(record.provenance, current, [worker])
+        if not differences:
+            return Changes()
+        by_worker.append(differences)
+    return by_worker[0]
 
 
 def show_result(config: Resolved, record: Record, out: Path, console: Console) -> None:
@@ -377,12 +414,14 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
     console.print(grid.rich(console.width))
     before = result.scores.get(f"aggregate_initial_{metric.name}")
     if before is not None:
-        scores = before, result.scores[f"aggregate_{metric.name}"]
-        first, last = map(metric.on_terminal, scores)
-        log.info(f"held-out {metric.label}: {first} before, {last} after")
+        after = result.scores[f"aggregate_{metric.name}"]
+        log.info(
+            f"held-out {metric.label}: {metric.on_terminal(before)} before, "
+            f"{metric.on_terminal(after)} after"
+        )
         if metric.has_perplexity:
             with np.errstate(over="ignore"):
-                log.info("held-out perplexity: {:.2f} before, {:.2f} after".format(*np.exp(scores)))
+                log.info(f"held-out perplexity: {np.exp(before):.2f} before, {np.exp(after):.2f} after")
     if shows_needed:
         log.info(
             "on separate devices, idle workers would send too: "

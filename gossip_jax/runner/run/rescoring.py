@@ -1,4 +1,4 @@
-"""Scores the replicas of a stored run again, with its task as that is now. The run stays as it is.
+"""Scores the replicas of a stored run again, with the current version of its task. It writes nothing.
 
 No training is set up: the replicas are read and scored one after another, on one device.
 """
@@ -38,7 +38,7 @@ _Scores = dict[str, float]
 
 
 def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | None) -> dict[str, Any]:
-    """Returns what `runner.evaluate` does, and raises its errors."""
+    """Implements `runner.evaluate`, which documents the result and the errors."""
     if split not in get_args(Split):
         raise ValueError(f"evaluate: {flag('split')} must be test or validation; got {split!r}")
     if not isinstance(task, Task | str | None):
@@ -60,7 +60,8 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
         named = _named(by_worker, config.training.workers)
         if _scores_initial(config, dataset):
             initial = score(_initial_model(config, program))
-            named |= {f"aggregate_initial_{name}": value for name, value in initial.items()}
+            for name, value in initial.items():
+                named[f"aggregate_initial_{name}"] = value
     for warning in model.warnings:
         log.warning(warning)
     return named
@@ -116,18 +117,19 @@ def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: I
     if model.has_same_source or (is_for_scoring and model.config["optimizer"] == adapter.OWN):
         return
     as_trained = Resolved.unchecked(model.with_present_task())
-    if (
-        user_objects.is_own(as_trained["protocol"]) or as_trained.has_own_compressor
-    ):  # they are not imported
+    # A user's protocol or compressor is left out, so that it need not be imported.
+    if user_objects.is_own(as_trained["protocol"]) or as_trained.has_own_compressor:
         as_trained = Resolved.unchecked(as_trained, protocol="no_communication", protocol_info=None)
-    now = Identity(as_trained, dataset, identity.frozen)
-    for stored in model.provenance.get("identity", ())[:1]:
-        changed = changes.of_parts(model.provenance, stored, now.of_optimizer(), now)
-        if changed:
-            raise ValueError(
-                f"{refusal}. It is compared together with the optimizer, and {changed}. Give the "
-                f"run's optimizer, wrapper and eval_params, {remedy}"
-            )
+    current = Identity(as_trained, dataset, identity.frozen)
+    stored_identities = model.provenance.get("identity", ())
+    if not stored_identities:
+        return
+    changed = changes.of_parts(model.provenance, stored_identities[0], current.of_optimizer(), current)
+    if changed:
+        raise ValueError(
+            f"{refusal}. It is compared together with the optimizer, and {changed}. Give the "
+            f"run's optimizer, wrapper and eval_params, {remedy}"
+        )
 
 
 def _scorer(config: Resolved, program: Program, examples: PyTree) -> Callable[[Model], _Scores]:
@@ -136,7 +138,7 @@ def _scorer(config: Resolved, program: Program, examples: PyTree) -> Callable[[M
     if config.data.task is not None:
         task = config.task.own()
         shapes = inspection.score_shapes(config, program, examples)
-        if inspection.is_loss_default_score(task):  # refuses a loss in training mode
+        if inspection.is_loss_default_score(task):  # The inspection refuses a loss in training mode.
             batch = data.batch_shapes(examples, min(task.eval_batch_size, data.number_of(examples)))
             inspection.inspect(config, program, batch, examples)
         used_columns.require_scored(program, examples)
@@ -172,13 +174,16 @@ def _of_replicas(
 def _named(by_worker: Mapping[int | None, _Scores], num_workers: int) -> dict[str, Any]:
     """Returns the scores by their names in a run's result. An absent worker has NaN."""
     named: dict[str, Any] = {}
-    for name, of_mean in by_worker[None].items():
-        every = [by_worker.get(worker, {}).get(name, math.nan) for worker in range(num_workers)]
-        named |= {f"rank0_{name}": every[0], f"aggregate_{name}": of_mean, f"worker_{name}": every}
+    for name, mean_replica_score in by_worker[None].items():
+        worker_scores = [by_worker.get(worker, {}).get(name, math.nan) for worker in range(num_workers)]
+        named[f"rank0_{name}"] = worker_scores[0]
+        named[f"aggregate_{name}"] = mean_replica_score
+        named[f"worker_{name}"] = worker_scores
     return named
 
 
 def _scores_initial(config: Resolved, dataset: Dataset) -> bool:
+    """Returns whether the run's result also has the scores of the untrained model."""
     if config.training.origin is not None:
         return False
     if dataset.scores_initial is None:

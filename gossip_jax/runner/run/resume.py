@@ -26,7 +26,7 @@ from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util.flag_names import either, flag
 
 _KEPT_UNLESS_GIVEN = ("reader", "workers_per_process", "eval_every", "validate_every", "origin")
-"""Their defaults depend on the release, length, devices or source with which a run began."""
+"""Settings whose defaults depend on the release, length, devices or parent with which a run began."""
 
 
 def stored_config(path: Path) -> Resolved:
@@ -36,8 +36,11 @@ def stored_config(path: Path) -> Resolved:
 
 def stored_run(output: OutputConfig) -> Path | None:
     """Returns the directory of the run that these settings continue, if they do."""
-    may_exist = output.if_exists == "resume" and output.out and RunDirectory(output.out).has_config
-    return output.resume or (output.out if may_exist else None)
+    if output.resume:
+        return output.resume
+    if output.if_exists == "resume" and output.out and RunDirectory(output.out).has_config:
+        return output.out
+    return None
 
 
 def located(config: Resolved, given: Config) -> Resolved:
@@ -47,49 +50,51 @@ def located(config: Resolved, given: Config) -> Resolved:
 
     Args:
       config: the checked settings, which with `resume` are a result of `checked`.
-      given: as the user gave them.
+      given: the settings as the user gave them.
 
     Raises:
       ValueError: `out` holds another run.
       OSError: the run cannot be read or copied.
     """
     out = config.output.out
-    source = config.output.resume
+    original = config.output.resume
     may_exist = config["if_exists"] == "resume"
-    if out is None and source is None and may_exist:
+    if out is None and original is None and may_exist:
         raise ValueError(
             f"{flag('if_exists', 'resume')} needs {flag('out')}, the directory in which to look for "
             "the run"
         )
     if out is None or not stored_run(config.output):
         return config
-    if source is not None and not (out.exists() and out.samefile(source)):
-        _copy(source, out, may_exist)
+    if original is not None and not (out.exists() and out.samefile(original)):
+        _copy(original, out, may_exist)
     stored = stored_config(out)
     kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if name not in given.given())
     kept |= kept_defaults(config, stored.settings(), given.given())
     kept |= outer.derived_earlier(config, stored.settings())
-    if config.training.steps is not None:  # they were derived from the steps
+    if config.training.steps is not None:  # The epochs were derived from the steps.
         kept["epochs"] = stored.training.epochs
     return resolve(checked(stored, config.replace(resume=out, out=None, **kept)))
 
 
-def _copy(source: Path, out: Path, may_exist: bool) -> None:
-    directory = RunDirectory(source)
+def _copy(original: Path, out: Path, may_exist: bool) -> None:
+    """Copies a run to `out`, unless it is there. Only with `may_exist` may that copy have changed."""
+    directory = RunDirectory(original)
     if not RunDirectory(out).has_config:
         directory.copy_to(out)
     if directory.read_name() != RunDirectory(out).read_name():
-        raise ValueError(f"{flag('out', out)} holds another run than {source}; name a new directory")
-    if not (may_exist or filecmp.cmp(source / "config.json", out / "config.json", shallow=False)):
+        raise ValueError(f"{flag('out', out)} holds another run than {original}; name a new directory")
+    if not (may_exist or filecmp.cmp(original / "config.json", out / "config.json", shallow=False)):
         raise ValueError(
-            f"the run in {source} has already been continued in {out}: give "
+            f"the run in {original} has already been continued in {out}: give "
             f"{flag('if_exists', 'resume')} to continue it there, or name another {flag('out')}"
         )
 
 
 def has_finished(config: Config) -> bool:
     """Returns whether `--if-exists resume` has found a finished run of this length."""
-    if config["if_exists"] != "resume" or (path := config.output.resume) is None:
+    path = config.output.resume
+    if config["if_exists"] != "resume" or path is None:
         return False
     length = ("epochs", "steps")
     directory = RunDirectory(path)
@@ -123,30 +128,26 @@ def checked(stored: Resolved, config: Config) -> Config:
             f"the task of the run in {path} was passed from Python, so resume it there: "
             f"train(task, Config(resume={str(path)!r}))"
         )
-    is_named = config["if_exists"] == "resume" or config["init_from"] != stored["init_from"]
-    if is_named and not is_origin_of(stored, config["init_from"]):
+    must_check_parent = config["if_exists"] == "resume" or config["init_from"] != stored["init_from"]
+    if must_check_parent and not is_origin_of(stored, config["init_from"]):
         raise ValueError(
             f"the run in {path} did not start from what {flag('init_from')} names now: name another "
             f"{flag('out')} for a new run, or continue that one with {flag('resume')} alone"
         )
-    intervals = {"checkpoint_every", "checkpoint_seconds"}
-    changed = {name for name in intervals if config[name] != stored[name]}
-    if len(changed) == 1:  # it replaces the other
-        config = config.replace(**dict.fromkeys(intervals - changed))
-    total = config["total_examples"]
-    has_same_steps = config["steps"] == stored["steps"]
-    if total and total != stored["total_examples"] and has_same_steps:  # as do the two lengths
-        config = config.replace(steps=total // config["batch_size"])
-    elif total == stored["total_examples"] and not has_same_steps:
-        config = config.replace(total_examples=None)
-    may_change = names_that_may_change()
-    averages = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
-    unsaid = ["share_statistics"] * (averages and stored["share_statistics"] is None)  # as in 0.10.0
+    config = _without_replaced_settings(stored, config)
     moved = moved_task_args(task, config.data.task_args, stored.data.task_dir, config.data.task_dir)
     config = config.replace(task_args=moved)
-    before, now = (portable(one.select(names_of("result"))) for one in (stored, config))
-    for name in sorted(before.keys() - {*may_change, *unsaid, "protocol_info"}):
-        if now[name] == before[name] or (name == "task_info" and _ranks_alike(before[name], now[name])):
+    may_change = names_that_may_change()
+    not_compared = {*may_change, "protocol_info"}
+    averages = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
+    if averages and stored["share_statistics"] is None:  # Release 0.10.0 left this setting open.
+        not_compared.add("share_statistics")
+    stored_values = portable(stored.select(names_of("result")))
+    new_values = portable(config.select(names_of("result")))
+    for name in sorted(stored_values.keys() - not_compared):
+        if new_values[name] == stored_values[name]:
+            continue
+        if name == "task_info" and _ranks_alike(stored_values[name], new_values[name]):
             continue
         value = "left out" if config[name] is None else config[name]
         differs = f"{flag(name)} is {value}, but {stored[name]} in the run in {path}"
@@ -166,67 +167,101 @@ def checked(stored: Resolved, config: Config) -> Config:
     return config
 
 
-def _ranks_alike(before: TaskInfo | None, now: TaskInfo | None) -> bool:
-    return bool(before and now and before.scored == now.scored)
+def _without_replaced_settings(stored: Resolved, config: Config) -> Config:
+    """Lets a new checkpoint interval or length replace the stored one that has another unit."""
+    intervals = {"checkpoint_every", "checkpoint_seconds"}
+    changed = {name for name in intervals if config[name] != stored[name]}
+    if len(changed) == 1:
+        (replaced,) = intervals - changed
+        config = config.replace(**{replaced: None})
+    total = config["total_examples"]
+    has_same_steps = config["steps"] == stored["steps"]
+    if total and total != stored["total_examples"] and has_same_steps:
+        return config.replace(steps=total // config["batch_size"])
+    if total == stored["total_examples"] and not has_same_steps:
+        return config.replace(total_examples=None)
+    return config
+
+
+def _ranks_alike(stored: TaskInfo | None, requested: TaskInfo | None) -> bool:
+    """Returns whether two versions of a task have the same scored metrics."""
+    return bool(stored and requested and stored.scored == requested.scored)
 
 
 def _check_length(stored: Resolved, config: Config, path: Path) -> None:
+    """Raises ValueError if the run cannot have the requested length, or has nothing left to train."""
     unit, other = ("epochs", "steps") if stored.training.steps is None else ("steps", "epochs")
     if config[other] != stored[other]:
-        other = "total_examples" if config["total_examples"] and unit == "epochs" else other
+        if config["total_examples"] and unit == "epochs":
+            other = "total_examples"
         raise ValueError(
             f"the run in {path} is counted in {flag(unit)}: leave out {flag(other)}, or "
             f"{how_to_branch(path)}"
         )
-    unit = "total_examples" if stored["total_examples"] and config["total_examples"] else unit
-    before = stored[unit]
-    now = config[unit] or 0
+    if stored["total_examples"] and config["total_examples"]:
+        unit = "total_examples"
+    stored_length = stored[unit]
+    length = config[unit] or 0
     why_fixed = ""
-    name = stored.scaled_to_length
-    if name:
-        why_fixed = f"with {flag(name, stored[name])}"
-    elif shares := [name for name in user_objects.RATES if "%" in str(config[name])]:
-        why_fixed = f"since {flag(shares[0], config[shares[0]])} counts in shares of the run,"
+    scaled = stored.scaled_to_length
+    in_percent = [name for name in user_objects.RATES if "%" in str(config[name])]
+    if scaled:
+        why_fixed = f"with {flag(scaled, stored[scaled])}"
+    elif in_percent:
+        why_fixed = f"since {flag(in_percent[0], config[in_percent[0]])} counts in shares of the run,"
     elif config["byte_budget"] is not None:
         why_fixed = f"since {flag('byte_budget')} is spread over the whole run,"
-    differs = f"{flag(unit)} is {now}, but {before} in the run in {path}"
-    if why_fixed and now != before:
+    differs = f"{flag(unit)} is {length}, but {stored_length} in the run in {path}"
+    if why_fixed and length != stored_length:
         raise ValueError(
             f"{differs}: {why_fixed} it cannot be changed; leave it out, or {how_to_branch(path)}"
         )
-    if now < before:
+    if length < stored_length:
         raise ValueError(f"{differs}: it can only be made longer")
     directory = RunDirectory(path)
     epochs = stored.training.epochs
-    is_over = now == before and directory.has_result and (directory.ended_after() or epochs) >= epochs
+    is_over = (
+        length == stored_length
+        and directory.has_result
+        and (directory.ended_after() or epochs) >= epochs
+    )
     if is_over and config["if_exists"] == "fail":
-        extend = f"give it more {flag(unit)} than {before} to continue it"
-        fixed = f"{why_fixed.rstrip(',')}, it cannot be made longer: {how_to_branch(path)}"
-        remedy = fixed if why_fixed else extend
+        if why_fixed:
+            remedy = f"{why_fixed.rstrip(',')}, it cannot be made longer: {how_to_branch(path)}"
+        else:
+            remedy = f"give it more {flag(unit)} than {stored_length} to continue it"
         raise ValueError(f"the run in {path} has finished; {remedy}")
 
 
 def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
     """Returns the command or the call that resumes a run, with `changed` and any unstored settings.
 
-    `flags` end the command.
+    `flags` are appended to the command.
     """
     directory = RunDirectory(out)
     stored = directory.read_config() if directory.has_config else config
     shown = {*names_of("result"), "data_dir", "task_dir", "ray", "export"}
     if config.training.steps is not None:
-        shown.remove("epochs")  # derived
-    now = config.select(name for name in names_that_may_change() if name in shown) | changed
-    settings = {"resume": out} | {name: one for name, one in now.items() if one != stored[name]}
-    command = ["gossip-jax", "train"]
+        shown.remove("epochs")  # The epochs are derived from the steps.
+    current = config.select(name for name in names_that_may_change() if name in shown) | changed
+    settings: dict[str, Any] = {"resume": out}
+    for name, value in current.items():
+        if value != stored[name]:
+            settings[name] = value
+
+    words = ["gossip-jax", "train"]
     for name, value in settings.items():
-        command += [f"--{name.replace('_', '-')}", *(value if isinstance(value, tuple) else [value])]
-    first = "config=" if config.data.task_object is None else "task, "
-    named = ", ".join(flag(name, value) for name, value in settings.items())
-    objects = "".join(
-        f", {name}=..."
-        for name in user_objects.SETTINGS
-        if isinstance(config[name], user_objects.Given)
-    )
-    line = f"{shlex.join(map(str, command))} {flags}".strip()
-    return f"resume with: {either(line, f'train({first}Config({named}{objects}))')}"
+        words.append(f"--{name.replace('_', '-')}")
+        if isinstance(value, tuple):
+            words.extend(str(entry) for entry in value)
+        else:
+            words.append(str(value))
+    command = f"{shlex.join(words)} {flags}".strip()
+
+    arguments = [flag(name, value) for name, value in settings.items()]
+    for name in user_objects.SETTINGS:
+        if isinstance(config[name], user_objects.Given):
+            arguments.append(f"{name}=...")
+    prefix = "config=" if config.data.task_object is None else "task, "
+    call = f"train({prefix}Config({', '.join(arguments)}))"
+    return f"resume with: {either(command, call)}"

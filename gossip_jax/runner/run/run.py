@@ -58,7 +58,7 @@ class Run:
       group: the runs, and what they share.
       journals: the history of each run.
       progress: the state of each run.
-      directory: the run's files. A table's runs have none: they keep checkpoints until they finish.
+      directory: the run's files. A table's runs have none: they have checkpoints until they finish.
       saver: decides when to save, and knows the signal that has stopped the run.
     """
 
@@ -84,16 +84,19 @@ class Run:
 
     @classmethod
     def of_table(cls, setups: Sequence[RunSpec], checkpoints: Sequence[Checkpoints]) -> Run:
-        """Starts or resumes a table's run, or a group of them. Raises like `open`."""
+        """Starts or resumes a table's run, or a group of them. It raises the errors of `open`."""
         group = RunGroup(setups)
-        journals = [Journal(*pair) for pair in zip(group.members, checkpoints, strict=True)]
+        journals = [
+            Journal(setup, run_checkpoints)
+            for setup, run_checkpoints in zip(group.members, checkpoints, strict=True)
+        ]
         progress = restore.latest(journals)
         _require_usable_disk(journals[0])  # a table's runs are all in one results folder
         return cls(group, journals, progress)
 
     @classmethod
     def open(cls, setup: RunSpec, directory: RunDirectory, flags: str = "") -> Run:
-        """Starts, resumes or rejoins the run in a directory. `flags` end each suggested command.
+        """Starts, resumes or rejoins the run in a directory. `flags` are added to suggested commands.
 
         Raises:
           ValueError: see `restore.one_run`; or the checkpoint is from a longer run, or is missing.
@@ -120,10 +123,12 @@ class Run:
                 directory.require_checkpoints()
             log.info("there is no checkpoint to resume from: the run begins again at epoch 0")
         _require_usable_disk(journal)
-        if left_behind and directory.writes:  # the next saves could replace or delete them
+        if (
+            left_behind and directory.writes
+        ):  # The next saves could replace or delete those checkpoints.
             log.warning(directory.set_aside(left_behind))
             directory.rewrite(journal)
-        memory.trim()  # of what was read, to make room for the snapshot
+        memory.trim()  # This frees the buffers of the restore, to make room for the snapshot.
         # The snapshot precedes all files: without it, a restarted trainer takes them for another run's.
         snapshots.take_first(journal, progress, has_snapshot)
         processes.barrier("the first snapshot")
@@ -190,17 +195,22 @@ class Run:
         self.saver.should_stop = should_stop
         hooks = Hooks(enter, shown.step, self.saver.pause_request)
         engine = self.group.engine
-        folders = log_folders or ([self.directory.path] if self.directory else [])
+        folders = log_folders
+        if not folders and self.directory is not None:
+            folders = [self.directory.path]
         records = list[Record]()
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as stack:
+            # The variables of a `for` statement would keep a run's first state alive while it trains.
             writers = [
-                held.enter_context(logs.Log(journal.setup.config.output.log, journal, progress, folder))
+                stack.enter_context(
+                    logs.Log(journal.setup.config.output.log, journal, progress, folder)
+                )
                 for journal, progress, folder in zip(
                     self.journals, self.progress, folders, strict=False
                 )
             ]
-            held.enter_context(self._saved_after_errors())
-            held.enter_context(shown)
+            stack.enter_context(self._saved_after_errors())
+            stack.enter_context(shown)
             with (
                 contextlib.closing(self._epochs(hooks, source, callback is not None)) as epochs,
                 self._saved_if_stuck(interrupts) as writing,
@@ -218,12 +228,12 @@ class Run:
                     self._check_scores(after)
                     if _ends_run(callback, after) or self.saver.is_stopped:
                         break
-                    if self.epoch < engine.settings.epochs:  # steps need the mean's memory
-                        self.progress = [one._replace(mean=None) for one in self.progress]
+                    if self.epoch < engine.settings.epochs:  # The steps need the mean replica's memory.
+                        self.progress = [progress._replace(mean=None) for progress in self.progress]
                         after.clear()
             is_alone = engine.processes.size == 1
-            size = loop.scored_at_once(engine)
-            with stoppable(lambda: is_alone and hooks.must_stop(), size):
+            examples_at_once = loop.scored_at_once(engine)
+            with stoppable(lambda: is_alone and hooks.must_stop(), examples_at_once):
                 records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
                 writer.end(record.result)
@@ -259,11 +269,14 @@ class Run:
             yield
         except ReadingStopped:
             saver = self.saver
-            saver.is_stopped, saver.signal = True, (saver.interrupts and saver.interrupts.received) or 0
+            saver.is_stopped = True
+            saver.signal = 0
+            if saver.interrupts and saver.interrupts.received:
+                saver.signal = saver.interrupts.received
             if self._is_unsaved():
                 saver.save_now(self.progress)
         except BaseException as error:
-            with contextlib.suppress(OSError):  # the first error counts
+            with contextlib.suppress(OSError):  # The first error is the one to report.
                 self.saver.finish()
                 is_failure = isinstance(error, Exception) and not isinstance(error, Stopped)
                 if is_failure and self._can_rescue():
@@ -273,12 +286,13 @@ class Run:
 
     def _can_rescue(self) -> bool:
         """Returns whether an unsaved state survived an error, and no supervisor will save it."""
-        arrays = jax.tree.leaves([one.state for one in self.progress])
-        is_donated = any(isinstance(one, jax.Array) and one.is_deleted() for one in arrays)
+        arrays = jax.tree.leaves([progress.state for progress in self.progress])
+        is_donated = any(isinstance(array, jax.Array) and array.is_deleted() for array in arrays)
         is_supervised = bool(self.group.engine.processes.snapshots)
         return bool(arrays) and self._is_unsaved() and not (is_donated or is_supervised)
 
     def _record(self, after: Sequence[Epoch]) -> None:
+        """Adds an epoch to each run's journal, snapshot and file of metrics."""
         try:
             self.saver.confirm_first()
         finally:  # if that save has failed, this state is saved in its place
@@ -313,27 +327,31 @@ class Run:
         members = self.group.members
         self.saver.confirm_first()
         # A callback has stopped the run, or it was resumed after its last step.
-        is_open = any(progress.exchange is not None for progress in self.progress)
-        if is_open:
+        has_pending_exchange = any(progress.exchange is not None for progress in self.progress)
+        if has_pending_exchange:
             on_phase("scoring")
             (journal,) = self.journals
             ended = loop.end(self.group.only, *self.progress)
             self.progress = [ended.progress]
             journal.add(*ended)
-        if self.epoch < settings.epochs or (is_open and settings.checkpoint_every != 0):
-            self.saver.save_now(self.progress, again=is_open)
+        if self.epoch < settings.epochs or (has_pending_exchange and settings.checkpoint_every != 0):
+            self.saver.save_now(self.progress, again=has_pending_exchange)
         if len(engine.local_workers) < settings.num_workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
         tested = group_evaluation.evaluate(self.group, self.progress, [setup.test for setup in members])
-        results = map(_checked_result, members, self.progress, tested)
-        records = list(map(Journal.record, self.journals, self.progress, results))
+        records = list[Record]()
+        for setup, journal, progress, evaluated in zip(
+            members, self.journals, self.progress, tested, strict=True
+        ):
+            result = _checked_result(setup, progress, evaluated)
+            records.append(journal.record(progress, result))
         on_phase("saving")
         self.saver.confirm()
         if self.directory is not None:
             (journal,) = self.journals
             (record,) = records
-            self.directory.rewrite(journal, again=is_open)
+            self.directory.rewrite(journal, again=has_pending_exchange)
             self.directory.write_result(record)
         return records
 
@@ -356,13 +374,14 @@ class Run:
 
 
 def _ends_run(callback: Callback | None, after: Sequence[Epoch]) -> bool:
-    """Calls the callback after a validation. Only True counts, also NumPy's or JAX's."""
+    """Calls the callback after a validation. Only True ends the run, also as a NumPy or JAX bool."""
     if callback is None:
         return False
     (epoch,) = after
     answer = None if epoch.metrics is None else callback(epoch.metrics)
-    is_array = isinstance(answer, np.generic | np.ndarray | jax.Array)
-    return answer.dtype == bool and bool(answer) if is_array else answer is True
+    if isinstance(answer, np.generic | np.ndarray | jax.Array):
+        return answer.dtype == bool and bool(answer)
+    return answer is True
 
 
 def _require_usable_disk(journal: Journal) -> None:
