@@ -71,12 +71,12 @@ def epochs(
     counters = stored[-1] if stored else [{} for _ in setup.engine.workers]
     journal.provenance[-1][COUNTERS] = counters
     settings = setup.config.training
-    if progress.epoch == settings.epochs:  # stopped between its checkpoint and its result
+    if progress.epoch == settings.epochs:  # The run was stopped between its checkpoint and its result.
         return
     enter("compiling")
     is_on_ray = setup.config.asynchrony.ray is not None
     pool = RayPool(setup) if is_on_ray else ThreadPool(setup)
-    with _Driver(setup, pool, _checkpoints(setup, progress, counters), events) as driver:
+    with _Driver(setup, pool, _first_reports(setup, progress, counters), events) as driver:
         driver.release()
         seconds_before = progress.seconds
         unvalidated = _Unvalidated(setup, progress.epoch)
@@ -90,50 +90,59 @@ def epochs(
             if is_on_ray and (is_saved(epoch) or needs_mean or epoch == settings.epochs):
                 reports = driver.with_states(epoch, reports)
             after = _evaluate(setup, progress, reports, seconds_before, unvalidated)
-            counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
+            counters = [report.counters for report in reports]
+            journal.provenance[-1][COUNTERS] = counters
             progress = after.progress
             setup.engine.timesheet.enter("saving")
             yield [after]
-    # Not at the top, since matplotlib takes a second to import.
+    # These imports are late, since matplotlib takes a second to import.
     from gossip_jax.runner.asynchronous.timeline import timeline
     from gossip_jax.runner.storage import pictures
 
     pictures.save(timeline(list(driver.latest_events)), out / "timeline.png")
     for name in ("steps", "exchanges", "failures"):
-        log.info(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
+        counts = " ".join(str(worker_counters.get(name, 0)) for worker_counters in counters)
+        log.info(f"{name} of each worker: {counts}")
 
 
-def _checkpoints(setup: RunSpec, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
-    """Splits a stacked state. A worker that was missing at the checkpoint gets another's replica."""
-    own = jax.tree.map(host_copy, states.to_host(setup, progress.state))
+def _first_reports(setup: RunSpec, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
+    """Splits a stacked state into the reports from which the workers start.
+
+    A worker that was missing at the checkpoint gets the replica of another worker.
+    """
+    by_worker = jax.tree.map(host_copy, states.to_host(setup, progress.state))
     for worker in progress.isolated:
-        own[worker] = own[worker]._replace(params=own[progress.workers[0]].params)
-    return [
-        Report(progress.epoch, own[one], counters[one], reading=progress.readings.get(one, Reading()))
-        for one in setup.engine.workers
-    ]
+        by_worker[worker] = by_worker[worker]._replace(params=by_worker[progress.workers[0]].params)
+    reports = list[Report]()
+    for worker in setup.engine.workers:
+        reading = progress.readings.get(worker, Reading())
+        reports.append(Report(progress.epoch, by_worker[worker], counters[worker], reading=reading))
+    return reports
 
 
 class _Unvalidated:
-    """The workers' steps since the last validation. A report counts once, in whichever epochs it is."""
+    """Sums each worker's measurements since the last validation.
+
+    A report counts once, even if it stands for its worker in several epochs.
+    """
 
     def __init__(self, setup: RunSpec, epoch: int):
         self._setup = setup
-        self._epochs = [epoch] * len(setup.engine.workers)
-        self._totals = [combined(setup, [])] * len(setup.engine.workers)
+        self._epochs = [epoch] * len(setup.engine.workers)  # of each worker's last counted report
+        self._totals = [combined(setup.engine, [])] * len(setup.engine.workers)
 
     def add(self, reports: list[Report], before: Progress, after: Progress) -> None:
         """Counts the reports of the epoch between two states, here and on the run's timesheet."""
         setup = self._setup
-        new = list[np.ndarray]()
+        new_totals = list[np.ndarray]()
         if setup.engine.is_validated(before.epoch):
-            self._totals = [combined(setup, [])] * len(reports)
+            self._totals = [combined(setup.engine, [])] * len(reports)
         for worker, report in enumerate(reports):
             if report.epoch > self._epochs[worker] and report.totals is not None:
-                new.append(report.totals)
+                new_totals.append(report.totals)
                 self._epochs[worker] = report.epoch
-                self._totals[worker] = combined(setup, [self._totals[worker], report.totals])
-        totals = combined(setup, new)
+                self._totals[worker] = combined(setup.engine, [self._totals[worker], report.totals])
+        totals = combined(setup.engine, new_totals)
         steps = setup.engine.steps_done(after) - setup.engine.steps_done(before)
         examples = int(totals[Column.STEPS]) * number_of(setup.batches.batch)
         work = Work(steps, examples, float(totals[Column.UNITS]), after.seconds - before.seconds)
@@ -144,15 +153,18 @@ class _Unvalidated:
         """Returns the loss in the reports of an epoch, with each worker's since the last validation."""
         totals = np.array([report.totals for report in present if report.totals is not None])
         loss = loop.loss_of(self._setup.engine, totals, int(totals[:, Column.STEPS].sum()))
-        return loss._replace(
-            of_workers=loop.loss_of(self._setup.engine, np.array(self._totals), 0).of_workers
-        )
+        since_validation = loop.loss_of(self._setup.engine, np.array(self._totals), 0)
+        return loss._replace(of_workers=since_validation.of_workers)
 
 
 def _evaluate(
-    setup: RunSpec, before: Progress, reports: list[Report], seconds_before: float, steps: _Unvalidated
+    setup: RunSpec,
+    before: Progress,
+    reports: list[Report],
+    seconds_before: float,
+    unvalidated: _Unvalidated,
 ) -> Epoch:
-    """Stacks the workers' reports. One whose report is older counts as isolated for this epoch."""
+    """Stacks and evaluates the reports. A worker whose report is old counts as isolated this epoch."""
     epoch = before.epoch + 1
     present = [report for report in reports if report.epoch >= epoch]
     state = None
@@ -163,37 +175,44 @@ def _evaluate(
         state = jax.tree.map(states.stack, *(report.state for report in reports))
         scatter = setup.engine.program.placement.scatter  # the optimizer's state is only saved
         state = state._replace(params=scatter(state.params), model_state=scatter(state.model_state))
+    # Both workers of an exchange count it.
+    exchanges = sum(report.counters.get("exchanges", 0) for report in reports) // 2
+    bytes_sent = np.array([report.counters.get("bytes_sent", 0) for report in reports], np.float64)
+    total_steps = sum(report.counters.get("steps", 0) for report in reports)
+    isolated_since = dict[int, int]()
+    readings = dict[int, Reading]()
+    for worker, report in enumerate(reports):
+        if report.epoch < epoch:
+            isolated_since[worker] = setup.engine.steps_after(report.epoch) + 1
+        if report.reading.pieces:
+            readings[worker] = report.reading
     progress = Progress(
         state,
         epoch,
-        Traffic(
-            sum(report.counters.get("exchanges", 0) for report in reports) // 2,
-            np.array([report.counters.get("bytes_sent", 0) for report in reports], np.float64),
-        ),
+        Traffic(exchanges, bytes_sent),
         seconds_before + float(np.median([report.seconds for report in present])),
-        {
-            i: setup.engine.steps_after(one.epoch) + 1
-            for i, one in enumerate(reports)
-            if one.epoch < epoch
-        },
+        isolated_since,
         before.metrics,
-        readings={worker: one.reading for worker, one in enumerate(reports) if one.reading.pieces},
+        readings=readings,
         diverged=not all(report.is_finite for report in present),
-        examples=sum(one.counters.get("steps", 0) for one in reports) * number_of(setup.batches.batch),
+        examples=total_steps * number_of(setup.batches.batch),
     )
-    steps.add(reports, before, progress)
-    return evaluation.measure(setup, progress, steps.loss(present), _reported_scores(reports, epoch))
+    unvalidated.add(reports, before, progress)
+    return evaluation.measure(
+        setup, progress, unvalidated.loss(present), _reported_scores(reports, epoch)
+    )
 
 
 def _reported_scores(reports: list[Report], epoch: int) -> evaluation.Scores | None:
     """Returns the scores of workers that have scored themselves since an epoch; the others' are NaN."""
     if not any(report.validation for report in reports):
         return None
-    found = [report.validation or ({}, 0.0) for report in reports]
-    by_metric = evaluation.by_name([scores for scores, _ in found])
+    validations = [report.validation or ({}, 0.0) for report in reports]
+    by_metric = evaluation.by_name([scores for scores, _ in validations])
+    is_outdated = [report.epoch < epoch for report in reports]
     for values in by_metric.values():
-        values[[report.epoch < epoch for report in reports]] = np.nan
-    return evaluation.Scores(by_metric, np.array([count for _, count in found]))
+        values[is_outdated] = np.nan
+    return evaluation.Scores(by_metric, np.array([count for _, count in validations]))
 
 
 @dataclasses.dataclass
@@ -201,14 +220,14 @@ class _Link:
     """What the driver knows of one worker."""
 
     reports: list[Report]  # in order of their epochs; the first may be one that was evaluated
-    with_state: Report  # the latest one that came with its state
-    wanted: int = 0  # the epoch whose state it is asked for
+    with_state: Report  # the latest report that came with its state
+    wanted: int = 0  # the epoch whose state the worker is asked for; 0 for none
     is_ready: bool = False
-    must_fetch: bool = False
+    must_fetch: bool = False  # whether the worker joins late, and must first copy a peer's replica
 
 
 class _Driver:
-    """Polls each worker from a thread of its own, so that a frozen one holds up nothing else."""
+    """Polls each worker from a separate thread, so that a frozen worker holds up nothing else."""
 
     def __init__(
         self,
@@ -224,7 +243,9 @@ class _Driver:
         self._links = [_Link([report], report) for report in start]
         self._steps = [report.counters.get("steps", 0) for report in start]
         self._arrived: dict[int, float] = {}  # when the first report of each epoch arrived
-        self._last_epoch, self._seconds = 0, 0.0  # for the orders
+        # These three are sent in each `Order`, which describes them.
+        self._last_epoch = 0
+        self._seconds = 0.0
         self._collected = 0
         self._other_bytes = setup.log.other_bytes if setup.config.asynchrony.ray else None
         self._error: Exception | None = None
@@ -251,14 +272,18 @@ class _Driver:
     def collect(self, epoch: int) -> list[Report]:
         """Returns each worker's first report from `epoch` on, or its latest if that does not come."""
         # In the last epoch, a worker's report follows `Peer.leave`, which may take a timeout itself.
+        # These are the seconds to wait after the first report of this epoch, and of the next.
         patience = {epoch: 2 * self._timeout, epoch + 1: _GRACE_SECONDS}
 
         def is_complete() -> bool:
             if epoch not in self._arrived:
                 return False
-            has_all = all(link.reports[-1].epoch >= epoch for link in self._links if link.is_ready)
-            waited = {one: time.monotonic() - self._arrived.get(one, math.inf) for one in patience}
-            return has_all or any(waited[one] > patience[one] for one in patience)
+            if all(link.reports[-1].epoch >= epoch for link in self._links if link.is_ready):
+                return True
+            return any(
+                time.monotonic() - self._arrived.get(reported_epoch, math.inf) > seconds
+                for reported_epoch, seconds in patience.items()
+            )
 
         with self._changed:
             self._collected = epoch
@@ -266,7 +291,8 @@ class _Driver:
             self._wait_for(is_complete)
             reports = []
             for link in self._links:
-                link.reports = [one for one in link.reports if one.epoch >= epoch] or link.reports[-1:]
+                recent = [report for report in link.reports if report.epoch >= epoch]
+                link.reports = recent or link.reports[-1:]
                 reports.append(link.reports[0])
             del self._arrived[epoch]
             return reports
@@ -285,20 +311,22 @@ class _Driver:
                 return not any(link.wanted and link.is_ready for link in self._links)
 
             self._wait_for(
-                lambda: is_complete() or any(one.with_state.epoch >= epoch for one in self._links)
+                lambda: is_complete() or any(link.with_state.epoch >= epoch for link in self._links)
             )
             self._wait_for(is_complete, 2 * self._timeout)
-            found = []
+            completed = []
             for link, report in zip(self._links, reports, strict=True):
-                last = link.with_state if report.state is None else report
+                latest = link.with_state if report.state is None else report
                 link.wanted = 0
-                found.append(report._replace(state=last.state, epoch=min(report.epoch, last.epoch)))
-        if all(report.epoch < epoch for report in found):
+                completed.append(
+                    report._replace(state=latest.state, epoch=min(report.epoch, latest.epoch))
+                )
+        if all(report.epoch < epoch for report in completed):
             raise OSError(f"all workers died before they had sent their state of epoch {epoch}")
-        return found
+        return completed
 
-    def _count(self, report: Report) -> None:
-        """Counts the bytes of a state that has travelled."""
+    def _count_bytes(self, report: Report) -> None:
+        """Counts the bytes of a state that was sent to or from a worker on Ray."""
         if self._other_bytes is not None:
             with self._changed:
                 self._other_bytes.add(num_bytes(report.state))
@@ -312,8 +340,9 @@ class _Driver:
             self._changed.wait(0.1)
 
     def _poll(self, worker: int) -> None:
+        """Polls a worker until the run ends, and starts it whenever it is not running."""
         link = self._links[worker]
-        starts = 0
+        fruitless_starts = 0
         steps_at_start = -1
         try:
             while not self._closed.is_set():
@@ -331,9 +360,14 @@ class _Driver:
                     if status is not None:
                         self._receive(worker, status)
                         continue
-                    starts = starts + 1 if self._steps[worker] == steps_at_start else 1
-                    if starts > _MAX_FRUITLESS_STARTS:
-                        raise OSError(f"worker {worker} died {starts - 1} times without making a step")
+                    # The worker has not been started yet, or its process was restarted.
+                    if self._steps[worker] == steps_at_start:
+                        fruitless_starts += 1
+                    else:
+                        fruitless_starts = 1
+                    if fruitless_starts > _MAX_FRUITLESS_STARTS:
+                        deaths = fruitless_starts - 1
+                        raise OSError(f"worker {worker} died {deaths} times without making a step")
                     if steps_at_start >= 0:
                         log.info(f"worker {worker} was restarted")
                     link.is_ready = False
@@ -342,7 +376,7 @@ class _Driver:
                     start = link.reports[-1]._replace(state=link.with_state.state)
                     link.wanted = 0
                     self._pool.call(worker, "start", start, steps_at_start)
-                    self._count(start)
+                    self._count_bytes(start)
                 except ConnectionError:  # Ray is restarting it, or its node is cut off
                     link.is_ready = False
                     self._closed.wait(0.5)
@@ -357,7 +391,7 @@ class _Driver:
             for event in status.events:
                 self._log(event)
                 self.latest_events.append(event)
-            if status.steps > self._steps[worker]:  # a thread has written a newer number already
+            if status.steps > self._steps[worker]:  # A thread may have written a newer number already.
                 self._steps[worker] = status.steps
             link.is_ready = status.is_ready
             for report in status.reports:
@@ -367,9 +401,10 @@ class _Driver:
                 link.reports.append(report)
             for report in (status.wanted, *status.reports):
                 if report is not None and report.state is not None:
-                    self._count(report)
+                    self._count_bytes(report)
                     link.with_state = report
-                    link.wanted = 0 if report.epoch == link.wanted else link.wanted
+                    if report.epoch == link.wanted:
+                        link.wanted = 0
             if status.reports or status.wanted:
                 self._changed.notify_all()
         if status.error is not None:

@@ -51,7 +51,8 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
     head = config.asynchrony.ray
     if head == "auto":
         head = os.environ.get("RAY_ADDRESS")
-    if not trust_network and (host := (head or "").rpartition(":")[0].strip("[]")):
+    host = (head or "").rpartition(":")[0].strip("[]")
+    if host and not trust_network:
         with contextlib.suppress(OSError):  # `connect_to_ray` reports a name that does not resolve
             _require_private("the Ray head node", host)
     connect_to_ray(config.asynchrony.ray, logging_level=logging.ERROR)
@@ -61,7 +62,7 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
 
 
 def _require_private(owner: str, host: str) -> None:
-    """Ray chooses among the addresses of a name, so all must be private."""
+    """Refuses a host with any public address, since Ray may choose any address of a name."""
     public = address.first_public(address.resolve(host, trust_network=True))
     if public:
         raise address.UntrustedNetworkError(owner, public, either("this command", "this call"))
@@ -71,16 +72,16 @@ class ThreadPool:
     """A thread for each worker, on the device that the run's placement gives it."""
 
     def __init__(self, setup: RunSpec):
-        group = LocalGroup()
+        peers = LocalGroup()
         local = LocalTraining(setup)
-        self._workers = [Worker(index, lambda: local, group) for index in setup.engine.workers]
+        self._workers = [Worker(index, lambda: local, peers) for index in setup.engine.workers]
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
         """Calls a method of a `Worker`."""
         return getattr(self._workers[worker], method)(*arguments)
 
     def check(self) -> None:
-        """Threads cannot be lost."""
+        """Does nothing, since threads cannot be lost."""
 
     def close(self) -> None:
         """Ends the workers."""
@@ -98,28 +99,31 @@ class RayPool:
         ray = self._ray = import_ray()
         stated = parse_resources(setup.config.asynchrony.worker_resources)
         needed = with_defaults(stated, ray.cluster_resources())
-        own, free = (
-            " ".join(f"{name}={amounts.get(name, 0):g}" for name in needed)
-            for amounts in (needed, ray.available_resources())
-        )
+        available = ray.available_resources()
+        required = " ".join(f"{name}={amount:g}" for name, amount in needed.items())
+        free = " ".join(f"{name}={available.get(name, 0):g}" for name in needed)
         log.info(
-            f"each worker waits for a node with {own} free ({flag('worker_resources')}); all nodes "
-            f"together have {free} free"
+            f"each worker waits for a node with {required} free ({flag('worker_resources')}); all "
+            f"nodes together have {free} free"
         )
+        custom = {
+            name: amount for name, amount in needed.items() if name not in ("CPU", "GPU", "memory")
+        }
         actor = ray.remote(Worker).options(
             num_cpus=needed["CPU"],
             num_gpus=needed.get("GPU", 0),
             memory=needed.get("memory") or None,
-            resources={name: n for name, n in needed.items() if name not in ("CPU", "GPU", "memory")},
+            resources=custom,
             max_restarts=-1,
             scheduling_strategy="SPREAD",
             enable_task_events=False,
         )
         about = {} if setup.batches.is_streamed else setup.about
         load = functools.partial(_load, setup.config, about, needed, _trust_network)
-        group = RayGroup(f"run-{uuid.uuid4().hex}")
+        peers = RayGroup(f"run-{uuid.uuid4().hex}")
         self._actors = [
-            actor.remote(i, functools.partial(load, i), group) for i in setup.engine.workers
+            actor.remote(worker, functools.partial(load, worker), peers)
+            for worker in setup.engine.workers
         ]
         self._address = setup.config.asynchrony.ray
         self._head_answered = time.monotonic()
@@ -209,9 +213,10 @@ def parse_resources(entries: Sequence[str]) -> dict[str, float]:
             amount = float(text)
         except ValueError:
             amount = math.nan
+        spelling = _SPELLINGS.get(name.lower(), name)
         if not (name and 0 <= amount < math.inf) or "=" in name:
             rule = "NAME=AMOUNT, separated by spaces, such as GPU=1 CPU=4"
-        elif (spelling := _SPELLINGS.get(name.lower(), name)) != name:
+        elif spelling != name:
             rule = f"spelled as in Ray: {spelling}"
         elif name in stated:
             rule = "given once for each name"
@@ -226,6 +231,10 @@ def parse_resources(entries: Sequence[str]) -> dict[str, float]:
 
 def with_defaults(stated: Resources, cluster: Resources) -> dict[str, float]:
     """Adds one CPU and, unless an accelerator is stated, one of the kind that the cluster has."""
-    is_stated = any(name in stated for name in ACCELERATORS)
-    kinds = [] if is_stated else [name for name in ACCELERATORS if cluster.get(name)]
-    return dict.fromkeys(["CPU", *kinds[:1]], 1.0) | dict(stated)
+    defaults = {"CPU": 1.0}
+    if not any(name in stated for name in ACCELERATORS):
+        for name in ACCELERATORS:
+            if cluster.get(name):
+                defaults[name] = 1.0
+                break
+    return defaults | dict(stated)

@@ -18,30 +18,36 @@ def timeline(events: Iterable[Event]) -> Figure:
     events = sorted(events, key=lambda event: event.time)
     names = sorted({event.peer for event in events}, key=lambda name: (len(name), name))
     lane = {name: number for number, name in enumerate(names)}
-    start = next((event.time for event in events if event.step), events[0].time)
+    # Time is counted from the first step of any peer.
+    after_first_step = [event for event in events if event.step]
+    start = after_first_step[0].time if after_first_step else events[0].time
     figure = Figure(figsize=(10, min(4 + 0.5 * len(names), 20)), layout="constrained")
-    steps, axes = figure.subplots(2, sharex=True)
+    step_axes, lane_axes = figure.subplots(2, sharex=True)
 
     def point(event: Event) -> tuple[float, int]:
         return event.time - start, lane[event.peer]
 
     for name in names:
-        own = [(event.time - start, event.step) for event in events if event.peer == name]
-        steps.plot(*np.transpose(own), label=name)
-    steps.set(ylabel="steps")
+        counts = [(event.time - start, event.step) for event in events if event.peer == name]
+        step_axes.plot(*np.transpose(counts), label=name)
+    step_axes.set(ylabel="steps")
     sent: dict[tuple[str | None, str | None], tuple[float, int]] = {
-        (e.exchange, e.peer): point(e) for e in events if e.kind in ("snapshot", "serve")
+        (event.exchange, event.peer): point(event)
+        for event in events
+        if event.kind in ("snapshot", "serve")
     }
     for kind, label, color in (("apply", "exchange", "tab:blue"), ("fetch", "fetch", "tab:green")):
-        ends = [e for e in events if e.kind == kind and (e.exchange, e.partner) in sent]
+        ends = [
+            event for event in events if event.kind == kind and (event.exchange, event.partner) in sent
+        ]
         lines = [(sent[end.exchange, end.partner], point(end)) for end in ends]
         if lines:
-            axes.add_collection(LineCollection(lines, color=color, linewidth=0.7, label=label))
+            lane_axes.add_collection(LineCollection(lines, color=color, linewidth=0.7, label=label))
     for kind, marker, color in (("refusal", ".", "tab:orange"), ("failure", "x", "tab:red")):
         points = [point(event) for event in events if event.kind == kind]
         if points:
-            axes.scatter(*np.transpose(points), marker=marker, color=color, label=kind)
-    axes.set_yticks(range(len(names)), names, parse_math=False)
-    axes.set(xlabel="seconds", ylim=(len(names) - 0.5, -0.5))
+            lane_axes.scatter(*np.transpose(points), marker=marker, color=color, label=kind)
+    lane_axes.set_yticks(range(len(names)), names, parse_math=False)
+    lane_axes.set(xlabel="seconds", ylim=(len(names) - 0.5, -0.5))
     figure.legend(loc="outside upper center", ncols=5, frameon=False)
     return figure

@@ -27,6 +27,7 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.user.loading import UserCodeError
 from gossip_jax.runner.trainer.data import read_digests
 from gossip_jax.runner.trainer.data.read_digests import Reading
+from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.progress.results import ACTIVITIES, COMPUTING, DATA, PEERS
 from gossip_jax.runner.trainer.progress.timesheet import UNRECORDED
 from gossip_jax.runner.trainer.setup import RunSpec
@@ -46,22 +47,33 @@ class LocalTraining:
         self.setup = setup
         self.config = setup.config
         program = setup.engine.program
-        self._whole = dataclasses.replace(program.step, config=setup.config, learner=program.learner)
+        self._trainer_step = dataclasses.replace(
+            program.step, config=setup.config, learner=program.learner
+        )
         options = xla.compiler_options(jax.default_backend())
         self.step = jax.jit(self._step, donate_argnums=0, compiler_options=options)
 
     def _step(
-        self, state: WorkerState, frozen: Any, batch: Any, worker: Array, own: Array, shared: Array
+        self,
+        state: WorkerState,
+        frozen: Any,
+        batch: Any,
+        worker: Array,
+        local_step: Array,
+        schedule_step: Array,
     ) -> tuple[WorkerState, Array]:
         """Takes the synchronous trainer's step, `Step.on_batch`, in a round without communication.
 
-        The optimizer's state therefore has the same structure, and checkpoints the same format. `own`
-        is the worker's step, and `shared` that of the schedule.
+        The optimizer's state therefore has the same structure, and checkpoints the same format.
+        `local_step` counts this worker's steps. `schedule_step` is the mean over all workers, and
+        drives the schedules.
         """
         key = self.setup.step_key
         traced = {**self.config.traced, FROZEN: frozen}
-        inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
-        step = functools.partial(self._whole.on_batch, traced, key, *inputs)
+        silent = silent_round(1, schedule_step)
+        model_key = keys.derive(key, Purpose.MODEL, local_step, worker)
+        inputs = state, batch, silent, model_key
+        step = functools.partial(self._trainer_step.on_batch, traced, key, *inputs)
         # The protocol needs a worker axis, even one of size 1.
         return jax.vmap(step, out_axes=None, axis_size=1, axis_name="workers")()
 
@@ -72,7 +84,7 @@ class LocalTraining:
         return scorer.finished(sums, self.setup.engine.sums), float(sums[-1])
 
     def batches(self, worker: int, steps_done: int, reading: Reading) -> Iterator[tuple[Any, Reading]]:
-        """Yields a worker's batches after so many of its own steps, each with the digest so far."""
+        """Yields a worker's batches after `steps_done` steps, each with the digest of all data read."""
         batches = self.setup.batches
         for piece in itertools.count(int(batches.piece_of(steps_done + 1))):
             examples = batches.read_piece(worker, piece)
@@ -95,15 +107,15 @@ class Report(NamedTuple):
     counters: dict[str, int]  # the sums of `asynchronous.Stats` since the start of the run
     totals: np.ndarray | None = None  # like `Tally.totals`, since its previous report
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
-    is_finite: bool = True  # its parameters
+    is_finite: bool = True  # whether its parameters are finite
     validation: tuple[dict[str, float], float] | None = None  # of `LocalTraining.validate`
     reading: Reading = Reading()  # of a user's source or stream
-    spent: tuple[float, ...] = (0.0,) * len(ACTIVITIES)  # its seconds of each, since the driver began
+    spent: tuple[float, ...] = (0.0,) * len(ACTIVITIES)  # seconds in each activity, since the start
 
 
-def combined(setup: RunSpec, measured: Sequence[np.ndarray]) -> np.ndarray:
+def combined(engine: Engine, measured: Sequence[np.ndarray]) -> np.ndarray:
     """Returns the `Tally.totals` of some steps, given the measurements of each, or totals of parts."""
-    rows = np.array(measured, float).reshape(-1, len(Column) + len(setup.engine.program.measured))
+    rows = np.array(measured, float).reshape(-1, len(Column) + len(engine.program.measured))
     totals = rows.sum(axis=0)
     if totals[Column.STEPS]:
         totals[Column.LARGEST_LOSS] = rows[rows[:, Column.STEPS] > 0, Column.LARGEST_LOSS].max()
@@ -114,7 +126,7 @@ class Order(NamedTuple):
     """What the driver tells a worker at each poll."""
 
     steps: list[int]  # of each worker; threads share the list, so that they see the total at once
-    last_epoch: int  # after which to wait: for the start, or for a slow evaluation
+    last_epoch: int  # after this epoch, the worker waits for the start or for a slow evaluation
     seconds: float  # the run's clock, for a worker that starts late
     must_fetch: bool  # whether the others started without this worker
     received: int  # the epoch of the last report that has arrived
@@ -180,7 +192,9 @@ class Worker:
         with self._changed:
             self._order = order
             self._reports = [report for report in self._reports if report.epoch > order.received]
-            self._kept = {epoch: one for epoch, one in self._kept.items() if epoch >= order.collected}
+            self._kept = {
+                epoch: report for epoch, report in self._kept.items() if epoch >= order.collected
+            }
             wanted = self._kept.get(order.wanted)
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._reports or self._error or wanted, _POLL_SECONDS)
@@ -196,17 +210,20 @@ class Worker:
             self._thread.join()
 
     def _run(self, checkpoint: list[Report]) -> None:
+        """Runs the worker's thread, and stores any error for the driver.
+
+        The checkpoint comes in a list and is popped from it, so that the thread's arguments do not keep
+        the host copy of the state alive.
+        """
         try:
             local = self._load()
-            placement = local.setup.engine.program.placement
-            (row,) = local.setup.engine.rows([self._index])
+            engine = local.setup.engine
+            placement = engine.program.placement
+            (row,) = engine.rows([self._index])
             device = placement.devices[row // placement.workers_per_device]
             epoch = checkpoint[0].epoch
             counters = checkpoint[0].counters | {"steps": self._steps}
-            # Popped, so that the thread's arguments do not keep the host copy.
-            state, frozen = jax.device_put(
-                (checkpoint.pop().state, local.setup.engine.program.frozen), device
-            )
+            state, frozen = jax.device_put((checkpoint.pop().state, engine.program.frozen), device)
             step = self._compile(local, state, frozen)
             with self._join(local.config, state.params) as peer:
                 self._is_ready = True
@@ -225,68 +242,77 @@ class Worker:
         peer: Peer,
         state: WorkerState,
         epoch: int,
-        before: dict[str, int],
+        initial_counters: dict[str, int],
     ) -> None:
-        """Trains from the end of `epoch` to that of the last."""
-        last = local.config["epochs"]
+        """Trains from the end of `epoch` to the end of the run."""
+        engine = local.setup.engine
+        last_epoch = local.config["epochs"]
         workers = local.config["workers"]
-        losses = list[np.ndarray]()
-        clock = time.monotonic() - self._order.seconds
+        measurements = list[np.ndarray]()
+        # The origin of the run's clock moves forward by each pause, so that pauses do not count.
+        clock_origin = time.monotonic() - self._order.seconds
         self._masks = [bool(jnp.isinf(leaf).any()) for leaf in jax.tree.leaves(state.params)]
         if self._order.must_fetch:
             state = state._replace(params=peer.fetch(state.params))
         while True:
             reached = epoch
-            while reached < last and self._total() >= workers * local.setup.engine.steps_after(
-                reached + 1
-            ):
+            while reached < last_epoch and self._total() >= workers * engine.steps_after(reached + 1):
                 reached += 1
-            if reached == last:
+            if reached == last_epoch:
                 with self._stopwatch.during(PEERS):
                     state = state._replace(params=peer.leave(state.params))
             if reached > epoch:
-                sums = _added(before, peer), combined(local.setup, losses), time.monotonic() - clock
-                clock += self._send(local, Report(reached, state, *sums, reading=self._reading), epoch)
+                report = Report(
+                    reached,
+                    state,
+                    _total_counters(initial_counters, peer),
+                    combined(engine, measurements),
+                    time.monotonic() - clock_origin,
+                    reading=self._reading,
+                )
+                clock_origin += self._send(local, report, epoch)
+                del report  # It would keep this state's arrays alive.
                 epoch = reached
-                losses = []
-            if epoch == last:
+                measurements = []
+            if epoch == last_epoch:
                 return
-            clock += self._wait_for_permission(epoch)
+            clock_origin += self._wait_for_permission(epoch)
             if self._is_stopped:
                 return
-            state, loss = step(state)
-            losses.append(loss)
+            state, measured = step(state)
+            measurements.append(measured)
             self._stopwatch.enter(PEERS)
             state = state._replace(params=peer.exchange(state.params))
-            self._stopwatch.enter(UNRECORDED)  # if it waits for the driver, the driver times why
+            self._stopwatch.enter(UNRECORDED)  # The driver times whatever makes a worker wait for it.
 
-    def _compile(self, local: LocalTraining, like: WorkerState, frozen: Any) -> _Step:
+    def _compile(self, local: LocalTraining, example_state: WorkerState, frozen: Any) -> _Step:
         """Returns the function that makes and counts this worker's next step."""
         config = local.config
         index = self._index
-        workers = local.config.training.workers
+        workers = config.training.workers
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
         batches = local.batches(index, self._steps, self._reading)
-        first = next(batches)
-        compiled = local.step.lower(like, frozen, first[0], index, 1, 1).compile()
-        batches = itertools.chain([first], batches)
+        first_batch = next(batches)
+        compiled = local.step.lower(example_state, frozen, first_batch[0], index, 1, 1).compile()
+        batches = itertools.chain([first_batch], batches)
 
         def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
             began = time.monotonic()
-            own = self._steps + 1
-            shared = self._total() // workers + 1
+            local_step = self._steps + 1
+            schedule_step = self._total() // workers + 1
             self._stopwatch.enter(DATA)
             batch, self._reading = next(batches)
             self._stopwatch.enter(COMPUTING)
-            state, measured = compiled(state, frozen, batch, index, own, shared)
+            state, measured = compiled(state, frozen, batch, index, local_step, schedule_step)
             measured = np.array(measured)
             loss = float(measured[Column.LOSS])
             if not math.isfinite(loss) and config.faults.on_nan == "stop":
-                raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")
+                raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {local_step}")
             if slowdown > 1:
                 time.sleep((slowdown - 1) * (time.monotonic() - began))
-            self._order.steps[index] = own  # first, so that a status is never ahead of the shared list
-            self._steps = own
+            # The shared list is written first, so that a status is never ahead of it.
+            self._order.steps[index] = local_step
+            self._steps = local_step
             return state, measured
 
         return step
@@ -306,7 +332,8 @@ class Worker:
 
     def _total(self) -> int:
         """Returns the steps of all workers, as far as they are known here."""
-        return self._steps + sum(n for i, n in enumerate(self._order.steps) if i != self._index)
+        others = sum(steps for worker, steps in enumerate(self._order.steps) if worker != self._index)
+        return self._steps + others
 
     def _wait_for_permission(self, epoch: int) -> float:
         """Waits until the driver allows the epoch after this one; returns the seconds that took."""
@@ -328,6 +355,7 @@ class Worker:
                 validation = local.validate(report.state)
         seconds = time.monotonic() - began
         state = jax.tree.map(host_copy, report.state)  # a view would not survive the next donation
+        # A parameter that began with infinities, such as a mask, has diverged only if it holds NaN.
         is_finite = all(
             not np.isnan(leaf).any() if is_mask else np.isfinite(leaf).all()
             for leaf, is_mask in zip(jax.tree.leaves(state.params), self._masks, strict=True)
@@ -336,15 +364,17 @@ class Worker:
         report = report._replace(state=state, is_finite=is_finite, validation=validation, spent=spent)
         with self._changed:
             if is_on_ray and not is_last:
-                self._kept[report.epoch], report = report, report._replace(state=None)
+                self._kept[report.epoch] = report
+                report = report._replace(state=None)
             self._reports.append(report)
             self._changed.notify_all()
         return seconds
 
 
-def _added(before: dict[str, int], peer: Peer) -> dict[str, int]:
+def _total_counters(before: dict[str, int], peer: Peer) -> dict[str, int]:
+    """Adds a peer's counters to those from before the worker was started."""
     counters = dataclasses.asdict(peer.stats)
-    del counters["max_staleness"]  # no sum
+    del counters["max_staleness"]  # A maximum cannot be added up.
     return {name: before.get(name, 0) + count for name, count in counters.items()}
 
 
