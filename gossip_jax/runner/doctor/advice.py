@@ -20,7 +20,7 @@ _SPARSE_BYTES = 0.036
 
 
 class Workload(NamedTuple):
-    """What is to be trained."""
+    """The size, speed and data of the model that is to be trained."""
 
     parameters: int  # that are trained, in float32
     step_seconds: float  # of computing, in the fastest process
@@ -39,48 +39,55 @@ def flags(
     Args:
       work: the model and its data.
       link: the timing between the processes' CPUs, which --overlap uses.
-      devices: how many each process has. All of them share its link.
-      speeds: of a device of each process.
+      devices: the number of devices of each process. All of them share the process's link.
+      speeds: the speed of one device of each process.
       direct: the timing between their accelerators, if they have any.
     """
     workers = sum(devices)
     ratio = max(speeds) / min(speeds)
     # Faster machines see more of their own data, which only IID data allows.
     balances = work.is_iid and ratio >= _UNEQUAL
-    shortest = max(_SHORTEST_PERIOD, math.ceil(ratio) * balances)  # the slowest takes a step in each
+    shortest = _SHORTEST_PERIOD
+    if balances:  # The slowest worker must take a step in each period.
+        shortest = max(shortest, math.ceil(ratio))
+    fastest_link = direct or link
 
-    def steps(messages: int, bytes_per_parameter: float, over: Timing = link) -> float:
+    def transfer_steps(messages: int, bytes_per_parameter: float, over: Timing = link) -> float:
+        """Returns the time of a transfer, in training steps."""
         return over.seconds(messages, bytes_per_parameter * work.parameters) / work.step_seconds
 
-    def ring(itemsize: int, over: Timing) -> float:
-        return steps(workers - 1, itemsize * 2 * (workers - 1) / workers, over)
+    def ring_steps(itemsize: int, over: Timing) -> float:
+        """Returns the time of a ring all-reduce, in training steps."""
+        return transfer_steps(workers - 1, itemsize * 2 * (workers - 1) / workers, over)
 
     def line(protocol: str, **settings: float | str) -> str:
-        chosen = {"workers": "auto", "protocol": protocol} | settings
-        chosen |= {"balance": True} if balances else {}
-        chosen |= {"collect_models": False} if steps(1, 4, direct or link) > _SLOW else {}
-        return " ".join(flag(*pair) for pair in chosen.items())
+        chosen: dict[str, float | str] = {"workers": "auto", "protocol": protocol, **settings}
+        if balances:
+            chosen["balance"] = True
+        if transfer_steps(1, 4, fastest_link) > _SLOW:
+            chosen["collect_models"] = False
+        return " ".join(flag(name, value) for name, value in chosen.items())
 
-    if ring(4, direct or link) <= _WAIT and not balances:
+    if ring_steps(4, fastest_link) <= _WAIT and not balances:
         return line("all_reduce")
-    # DiLoCo's outer momentum tolerates a delay of a quarter of its period.
-    for period in (max(one, shortest) for one in _DILOCO_PERIODS[: None if work.is_iid else 1]):
-        hidden = period // 4
-        if direct and ring(2, direct) <= max(ring(2, link) - hidden, _WAIT):
-            wait = ring(2, direct)
-            overlap = {}
-        else:
-            wait = ring(2, link) - hidden
-            overlap = {"overlap": hidden}
+    diloco_periods = _DILOCO_PERIODS if work.is_iid else _DILOCO_PERIODS[:1]
+    for candidate in diloco_periods:
+        period = max(candidate, shortest)
+        hidden = period // 4  # DiLoCo's outer momentum tolerates a delay of a quarter of its period.
+        wait = ring_steps(2, link) - hidden
+        overlap_setting = {"overlap": hidden}
+        if direct and ring_steps(2, direct) <= max(wait, _WAIT):
+            wait = ring_steps(2, direct)
+            overlap_setting = {}
         if wait <= period * _WAIT:
-            return line("diloco", wire_dtype="bfloat16", period=period, **overlap)
+            return line("diloco", wire_dtype="bfloat16", period=period, **overlap_setting)
     pairs = max(min(count, workers - count) for count in devices)  # on the busiest link
-    coded = steps(2 * pairs, _CODED_BYTES * pairs)  # two messages, one after the other
-    sparse = steps(workers - 1, _SPARSE_BYTES * (workers - 1))  # each worker's goes to all others
+    # A coded exchange is two messages, one after the other. A sparse message goes to all other workers.
+    coded = transfer_steps(2 * pairs, _CODED_BYTES * pairs)
+    sparse = transfer_steps(workers - 1, _SPARSE_BYTES * (workers - 1))
     overlap = math.ceil(coded / _LOAD)
     period = max(math.ceil(overlap * 4 / 3), _PERIOD, shortest)
     if not work.is_iid and period > _PERIOD and sparse < coded:
         period = max(math.ceil(sparse), shortest)
         return line("sparse_loco", value_bits=2, chunk=4096, period=period, overlap=period // 4)
-    in_pairs = {"peers": "pairing", "p": 1, "wire_bits": 4}
-    return line("corrected_gossip", **in_pairs, period=period, overlap=overlap)
+    return line("corrected_gossip", peers="pairing", p=1, wire_bits=4, period=period, overlap=overlap)

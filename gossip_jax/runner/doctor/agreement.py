@@ -42,7 +42,7 @@ _SIZES_ON_ONE_HOST = (7, 33, 600_000, 600_000)
 
 
 class Steps(enum.Enum):
-    """The kinds of step that are checked. Each has programs of its own."""
+    """The kinds of step that are checked. Each compiles to different programs."""
 
     SINGLE = "one step a launch"
     MANY = "many steps a launch"
@@ -50,7 +50,7 @@ class Steps(enum.Enum):
 
 
 def difference(
-    protocol: str, num_workers: int, steps: Steps, group: ProcessGroup = SINGLE_PROCESS
+    protocol: str, num_workers: int, steps: Steps, processes: ProcessGroup = SINGLE_PROCESS
 ) -> float:
     """Returns the largest error of a parameter of this process's workers; NaN if one is NaN.
 
@@ -58,18 +58,20 @@ def difference(
     processes call it.
     """
     settings = {"protocol": protocol, **_OPTIONS[protocol], "workers": num_workers}
-    sizes = _SIZES if steps is Steps.LIGHT or group.size > 1 else _SIZES_ON_ONE_HOST
+    sizes = _SIZES if steps is Steps.LIGHT or processes.size > 1 else _SIZES_ON_ONE_HOST
     patterns = [np.sin(np.arange(size, dtype=np.float32)) for size in sizes]
-    setup = _set_up(patterns, steps, _STEPS, settings, group)
+    setup = _set_up(patterns, steps, _STEPS, settings, processes)
     factors = _train_in_numpy(setup)
     errors = list[float]()
     if steps is Steps.MANY:
         ((progress, metrics),) = loop.epochs_of_one(setup, initial_progress(setup))
         assert metrics is not None
         assert metrics.worker_scores is not None
-        found = [*metrics.worker_scores["loss"], metrics.scores["validation_loss_aggregate"]]
-        right = np.append(factors, factors.mean()) * patterns[0][1] * _target(setup.validation).mean()
-        errors.append(np.abs(found - right).max())
+        scores = [*metrics.worker_scores["loss"], metrics.scores["validation_loss_aggregate"]]
+        expected = (
+            np.append(factors, factors.mean()) * patterns[0][1] * _target(setup.validation).mean()
+        )
+        errors.append(np.abs(scores - expected).max())
     else:
         progress = loop.train_to(setup, initial_progress(setup), _STEPS)
     errors += [
@@ -91,16 +93,20 @@ def seconds_per_step(num_workers: int, steps: Steps) -> float:
 
 
 def _set_up(
-    patterns: list[np.ndarray], steps: Steps, length: int, settings: dict[str, Any], group: ProcessGroup
+    patterns: list[np.ndarray],
+    steps: Steps,
+    length: int,
+    settings: dict[str, Any],
+    processes: ProcessGroup,
 ) -> RunSpec:
     """Returns a run with epochs of `length` steps, whose parameters stay multiples of the patterns."""
 
     def init(key: Array) -> tuple[list[Array], Array]:
-        params = [jnp.zeros(one.shape, jnp.float32) for one in patterns]
+        params = [jnp.zeros(pattern.shape, jnp.float32) for pattern in patterns]
         return params, jnp.zeros(1 if steps is Steps.LIGHT else _LARGE_STATE, jnp.float32)
 
     def loss(params: list[Array], batch: Array, state: Array) -> tuple[Array, Array]:
-        """Its gradient is the distance from the pattern times the batch's mean target."""
+        """Returns a loss whose gradient is params - target * pattern, for the batch's mean target."""
         target = _target(batch).mean()
         errors = jax.tree.map(lambda leaf, pattern: leaf - target * pattern, params, patterns)
         return optax.tree.norm(errors, squared=True) / 2, state
@@ -110,21 +116,28 @@ def _set_up(
 
     batch_size = _BATCH * settings["workers"]
     random = np.random.default_rng(0)
-    train, held_out = (random.random((n, 2, 3), np.float32) for n in (length * batch_size, 5))
+    train = random.random((length * batch_size, 2, 3), np.float32)
+    held_out = random.random((5, 2, 3), np.float32)
     data = Dataset(train, held_out, validation=held_out)
     task = Task(data=data, init=init, loss=loss, score=score, eval_batch_size=2)
-    many = "auto" if group.size == 1 and not axis.is_on_cpu() else max(length - 2, 2)
+    if steps is Steps.SINGLE:
+        steps_per_launch = 1
+    elif steps is Steps.LIGHT or (processes.size == 1 and not axis.is_on_cpu()):
+        steps_per_launch = "auto"
+    else:
+        steps_per_launch = max(length - 2, 2)
+    settings = {"epochs": 1, **settings}
     config = Config(
         task=task.name,
         task_object=task,
         batch_size=batch_size,
         learning_rate=_LEARNING_RATE,
         momentum=_MOMENTUM,
-        steps_per_launch={Steps.SINGLE: 1, Steps.MANY: many, Steps.LIGHT: "auto"}[steps],
-        **{"epochs": 1} | settings,
+        steps_per_launch=steps_per_launch,
+        **settings,
     )
     resolved = resolve(config)
-    return set_up(resolved, resolved.load(), processes=group)
+    return set_up(resolved, resolved.load(), processes=processes)
 
 
 def _target[Examples: (Array, np.ndarray)](examples: Examples) -> Examples:
@@ -153,7 +166,8 @@ def _train_in_numpy(setup: RunSpec) -> np.ndarray:
         velocity = _MOMENTUM * velocity + grads
         params = params - _LEARNING_RATE * (grads + _MOMENTUM * velocity)
         if protocol == "diloco" and step % config["period"] == 0:
-            params = outer = outer - config["outer_learning_rate"] * (outer - params).mean()
+            outer = outer - config["outer_learning_rate"] * (outer - params).mean()
+            params = outer
     return params
 
 
@@ -169,9 +183,9 @@ def kernel_error(kernel: str) -> float:
         inputs = random.normal(size=(2, 128, 128))
         expected = inputs[0] @ inputs[1]
         function = jnp.matmul
-    found = [
-        np.asarray(function(*(jax.device_put(one.astype(dtype), device) for one in inputs)))
-        for device in jax.local_devices()
-        for dtype in (jnp.float32, jnp.bfloat16)
-    ]
-    return float(np.abs(np.array(found, float) - expected).max() / np.abs(expected).max())
+    results = []
+    for device in jax.local_devices():
+        for dtype in (jnp.float32, jnp.bfloat16):
+            operands = [jax.device_put(array.astype(dtype), device) for array in inputs]
+            results.append(np.asarray(function(*operands)))
+    return float(np.abs(np.array(results, float) - expected).max() / np.abs(expected).max())

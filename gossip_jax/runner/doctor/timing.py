@@ -15,11 +15,13 @@ import gossip_jax as gj
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util.numerics import compute_type
 
-_SMALLEST, _LARGEST = 1 << 8, 1 << 22  # float32 parameters
+_SMALLEST = 1 << 8  # float32 parameters
+_LARGEST = 1 << 22
 _MAX_GROWTH = 128  # from one size to the next
 _LONG_ENOUGH = 0.5  # seconds of a transfer
 _REPEATS = 3
-_CPU_SIDE, _ACCELERATOR_SIDE = 512, 4096  # of the matrices that are timed
+_CPU_SIDE = 512  # rows and columns of the matrices that are timed
+_ACCELERATOR_SIDE = 4096
 _PRODUCT_SECONDS = 1.0
 
 
@@ -52,33 +54,37 @@ class Timing(NamedTuple):
         return messages * self.latency + num_bytes / self.bytes_per_second
 
 
-def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
-    """Times ever larger replicas, until the rate shows. So a slow link takes no longer than a fast."""
+def measure(devices: Sequence[Any], processes: ProcessGroup) -> Timing:
+    """Times the link with ever larger replicas, until a transfer is long enough to show the rate.
+
+    A slow link therefore takes no longer to measure than a fast one.
+    """
     placement = gj.place(max(len(devices), 2), devices=devices)
     size = _SMALLEST
-    silent, exchange = _time_steps(placement, size, group)
+    silent, exchange = _time_steps(placement, size, processes)
     timing = Timing(4 * size, silent, exchange, latency=max(exchange - silent, 0))
     while size == _SMALLEST or (size < _LARGEST and timing.transfer < _LONG_ENOUGH):
         growth = min(max(3 * _LONG_ENOUGH / timing.transfer, 2), _MAX_GROWTH)
         size = min(int(size * growth), _LARGEST)
-        timing = Timing(4 * size, *_time_steps(placement, size, group), timing.latency)
+        silent, exchange = _time_steps(placement, size, processes)
+        timing = Timing(4 * size, silent, exchange, timing.latency)
     return timing
 
 
-def measure_beside(cpus: Sequence[object], group: ProcessGroup) -> Timing:
+def measure_beside(cpus: Sequence[object], processes: ProcessGroup) -> Timing:
     """Times an exchange of --overlap: between CPUs, with a copy from the accelerator and one back."""
-    timing = measure(cpus, group)
+    timing = measure(cpus, processes)
     seconds = []
     replica = jax.device_put(np.ones(timing.num_bytes // 4, np.float32))
     for _ in range(_REPEATS):
         began = time.perf_counter()
         replica = jax.block_until_ready(jax.device_put(np.array(replica)))
         seconds.append(time.perf_counter() - began)
-    copies = max(group.all_gather(statistics.median(seconds), "the copies to the host"))
+    copies = max(processes.all_gather(statistics.median(seconds), "the copies to the host"))
     return timing._replace(exchange=timing.exchange + copies)
 
 
-def _time_steps(placement: gj.Placement, size: int, group: ProcessGroup) -> tuple[float, float]:
+def _time_steps(placement: gj.Placement, size: int, processes: ProcessGroup) -> tuple[float, float]:
     """Returns the seconds of a silent step and of an exchange; the same in all processes."""
     every_other_step = gj.pairing(placement.num_workers, p=1.0, period=2)
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(alpha=0.5), every_other_step)
@@ -95,12 +101,14 @@ def _time_steps(placement: gj.Placement, size: int, group: ProcessGroup) -> tupl
         began = time.perf_counter()
         carry = jax.block_until_ready(mapped(*carry))
         seconds.append(time.perf_counter() - began)
-    own = [statistics.median(seconds[first::2]) for first in (2, 3)]
-    silent, exchange = map(max, zip(*group.all_gather(own, "the end of a measurement"), strict=True))
-    return silent, exchange
+    medians = [statistics.median(seconds[2::2]), statistics.median(seconds[3::2])]
+    by_process = processes.all_gather(medians, "the end of a measurement")
+    slowest_silent = max(silent for silent, _ in by_process)
+    slowest_exchange = max(exchange for _, exchange in by_process)
+    return slowest_silent, slowest_exchange
 
 
-def speeds(group: ProcessGroup) -> list[float]:
+def speeds(processes: ProcessGroup) -> list[float]:
     """Returns the FLOP/s of a device of each process, in the dtype that fine-tuning would take there.
 
     All devices work at once, as in training: they may share cores, and the slowest sets the pace.
@@ -108,11 +116,11 @@ def speeds(group: ProcessGroup) -> list[float]:
     side = _CPU_SIDE if jax.default_backend() == "cpu" else _ACCELERATOR_SIDE
     matrix = np.random.default_rng(0).random((side, side), np.float32).astype(compute_type("auto"))
     copies = [jax.device_put(matrix, device) for device in jax.local_devices()]
-    jax.block_until_ready([one @ one for one in copies])
-    group.barrier("the first matrix product")
+    jax.block_until_ready([copy @ copy for copy in copies])
+    processes.barrier("the first matrix product")
     began = time.perf_counter()
     count = 0
     while not count or time.perf_counter() - began < _PRODUCT_SECONDS:
-        jax.block_until_ready([one @ one for one in copies])
+        jax.block_until_ready([copy @ copy for copy in copies])
         count += 1
-    return group.all_gather(2 * side**3 * count / (time.perf_counter() - began), "the speeds")
+    return processes.all_gather(2 * side**3 * count / (time.perf_counter() - began), "the speeds")
