@@ -40,8 +40,8 @@ class Download:
       command: see `Claims`.
 
     Attributes:
-      error: why it has failed.
-      control: says why it makes no progress, unless another process has the claim.
+      error: why the download has failed, if it has.
+      control: says why the download makes no progress, unless another process has the claim.
     """
 
     def __init__(self, dataset: str, data_dir: Path | None, results: Path, command: str):
@@ -59,7 +59,7 @@ class Download:
         return not self._thread.is_alive()
 
     def stop(self) -> None:
-        """Ends it without waiting."""
+        """Ends the download without waiting for its thread."""
         self.control.stop.set()
         self._claims.close()
 
@@ -72,12 +72,15 @@ class Download:
                     raise OSError(cause)
                 if self.control.stop.wait(claims.POLL_INTERVAL):
                     raise OSError("the download was stopped")
-            published.download(dataset, data_dir, self.control)  # after another process, it verifies
+            published.download(dataset, data_dir, self.control)  # It verifies files that are there.
             claim.finish()
         except Exception as error:
             self.error = error
             if claim is not None:
-                claim.release() if self.control.stop.is_set() else claim.fail(str(error))
+                if self.control.stop.is_set():
+                    claim.release()
+                else:
+                    claim.fail(str(error))
 
 
 class Backlog:
@@ -85,8 +88,8 @@ class Backlog:
 
     Args:
       results: the results folder.
-      tables: see `Plan`.
-      datasets: likewise.
+      tables: the tables to copy into the results folder, once their runs have passed the checks.
+      datasets: the datasets that have been read already.
       held: tells which runs other processes train.
       report: gets the notes and failures.
       skipped: the records of runs to leave out.
@@ -95,9 +98,9 @@ class Backlog:
       missing: the runs that have neither finished nor failed.
       known: the keys of all runs that were ever added.
       expected: all runs of the plan, also those of stages that are yet to be added.
-      datasets: those that have been read.
+      datasets: the datasets that have been read.
       kinds: for each checked run, what the runs of its group share, and that group's default size.
-        Other runs may not train yet.
+        A run that is not in here must not train yet.
     """
 
     def __init__(
@@ -138,41 +141,49 @@ class Backlog:
         """
         results = self._results
         is_first = not self.known
-        new = {run.key for run in runs} - self.known
-        if not (new or any(self._is_unchecked(run) and not self.awaited(run) for run in runs)):
+        new_keys = {run.key for run in runs} - self.known
+        if not new_keys and not any(self._is_unchecked(run) and not self.awaited(run) for run in runs):
             return
         finished = {run.key: run for run in runs if run.record(results) is not None}
-        if is_first and (done := sum(run.has_record(results) for run in self.expected)):
-            self._report(Note(f"{done} of {len(self.expected)} runs are there already", is_common=True))
+        if is_first:
+            done = sum(run.has_record(results) for run in self.expected)
+            if done:
+                self._report(
+                    Note(f"{done} of {len(self.expected)} runs are there already", is_common=True)
+                )
         for run in runs:
             if run.key in finished:
                 self.drop([run])
-                with contextlib.suppress(OSError):  # left by a kill right after the record was written
+                # A kill right after the record was written leaves the checkpoints behind.
+                with contextlib.suppress(OSError):
                     run.checkpoints(results).delete()
                 claims.remove(run.claims(results))
-            elif run.key in new and run.record_path(results) not in self._skipped:
+            elif run.key in new_keys and run.record_path(results) not in self._skipped:
                 self.missing[run.key] = run
-        self.known |= new
+        self.known |= new_keys
 
         missing = [self.missing[run.key] for run in runs if run.key in self.missing]
-        for config in {run.config.source: run.config for run in missing}.values():
+        config_by_data = {run.config.source: run.config for run in missing}
+        for config in config_by_data.values():
             self._read(config)
         if is_first and missing and all(run.config.source in self._unreadable for run in missing):
             raise self._unreadable[missing[0].config.source]
         self._give_up_unreadable()
         readable = [run for run in missing if run.config.source in self.datasets]
-        checked = [run for run in readable if self._is_unchecked(run)]
-        warnings, errors = self._check(checked)
-        for failed, error in errors if is_first else ():
-            if isinstance(error, ValueError) and is_bad_input(error):
-                raise ValueError(f"{failed[0].label}: {error}")
-            if is_bad_input(error):
+        to_check = [run for run in readable if self._is_unchecked(run)]
+        warnings, errors = self._check(to_check)
+        if is_first:
+            for failed, error in errors:
+                if not is_bad_input(error):
+                    continue
+                if isinstance(error, ValueError):
+                    raise ValueError(f"{failed[0].label}: {error}")
                 raise error
         self.warn(warnings)
         for failed, error in errors:
             self.give_up(failed, Failure.before_training(error, self.label(failed)))
         for table in self._tables:
-            if any(run.group == table.group for run in (*finished.values(), *checked)):
+            if any(run.group == table.group for run in (*finished.values(), *to_check)):
                 table_file.save_copy(table, results)
 
     def set_up(self, run: PlannedRun) -> RunSpec:
@@ -196,24 +207,27 @@ class Backlog:
 
     def collect_downloads(self) -> None:
         """Lets `add` see the downloads that have ended."""
-        self._collected = {one for one in self._downloads.values() if one.has_ended}
+        self._collected = {download for download in self._downloads.values() if download.has_ended}
 
     @property
     def has_news(self) -> bool:
         """Whether a download has ended since `collect_downloads`."""
-        return any(one.has_ended for one in set(self._downloads.values()) - self._collected)
+        return any(download.has_ended for download in set(self._downloads.values()) - self._collected)
 
     def give_up_downloads(self, is_idle: bool) -> None:
         """At the deadline, fails the runs whose download is in trouble or has kept the process idle."""
         for run in self.missing.values():
             download = self.awaited(run)
-            if download and download.has_ended:
-                error = download.error
-            elif download and ((trouble := download.control.trouble) or is_idle):
-                trouble = f" ({trouble})" if trouble else ""
-                error = OSError(f"the time ended before the download did{trouble}; {RESUME_HINT}")
-            else:
+            if download is None:
                 continue
+            if download.has_ended:
+                error = download.error
+            else:
+                trouble = download.control.trouble
+                if not (trouble or is_idle):
+                    continue
+                detail = f" ({trouble})" if trouble else ""
+                error = OSError(f"the time ended before the download did{detail}; {RESUME_HINT}")
             if error is not None:
                 self._unreadable[run.config.source] = error
         self._give_up_unreadable()
@@ -230,12 +244,16 @@ class Backlog:
 
     def free_programs(self, runs: Iterable[PlannedRun]) -> bool:
         """Drops the programs of these runs that no later one shares. Returns whether there were any."""
-        later = [*self.missing.values(), *(run for run in self.expected if run.key not in self.known)]
-        configs = [run.config for run in later]
-        last = [run for run in runs if self._compiled(run.config) not in map(self._compiled, configs)]
-        for run in last:
-            self.datasets[run.config.source][1].drop(self._compiled(run.config))
-        return bool(last)
+        later = list(self.missing.values())
+        later.extend(run for run in self.expected if run.key not in self.known)
+        has_dropped = False
+        for run in runs:
+            compiled = self._compiled(run.config)
+            if not any(self._compiled(other.config) == compiled for other in later):
+                _, programs = self.datasets[run.config.source]
+                programs.drop(compiled)
+                has_dropped = True
+        return has_dropped
 
     def give_up(self, runs: Sequence[PlannedRun], failure: Failure) -> None:
         """Drops runs, and reports why."""
@@ -245,12 +263,14 @@ class Backlog:
     def label(self, runs: Sequence[PlannedRun]) -> str:
         """Names a run, or a group by its first run."""
         first = runs[0]
-        has_groups = len({table.group for table in self._tables}) > 1  # their labels may be equal
-        name = f"{f'{first.group} ' * has_groups}{first.label}{first.choice} seed {first.seed}"
+        name = f"{first.label}{first.choice} seed {first.seed}"
+        folders = {table.group for table in self._tables}
+        if len(folders) > 1:  # Tables in different folders may have equal labels.
+            name = f"{first.group} {name}"
         return f"group of {len(runs)} runs ({name}, ...)" if len(runs) > 1 else name
 
     def entries(self, runs: Iterable[PlannedRun]) -> list[Entry]:
-        """Returns runs as events name them."""
+        """Returns the entries by which the reported events refer to these runs."""
         return [Entry(run.record_path(self._results), run.group, run.label) for run in runs]
 
     def warn(self, warnings: Iterable[str]) -> None:
@@ -280,7 +300,8 @@ class Backlog:
                     )
                 warnings += [f"{seeds[-1].label}: {warning}" for warning in advice.warnings(setup)]
                 kind = run_groups.kind_of(setup), run_groups.default_size(setup)
-                self.kinds |= {run.key: kind for run in seeds}
+                for run in seeds:
+                    self.kinds[run.key] = kind
             except Exception as error:
                 errors.append((seeds, error))
                 continue
@@ -288,7 +309,7 @@ class Backlog:
                 try:
                     checkpoints = run.checkpoints(self._results)
                     if checkpoints.positions():
-                        with redirected(log, lambda text: None):  # the run itself warns
+                        with redirected(log, lambda text: None):  # The run warns when it trains.
                             restore.latest([Journal(self.set_up(run), checkpoints)])
                 except Exception as error:  # another process may have deleted a checkpoint meanwhile
                     is_taken = self._claims.is_taken(run.claims(self._results))
@@ -298,7 +319,8 @@ class Backlog:
 
     def _read(self, config: Resolved) -> None:
         """Reads a dataset, notes why that fails, or starts its download."""
-        download = self._downloads.get(place := (config.data.dataset, config.data.data_dir))
+        place = config.data.dataset, config.data.data_dir
+        download = self._downloads.get(place)
         is_known = config.source in self.datasets or config.source in self._unreadable
         if is_known or (download and download not in self._collected):
             return
@@ -316,8 +338,8 @@ class Backlog:
             self._downloads[place] = Download(*place, self._results, self._claims.command)
 
     def _give_up_unreadable(self) -> None:
-        for source, error in self._unreadable.items():
-            runs = [run for run in self.missing.values() if run.config.source == source]
+        for data_key, error in self._unreadable.items():
+            runs = [run for run in self.missing.values() if run.config.source == data_key]
             if runs:
                 label = f"the runs on {runs[0].config.task.name}"
                 self.give_up(runs, Failure.before_training(error, label))

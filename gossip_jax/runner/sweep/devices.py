@@ -27,7 +27,7 @@ _FIRST_TPU_PORT = 8476
 
 
 class Needs(NamedTuple):
-    """The number of missing runs, and what the largest can use."""
+    """The number of missing runs, and the devices and memory that the largest of them can use."""
 
     runs: int
     devices: int
@@ -53,7 +53,8 @@ class Devices(NamedTuple):
 
     def __str__(self) -> str:
         unit = "CPU core" if self.platform == "cpu" else f"{self.platform.upper()} device"
-        return f"{self.number} {unit}{'s' * (self.number != 1)}"
+        plural = "" if self.number == 1 else "s"
+        return f"{self.number} {unit}{plural}"
 
     @property
     def chips(self) -> int:
@@ -83,16 +84,18 @@ class Devices(NamedTuple):
             return [Share(self, {}, f"all {self}")]
         if self.platform == "cpu":  # jobs are not pinned to cores, whose number changes the rounding
             return [Share(self, {}, f"job {number + 1}") for number in range(jobs)]
-        each = self.chips // jobs
-        select = _gpu_variables
+        chips_per_job = self.chips // jobs
+        selecting_variables = _gpu_variables
         if self.platform == "tpu":
-            each = max(size for size in _TPU_BOUNDS if size <= each)
-            select = _tpu_variables
-        devices = self._replace(number=each * self.per_chip)
+            chips_per_job = max(size for size in _TPU_BOUNDS if size <= chips_per_job)
+            selecting_variables = _tpu_variables
+        devices = self._replace(number=chips_per_job * self.per_chip)
+        plural = "s" if chips_per_job > 1 else ""
         shares = list[Share]()
-        for variables in map(select, equal_parts(jobs * each, jobs)):
-            listed, *_ = variables.values()
-            shares.append(Share(devices, variables, f"{unit}{'s' * (each > 1)} {listed}"))
+        for indices in equal_parts(jobs * chips_per_job, jobs):
+            variables = selecting_variables(indices)
+            listed, *_ = variables.values()  # The first variable lists the devices.
+            shares.append(Share(devices, variables, f"{unit}{plural} {listed}"))
         return shares
 
 
@@ -105,19 +108,21 @@ class Share(NamedTuple):
 
     def require_obeyed(self) -> None:
         """Raises ValueError if JAX has other devices in this process, which may be another job's."""
-        found = Devices.of_jax()
-        if found != self.devices:
-            given = " ".join(f"{name}={value}" for name, value in self.variables.items())
+        visible = Devices.of_jax()
+        if visible != self.devices:
+            variables = " ".join(f"{name}={value}" for name, value in self.variables.items())
             raise ValueError(
-                f"a job should have {self.devices}, but JAX finds {found} with {given}. Check those "
-                f"devices, or start the command several times, each on devices of its own"
+                f"a job should have {self.devices}, but JAX finds {visible} with {variables}. Check "
+                f"those devices, or start the command several times, each on devices of its own"
             )
 
 
 def equal_parts(num_devices: int, num_processes: int) -> list[range]:
     """Returns the devices of each process of a host. Those that are left over stay idle."""
-    each = num_devices // num_processes
-    return [range(process * each, (process + 1) * each) for process in range(num_processes)]
+    per_process = num_devices // num_processes
+    return [
+        range(process * per_process, (process + 1) * per_process) for process in range(num_processes)
+    ]
 
 
 def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
@@ -127,8 +132,9 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
     """
     loaded: dict[Hashable, Dataset] = {}
     activations: dict[Hashable, int] = {}
-    most = 0
-    for config in {(run.config.source, run.config.compiled()): run.config for run in runs}.values():
+    largest = 0
+    distinct_configs = {(run.config.source, run.config.compiled()): run.config for run in runs}
+    for config in distinct_configs.values():
         with contextlib.suppress(Exception):
             if config.source not in loaded:
                 loaded[config.source] = _load(config)
@@ -138,14 +144,13 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
             key = (*model, training.batch_size // training.workers)
             if key not in activations:
                 activations[key] = _activations(setup)
-            each = _STATES * num_bytes(setup.engine.worker_state) + activations[key]
-            most = max(
-                most,
-                runs_at_once * training.workers * each + num_bytes(setup.engine.program.local_frozen),
-            )
+            worker_bytes = _STATES * num_bytes(setup.engine.worker_state) + activations[key]
+            frozen_bytes = num_bytes(setup.engine.program.local_frozen)
+            largest = max(largest, runs_at_once * training.workers * worker_bytes + frozen_bytes)
     # A process keeps all datasets that it has read.
-    arrays = jax.tree.leaves([(one.train, one.validation, one.test) for one in loaded.values()])
-    return _PROCESS + most + _DATASETS * sum(getattr(array, "nbytes", 0) for array in arrays)
+    splits = [(dataset.train, dataset.validation, dataset.test) for dataset in loaded.values()]
+    data_bytes = sum(getattr(array, "nbytes", 0) for array in jax.tree.leaves(splits))
+    return _PROCESS + largest + _DATASETS * data_bytes
 
 
 def _load(config: Resolved) -> Dataset:
@@ -161,43 +166,49 @@ def _load(config: Resolved) -> Dataset:
 def _activations(setup: RunSpec) -> int:
     """Returns the temporary bytes of one worker's gradient and of its evaluation."""
     program = setup.engine.program
-    model = setup.engine.program.initial_model.result
-    size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
-    score = program.trace("score", *model, data.batch_shapes(setup.test, size))
+    model = program.initial_model.result
+    batch_size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
+    score = program.trace("score", *model, data.batch_shapes(setup.test, batch_size))
     total = 0
     for trace in (program.gradient(setup.batches.batch), score):
-        sizes = trace.staged().lower().compile(xla.quick_to_compile()).memory_analysis()
-        total += sizes.temp_size_in_bytes if sizes else 0
+        analysis = trace.staged().lower().compile(xla.quick_to_compile()).memory_analysis()
+        if analysis:
+            total += analysis.temp_size_in_bytes
     return total
 
 
 def _cores() -> int:
     """Returns the cores that this process may use. A container's quota may allow fewer than it sees."""
-    quotas = list[str]()
-    for folder in memory.cgroup_folders(""):
+    limits = list[list[str]]()  # each with a quota and a period, in microseconds
+    for folder in memory.cgroup_folders(""):  # cgroup v2
         with contextlib.suppress(OSError):
-            quotas.append((folder / "cpu.max").read_text())
-    for folder in memory.cgroup_folders("cpu"):
+            limits.append((folder / "cpu.max").read_text().split())
+    for folder in memory.cgroup_folders("cpu"):  # cgroup v1
         with contextlib.suppress(OSError):
-            quotas.append(
-                " ".join((folder / f"cpu.cfs_{one}_us").read_text() for one in ("quota", "period"))
-            )
-    # Without a quota, the first word is max or -1.
-    shares = [int(time) // int(period) for time, period in map(str.split, quotas) if time.isdecimal()]
-    return max(min([xla.cores() or 1, *shares]), 1)
+            quota = (folder / "cpu.cfs_quota_us").read_text().strip()
+            period = (folder / "cpu.cfs_period_us").read_text().strip()
+            limits.append([quota, period])
+    cores = xla.cores() or 1
+    for quota, period in limits:
+        if quota.isdecimal():  # Without a limit, the quota is max or -1.
+            cores = min(cores, int(quota) // int(period))
+    return max(cores, 1)
 
 
 def _gpu_variables(indices: range) -> dict[str, str]:
-    """Follows "CUDA Environment Variables" in NVIDIA's CUDA Programming Guide.
+    """Returns the environment variables that select these GPUs.
 
-    AMD's runtime reads the same variable, unless its own is set.
+    It follows "CUDA Environment Variables" in NVIDIA's CUDA Programming Guide. AMD's runtime reads the
+    same variable, unless HIP_VISIBLE_DEVICES is set.
     """
-    names = ["HIP_VISIBLE_DEVICES"] * bool(os.environ.get("HIP_VISIBLE_DEVICES"))
-    return {name: _among_visible(name, indices) for name in (*names, "CUDA_VISIBLE_DEVICES")}
+    names = ["CUDA_VISIBLE_DEVICES"]
+    if os.environ.get("HIP_VISIBLE_DEVICES"):
+        names.insert(0, "HIP_VISIBLE_DEVICES")
+    return {name: _among_visible(name, indices) for name in names}
 
 
 def _tpu_variables(indices: range) -> dict[str, str]:
-    """Makes the chips a slice of their own, with the variables that JAX's multi-process tests set.
+    """Returns the variables that make these chips a separate slice, as in JAX's multi-process tests.
 
     The bounds are those for processes that do not communicate, from
     https://gist.github.com/skye/f82ba45d2445bb19d53545538754f9a3.
@@ -218,4 +229,4 @@ def _tpu_variables(indices: range) -> dict[str, str]:
 def _among_visible(variable: str, indices: range) -> str:
     """Returns these entries of a list of devices that the user or a scheduler may have set."""
     visible = os.environ[variable].split(",") if os.environ.get(variable) else range(indices.stop)
-    return ",".join(str(one).strip() for one in visible[indices.start : indices.stop])
+    return ",".join(str(device).strip() for device in visible[indices.start : indices.stop])

@@ -53,10 +53,10 @@ class Plan(NamedTuple):
     expected: Callable[[], Sequence[PlannedRun]]
     """Returns all runs, to be counted, with a guess at the choices of rows that are still tuned."""
     tables: Sequence[Table] = ()
-    """Each is copied into the results folder once runs of its group have passed their checks."""
+    """The tables. Each is copied into the results folder once some of its runs pass their checks."""
     warnings: Sequence[str] = ()
     datasets: Datasets = {}  # noqa: RUF012
-    """Those that have been read already."""
+    """The datasets that have been read already."""
     is_by_priority: bool = False
     """Whether a run gives way when the data of an earlier one arrives."""
     callback: Callable[..., object] | None = None
@@ -73,7 +73,7 @@ class Sweep:
       report: gets the notes, the failures and the other events.
       deadline: a time of `time.monotonic`, at which the run is saved and the sweep ends.
       should_stop: polled from any thread; True has the same effect.
-      command: a word that the processes of one command have in common. Default: a new one.
+      command: an identifier that the processes of one command share. Default: a random one.
       skipped: the records of runs to leave out.
       jobs: the number of the command's processes. Runs form at least so many groups.
     """
@@ -119,10 +119,11 @@ class Sweep:
                 if not (backlog.missing or has_changed):
                     return
                 is_stopped = bool(backlog.missing) and self._is_stopped()
-                if is_stopped or not (has_changed or self._wait()):
-                    if time.monotonic() >= self._deadline:
-                        backlog.give_up_downloads(is_idle=not is_stopped)
-                    return
+                if not is_stopped and (has_changed or self._wait()):
+                    continue
+                if time.monotonic() >= self._deadline:
+                    backlog.give_up_downloads(is_idle=not is_stopped)
+                return
 
     def _is_stopped(self) -> bool:
         return self._should_stop() or time.monotonic() >= self._deadline
@@ -130,13 +131,15 @@ class Sweep:
     def _go_through_stages(self) -> None:
         """Trains what it can of each stage. It ends when data arrives, which changes the order."""
         backlog = self._backlog
-        queue = dict[Key, None]()
+        queue = dict[Key, None]()  # an ordered set
         backlog.collect_downloads()
         backlog.expected = distinct(self._plan.expected())
         self._report(Expected(backlog.entries(backlog.expected)))
-        for stage in map(distinct, self._plan.stages()):
-            backlog.add(stage)
-            queue |= dict.fromkeys(run.key for run in stage)
+        for stage in self._plan.stages():
+            runs = distinct(stage)
+            backlog.add(runs)
+            for run in runs:
+                queue[run.key] = None
             while self._train_next(queue):
                 pass
             if backlog.has_news or (backlog.missing and self._is_stopped()):
@@ -145,15 +148,18 @@ class Sweep:
     def _wait(self) -> bool:
         """Waits until a run has ended, or there is one to train. Returns False if it is stopped."""
         backlog = self._backlog
-        count = len(self._backlog.missing)
-        runs = backlog.missing.values()
-        for name in dict.fromkeys(run.config.task.name for run in runs if backlog.awaited(run)):
+        num_missing = len(backlog.missing)
+        downloading = [run.config.task.name for run in backlog.missing.values() if backlog.awaited(run)]
+        for name in dict.fromkeys(downloading):
             self._report(Note(f"waiting for the download of {name}", is_common=True))
-        others = len(backlog.missing.keys() & backlog.kinds.keys())
-        if others:
-            text = f"waiting for {others} run{'s' * (others > 1)} of other processes"
-            self._report(Note(text, is_common=True))
-        while len(runs) == count and not (backlog.has_news or self._train_next(list(backlog.missing))):
+        # A checked run that is still missing is being trained by another process.
+        num_taken = len(backlog.missing.keys() & backlog.kinds.keys())
+        if num_taken:
+            noun = "runs" if num_taken > 1 else "run"
+            self._report(Note(f"waiting for {num_taken} {noun} of other processes", is_common=True))
+        while len(backlog.missing) == num_missing and not backlog.has_news:
+            if self._train_next(list(backlog.missing)):
+                break
             if self._is_stopped():
                 return False
             time.sleep(claims.POLL_INTERVAL)
@@ -164,23 +170,31 @@ class Sweep:
         backlog = self._backlog
         results = self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
-        awaited = set[Download]()  # by more urgent runs
+        awaited = set[Download]()  # the downloads that more urgent runs wait for
 
         def must_stop() -> bool:
-            return self._is_stopped() or any(one.has_ended and not one.error for one in awaited)
+            if self._is_stopped():
+                return True
+            return any(download.has_ended and not download.error for download in awaited)
 
-        for batch in self._groups(runs):
-            backlog.drop(run for run in batch if run.has_record(results))
-            if self._plan.is_by_priority and (download := backlog.awaited(batch[0])):
-                awaited.add(download)
+        for group in self._groups(runs):
+            backlog.drop(run for run in group if run.has_record(results))
+            if self._plan.is_by_priority:
+                download = backlog.awaited(group[0])
+                if download:
+                    awaited.add(download)
             if self._is_stopped() or backlog.has_news:
                 continue
-            held = {run: claim for run in batch if (claim := self._claim(run))}
-            if held:
+            run_claims = dict[PlannedRun, Claim]()
+            for run in group:
+                claim = self._claim(run)
+                if claim:
+                    run_claims[run] = claim
+            if run_claims:
                 try:
-                    self._train_or_give_up(held, must_stop)
+                    self._train_or_give_up(run_claims, must_stop)
                 finally:
-                    for claim in held.values():
+                    for claim in run_claims.values():
                         claim.release()
                 return True
         return False
@@ -190,17 +204,22 @@ class Sweep:
         wanted = 1 if self._plan.callback else self._options.runs_at_once  # a callback may end a run
         alike: dict[tuple[int, Hashable], list[PlannedRun]] = {}
         for run in runs:
-            kind, size = self._backlog.kinds.get(run.key, (None, 1))
-            size = size if wanted == "auto" else wanted
-            size = 1 if kind is None else min(size, self._most_that_fit.get(kind, size))
-            key = run.key if size == 1 else (kind, _position(run, self._results))
-            alike.setdefault((size, key), []).append(run)
-        for (size, _), found in alike.items():
-            count = max(math.ceil(len(found) / size), self._jobs)
-            yield from map(list, itertools.batched(found, math.ceil(len(found) / count), strict=False))
+            kind, default_size = self._backlog.kinds.get(run.key, (None, 1))
+            if kind is None:
+                max_size = 1
+            else:
+                max_size = default_size if wanted == "auto" else wanted
+                max_size = min(max_size, self._most_that_fit.get(kind, max_size))
+            key = run.key if max_size == 1 else (kind, _position(run, self._results))
+            alike.setdefault((max_size, key), []).append(run)
+        for (max_size, _), compatible in alike.items():
+            num_groups = max(math.ceil(len(compatible) / max_size), self._jobs)
+            size = math.ceil(len(compatible) / num_groups)
+            for group in itertools.batched(compatible, size, strict=False):
+                yield list(group)
 
     def _claim(self, run: PlannedRun) -> Claim | None:
-        """Claims a run if it may train. One that finished or failed meanwhile leaves the backlog."""
+        """Claims a run if it may train. A run that has finished or failed leaves the backlog."""
         if run.key not in self._backlog.missing or run.key not in self._backlog.kinds:
             return None
         folder = run.claims(self._results)
@@ -209,65 +228,71 @@ class Sweep:
         except OSError as error:
             self._backlog.give_up([run], Failure.of(error, self._backlog.label([run])))
             return None
-        if claim is not None and exists_on_server(run.record_path(self._results)):
+        if claim is None:
+            if self._claims.failure(folder) is None:  # Another process is training it.
+                return None
+        elif exists_on_server(run.record_path(self._results)):
             claim.finish()
-        elif claim is not None or self._claims.failure(folder) is None:
+        else:
             return claim
         self._backlog.drop([run])
         return None
 
     def _train_or_give_up(
-        self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]
+        self, run_claims: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]
     ) -> None:
         """Trains runs together. If that fails, those that may be healthy resume from a checkpoint."""
         backlog = self._backlog
-        batches = [list(held)]
-        while batches and not must_stop():
-            batch = batches.pop(0)
+        pending_groups = [list(run_claims)]
+        while pending_groups and not must_stop():
+            group = pending_groups.pop(0)
             is_finished = False
-            label = backlog.label(batch)
-            self._report(Training(label, backlog.entries(batch)))
+            label = backlog.label(group)
+            self._report(Training(label, backlog.entries(group)))
             try:
-                is_finished = self._train({run: held[run] for run in batch}, must_stop)
+                is_finished = self._train({run: run_claims[run] for run in group}, must_stop)
             except Diverged as error:
                 (diverged,) = (
-                    run for run in batch if run.checkpoints(self._results).path == error.checkpoints
+                    run for run in group if run.checkpoints(self._results).path == error.checkpoints
                 )
-                with contextlib.suppress(OSError):  # the divergence is the failure to report
-                    path = diverged.record_path(self._results)
-                    records.write_divergence(path, diverged.config.settings())
-                again = either("run the same command", "repeat the same call")
-                remedy = f"{again} with {flag('on_nan', 'continue')} to finish it"
-                held[diverged].fail(cause := f"diverged, and has no record; {remedy}")
-                failure = Failure(backlog.label([diverged]), (), cause, 1, is_final=True)
-                backlog.give_up([diverged], failure)
-                # A group of a new size compiles again. So only one is formed, without the other seeds.
-                rest = [run for run in batch if run.name != diverged.name and len(batch) == len(held)]
-                alone = ([run] for run in batch if run not in (diverged, *rest))
-                batches += filter(None, [rest, *alone])
+                self._give_up_diverged(diverged, run_claims[diverged])
+                pending_groups += _regrouped(
+                    group, diverged, is_first_attempt=len(group) == len(run_claims)
+                )
             except Exception as error:
                 failure = Failure.of(error, label)
-                batch = [run for run in batch if run.key in backlog.missing]  # some may have records
-                if isinstance(error, ClaimLost) or not all(held[run].is_held for run in batch):
+                group = [run for run in group if run.key in backlog.missing]  # some may have records
+                if isinstance(error, ClaimLost) or not all(run_claims[run].is_held for run in group):
                     self._report(Note(f"{label}: another process has taken it over"))
-                elif len(batch) > 1 and (isinstance(error, DoesNotFitError) or is_out_of_memory(error)):
-                    self._most_that_fit[backlog.kinds[batch[0].key][0]] = len(batch) // 2
+                elif len(group) > 1 and (isinstance(error, DoesNotFitError) or is_out_of_memory(error)):
+                    kind, _ = backlog.kinds[group[0].key]
+                    self._most_that_fit[kind] = len(group) // 2
                     self._report(Note(f"{label}: the memory is too small; now training fewer at once"))
-                elif len(batch) > 1:
+                elif len(group) > 1:
                     self._report(Note(f"{failure.warning()}; now training them one by one"))
-                    batches += [[run] for run in batch]
-                elif batch:
-                    backlog.give_up(batch, failure._replace(is_in_training=True))
+                    pending_groups += [[run] for run in group]
+                elif group:
+                    backlog.give_up(group, failure._replace(is_in_training=True))
             # Programs and the frames of an error are in reference cycles. A run's arrays are not.
-            if backlog.free_programs(held) or not is_finished:
+            if backlog.free_programs(run_claims) or not is_finished:
                 gc.collect()
             self._report(Ended(is_finished))
 
-    def _train(self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]) -> bool:
+    def _give_up_diverged(self, run: PlannedRun, claim: Claim) -> None:
+        """Records and reports that a run has diverged, so that no other process repeats it."""
+        with contextlib.suppress(OSError):  # The divergence is the failure to report.
+            records.write_divergence(run.record_path(self._results), run.config.settings())
+        again = either("run the same command", "repeat the same call")
+        cause = f"diverged, and has no record; {again} with {flag('on_nan', 'continue')} to finish it"
+        claim.fail(cause)
+        failure = Failure(self._backlog.label([run]), (), cause, 1, is_final=True)
+        self._backlog.give_up([run], failure)
+
+    def _train(self, run_claims: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]) -> bool:
         """Trains a run or a group to its records. Returns False if they are stopped and saved."""
         backlog = self._backlog
         results = self._results
-        runs = list(held)
+        runs = list(run_claims)
         label = backlog.label(runs)
         entries = backlog.entries(runs)
 
@@ -277,28 +302,33 @@ class Sweep:
         def show(status: Status) -> None:
             self._report(Training(label, entries, status))
 
-        checkpoints = [_ClaimedCheckpoints(run.checkpoints(results).path, held[run]) for run in runs]
-        about = {"row": runs[0].label, "seed": runs[0].seed, "config": runs[0].config}
-        given = self._plan.callback
-        callback = given and functools.partial(keywords.call, given, **about)
-        folders = [run.logs(results) for run in runs if self._options.log]
+        checkpoints = [
+            _ClaimedCheckpoints(run.checkpoints(results).path, run_claims[run]) for run in runs
+        ]
+        callback = None
+        if self._plan.callback:
+            (only,) = runs  # With a callback, runs train alone.
+            callback = functools.partial(
+                keywords.call, self._plan.callback, row=only.label, seed=only.seed, config=only.config
+            )
+        folders = [run.logs(results) for run in runs] if self._options.log else []
         for folder in folders:
             folder.mkdir(parents=True, exist_ok=True)
         with redirected(log, note):
             if len(runs) > 1:
                 log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
-            training = Run.of_table(list(map(backlog.set_up, runs)), checkpoints)
+            training = Run.of_table([backlog.set_up(run) for run in runs], checkpoints)
             named = training.group.members[0]  # the run after which the label names the group
             for line in factory_arguments.describe(named.config):
                 log.info(line)
-            shown = EpochProgress(self._console, label, training.group.engine, training.step, show)
-            watch = Stopwatch("compiling")
-            finished = training.train(shown, None, watch.enter, must_stop, callback, folders)
-            if not finished:
+            display = EpochProgress(self._console, label, training.group.engine, training.step, show)
+            stopwatch = Stopwatch("compiling")
+            new_records = training.train(display, None, stopwatch.enter, must_stop, callback, folders)
+            if not new_records:
                 return False
-        ended = zip(runs, finished, checkpoints, training.journals, training.progress, strict=True)
+        ended = zip(runs, new_records, checkpoints, training.journals, training.progress, strict=True)
         for run, record, saved, journal, progress in ended:
-            held[run].require_held()
+            run_claims[run].require_held()
             model = model_path(run.record_path(results))
             ownership.set_aside(model, "is from an earlier run", _rename_over_file)
             if self._options.keep_models or run.is_source:
@@ -309,16 +339,34 @@ class Sweep:
             with contextlib.suppress(OSError):  # the next command deletes what is left
                 run.record_path(results).with_suffix(records.DIVERGED).unlink(missing_ok=True)
                 saved.delete()
-            held[run].finish()
-        self._report(Note(f"{label}, took {watch}"))
+            run_claims[run].finish()
+        self._report(Note(f"{label}, took {stopwatch}"))
         return True
 
 
+def _regrouped(
+    group: Sequence[PlannedRun], diverged: PlannedRun, is_first_attempt: bool
+) -> list[list[PlannedRun]]:
+    """Returns the groups in which the other runs continue after one run of a group has diverged.
+
+    Each new size of group compiles again, so only the first attempt forms a smaller group. The other
+    seeds of the diverged row train alone, since they are likely to diverge too.
+    """
+    together = list[PlannedRun]()
+    alone = list[list[PlannedRun]]()
+    for run in group:
+        if is_first_attempt and run.name != diverged.name:
+            together.append(run)
+        elif run != diverged:
+            alone.append([run])
+    return [together, *alone] if together else alone
+
+
 def _position(run: PlannedRun, results: Path) -> object:
-    """Returns where a run would resume."""
+    """Returns where a run would resume. Only runs at the same position can form a group."""
     try:
         return max(run.checkpoints(results).positions(), default=Position())
-    except OSError:  # it will fail alone
+    except OSError:  # No other run has this key, so the run will fail alone.
         return run.key
 
 
@@ -330,8 +378,10 @@ def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress
     saved = journal.checkpoints
     journal.checkpoints = directory.checkpoints
     journal.checkpoints.path.mkdir()
-    for name in map(folder_name, filter(journal.is_kept, saved.positions())):
-        copy_contents(saved.path / name, journal.checkpoints.path / name)
+    for position in saved.positions():
+        if journal.is_kept(position):
+            name = folder_name(position)
+            copy_contents(saved.path / name, journal.checkpoints.path / name)
     journal.start_save(progress)
     journal.checkpoints.finish()
     directory.rewrite(journal)
