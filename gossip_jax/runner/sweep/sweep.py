@@ -318,8 +318,10 @@ class Sweep:
             if len(runs) > 1:
                 log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
             training = Run.of_table([backlog.set_up(run) for run in runs], checkpoints)
-            named = training.group.members[0]  # the run after which the label names the group
-            for line in factory_arguments.describe(named.config):
+            descriptions = list[str]()  # The runs may differ in the values that these show, such as p.
+            for setup in training.group.members:
+                descriptions.extend(factory_arguments.describe(setup.config))
+            for line in dict.fromkeys(descriptions):
                 log.info(line)
             display = EpochProgress(self._console, label, training.group.engine, training.step, show)
             stopwatch = Stopwatch("compiling")
