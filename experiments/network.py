@@ -153,7 +153,7 @@ class Options:
         """
         if self.table is not None:
             table = tables.load(self.table)
-            if len({(row.config.training.workers, row.config.source) for row in table.rows}) > 1:
+            if len({(row.config.training.workers, row.config.data_key) for row in table.rows}) > 1:
                 raise ValueError(
                     f"network: the rows of --table {self.table} must all have the same workers and "
                     f"dataset"

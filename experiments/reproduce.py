@@ -21,9 +21,9 @@ from gossip_jax.runner.sweep import command
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import RESUME_HINT
 from gossip_jax.runner.sweep.planned_run import PlannedRun, distinct
-from gossip_jax.runner.sweep.sweep import Plan
+from gossip_jax.runner.sweep.sweep import Agenda
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.sweep.table_file import Source, with_stored_versions
+from gossip_jax.runner.sweep.table_file import TableFile, with_stored_versions
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import make_console, reported
@@ -73,8 +73,8 @@ def main() -> None:
         if options.tables == ():
             raise ValueError("reproduce: --tables needs a name; leave it out for all tables")
         names = options.tables or named_tables.names()
-        workers = max(Source.read(named_tables.find(name)).max_workers for name in names)
-        outlook = command.train(options, workers, lambda: _plan(options), console, deadline)
+        workers = max(TableFile.read(named_tables.find(name)).max_workers for name in names)
+        outlook = command.train(options, workers, lambda: _agenda(options), console, deadline)
         shown = [with_stored_versions(table, options.out) for table in _tables(options)]
         comparison.show(console, Results(options.out, shown))
         _write_report(options)
@@ -91,7 +91,7 @@ def _tables(options: Options) -> list[Table]:
     return named_tables.load_all() if names is None else [*map(named_tables.load, names)]
 
 
-def _plan(options: Options) -> Plan:
+def _agenda(options: Options) -> Agenda:
     matcher, seeds = Matcher(options), range(options.seeds)
     tables = [*map(matcher.matched, _tables(options))]
 
@@ -103,7 +103,7 @@ def _plan(options: Options) -> Plan:
     warnings = options.warnings([row for table in tables for row in table.rows]) + matcher.warnings
     if jax.default_backend() == "cpu" and (unused := accelerator.find()):
         warnings.append(unused.warning)
-    return Plan(
+    return Agenda(
         lambda: stages(options, tables),
         expected,
         tables,

@@ -244,7 +244,7 @@ def compiled_once() -> Iterator[None]:
 
     make = setup.Programs
 
-    def programs(dataset: Any, group: Any = None) -> Any:
+    def programs(dataset: Any, processes: Any = None) -> Any:
         known = hashlib.sha256(pickle.dumps((dataset, models.MLP, numerics.here()))).digest()
         found = _PROGRAMS.setdefault(known, make(dataset))
         found._dataset = dataset

@@ -106,7 +106,7 @@ def kind_of(leaf: Array, largest: float = MAX_BYTES) -> Hashable | None:
 
 
 @dataclasses.dataclass(frozen=True)
-class Groups:
+class Buckets:
     """Converts between leaves and one array for each bucket. A leaf that is alone stays as it is.
 
     Attributes:
@@ -125,7 +125,7 @@ class Groups:
         leaves: Sequence[Array],
         kinds: Sequence[Hashable | None],
         lengths: Sequence[int] | None = None,
-    ) -> Groups:
+    ) -> Buckets:
         """Returns buckets whose leaves are flattened, padded with zeros to `lengths`, and joined."""
         if lengths is None:
             lengths = [leaf.size for leaf in leaves]
@@ -133,7 +133,7 @@ class Groups:
         return cls(assign(leaves, kinds, _BUCKET_BYTES), shapes, tuple(lengths))
 
     @classmethod
-    def stacks(cls, leaves: Sequence[Array], largest: float = MAX_BYTES) -> Groups:
+    def stacks(cls, leaves: Sequence[Array], largest: float = MAX_BYTES) -> Buckets:
         """Returns buckets that stack the leaves of one kind and shape, of up to `largest` bytes."""
         kinds: list[Hashable | None] = []
         for leaf in leaves:
@@ -142,7 +142,7 @@ class Groups:
         shapes = tuple(leaf.shape for leaf in leaves)
         return cls(assign(leaves, kinds, _BUCKET_BYTES), shapes, None)
 
-    def of_one_kind(self, kinds: Sequence[Hashable | None]) -> Groups:
+    def of_one_kind(self, kinds: Sequence[Hashable | None]) -> Buckets:
         """Dissolves each bucket into single leaves, unless they all share one of the given kinds."""
         indices: list[tuple[int, ...]] = []
         for bucket in self.indices:
@@ -153,7 +153,7 @@ class Groups:
                 indices.extend((index,) for index in bucket)
         return dataclasses.replace(self, indices=tuple(sorted(indices)))
 
-    def regroup(self, arrays: Sequence[Array], target: Groups) -> list[Array]:
+    def rebucket(self, arrays: Sequence[Array], target: Buckets) -> list[Array]:
         """Converts the arrays of these buckets to those of `target`, a result of `of_one_kind`."""
         array_of = dict(zip(self.indices, arrays, strict=True))
         if len(target.indices) > len(array_of):  # some buckets were dissolved

@@ -48,7 +48,7 @@ def as_constant(value: Any) -> Any:
     return value
 
 
-def setting(mesh: Mesh | None) -> contextlib.AbstractContextManager[Any]:
+def set_mesh_unless_tracing(mesh: Mesh | None) -> contextlib.AbstractContextManager[Any]:
     """Returns `jax.set_mesh(mesh)`, or an empty context during tracing, when JAX forbids that call."""
     try:
         return jax.set_mesh(mesh)

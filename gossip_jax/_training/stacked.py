@@ -8,7 +8,7 @@ import optax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh
 
-from gossip_jax._base._mesh import mesh_of, setting
+from gossip_jax._base._mesh import mesh_of, set_mesh_unless_tracing
 from gossip_jax._training.workers._shard_map import shard_map_workers
 
 
@@ -104,5 +104,5 @@ def _mesh_context(tree: Any) -> contextlib.AbstractContextManager[Any]:
         for leaf in jax.tree.leaves(tree):
             is_concrete = isinstance(leaf, jax.Array) and not isinstance(leaf, Tracer)
             if is_concrete and jax.typeof(leaf).sharding.mesh.explicit_axes:
-                return setting(leaf.sharding.mesh)  # pyright: ignore[reportAttributeAccessIssue]
+                return set_mesh_unless_tracing(leaf.sharding.mesh)  # pyright: ignore[reportAttributeAccessIssue]
     return contextlib.nullcontext()

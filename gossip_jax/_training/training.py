@@ -24,7 +24,7 @@ from gossip_jax.schedules.rounds import Round, all_routes, for_all_workers, rout
 from gossip_jax.spec._optimizer import apply_gradients
 
 _MAX_BRANCHES = 8
-_SMALL = 2**22  # bytes of a worker's state that a conditional can copy in negligible time
+_SMALL_STATE_BYTES = 2**22  # bytes of a worker's state that a conditional can copy in negligible time
 
 Loss = Callable[[Any, Any, Any, Key[Array, ""]], tuple[Float[Array, ""], Any]]
 """(params, model_state, batch, key) -> (loss, model_state)"""
@@ -195,7 +195,7 @@ def train_epoch(
         shuffle_key = keys.derive(key, Purpose.SHUFFLE, rounds.step[0], worker)
         order = jax.random.permutation(shuffle_key, num_examples)
         batches = order[: num_updates * batch_size].reshape(num_updates, batch_size)
-        is_small = sum(leaf.nbytes for leaf in jax.tree.leaves(state)) <= _SMALL
+        is_small = sum(leaf.nbytes for leaf in jax.tree.leaves(state)) <= _SMALL_STATE_BYTES
         may_skip_steps = crosses_devices and wrap is not None
         variants, variant_of = _step_variants(rounds, lockstep, is_small and not may_skip_steps)
 

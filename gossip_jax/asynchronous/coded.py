@@ -21,7 +21,7 @@ from gossip_jax.asynchronous.layout import Chunks, Correction, Layout, Snapshot
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._lattice import BLOCK, PROBES
 
-_BLOCKS_PER_GROUP = 256  # in a batch, which one call codes, so that only two shapes are compiled
+_BLOCKS_PER_BATCH = 256  # in a batch, which one call codes, so that only two shapes are compiled
 
 
 class CodedSnapshot:
@@ -36,7 +36,7 @@ class CodedSnapshot:
         self._large = exact.subset(self._coded)
         self._small = exact.subset(self._plain)
         self._num_blocks = sum(math.ceil(leaf.size / BLOCK) for leaf in self._large.leaves)
-        num_batches = math.ceil(self._num_blocks / _BLOCKS_PER_GROUP)
+        num_batches = math.ceil(self._num_blocks / _BLOCKS_PER_BATCH)
         self._probe_chunks = _batches_by_chunk(num_batches, bytes_per_block=4 * PROBES)
         self._code_chunks = _batches_by_chunk(num_batches, bytes_per_block=BLOCK * bits // 8)
         self._first_code_chunk = len(self._probe_chunks) + self._small.num_chunks
@@ -93,7 +93,7 @@ class CodedSnapshot:
 
     def compile(self) -> None:
         """Compiles the coding, by using it on zeros."""
-        sizes = {min(self._num_blocks, _BLOCKS_PER_GROUP), self._num_blocks % _BLOCKS_PER_GROUP}
+        sizes = {min(self._num_blocks, _BLOCKS_PER_BATCH), self._num_blocks % _BLOCKS_PER_BATCH}
         for size in sizes - {0}:
             blocks, probes = _rotate(_on_cpu(np.zeros((size, BLOCK), np.float32)), self._seed)
             codes, step = _encode(blocks, probes, np.asarray(probes), self._seed, self._bits)
@@ -107,8 +107,8 @@ class CodedSnapshot:
                 yield from np.split(flat, range(BLOCK, flat.size, BLOCK))
 
         blocks = all_blocks()
-        for first in range(0, self._num_blocks, _BLOCKS_PER_GROUP):
-            batch = np.zeros((min(_BLOCKS_PER_GROUP, self._num_blocks - first), BLOCK), np.float32)
+        for first in range(0, self._num_blocks, _BLOCKS_PER_BATCH):
+            batch = np.zeros((min(_BLOCKS_PER_BATCH, self._num_blocks - first), BLOCK), np.float32)
             for row, block in zip(batch, blocks, strict=False):
                 row[: block.size] = block
             yield layout.finite(batch)
@@ -135,7 +135,7 @@ def _is_coded(leaf: layout.Leaf) -> bool:
 
 def _batches_by_chunk(num_batches: int, bytes_per_block: int) -> Sequence[range]:
     """Returns the indices of the batches that each chunk holds."""
-    per_chunk = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_GROUP), 1)
+    per_chunk = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_BATCH), 1)
     starts = range(0, num_batches, per_chunk)
     return [range(start, min(start + per_chunk, num_batches)) for start in starts]
 

@@ -80,7 +80,7 @@ def show(command: str, options: type, is_short: bool) -> None:
     With `is_short`, as for `-h`, a command that has common flags shows only those.
     """
     program = f"gossip-jax {command}"
-    top_level, *nested = groups_of(options)
+    top_level, *nested = sections_of(options)
     flags_by_name = {flag.name: flag for section in (top_level, *nested) for flag in section.flags}
     common = [flags_by_name[name] for name in _COMMON.get(command, "").split()]
 
@@ -138,7 +138,7 @@ def _shortened(flag: Flag) -> Flag:
     return flag._replace(metavar=metavar, text=" ".join(sentences))
 
 
-def groups_of(options: type) -> Iterator[Section]:
+def sections_of(options: type) -> Iterator[Section]:
     """Yields the section of a dataclass, and then that of each nested dataclass that has flags."""
     hints = get_type_hints(options, include_extras=True)
     flags: list[Flag] = []
@@ -151,7 +151,7 @@ def groups_of(options: type) -> Iterator[Section]:
         if tyro.conf.Suppress in markers:
             continue
         if isinstance(hint, type) and dataclasses.is_dataclass(hint):
-            nested.extend(groups_of(hint))
+            nested.extend(sections_of(hint))
         else:
             text = _from_markers(markers, "help") or _docstrings(options).get(field.name, "")
             flags.append(_describe_field(field, hint, markers, " ".join(text.split())))

@@ -11,7 +11,7 @@ import tyro
 from gossip_jax.cli import train
 from gossip_jax.cluster import discovery, rendezvous
 from gossip_jax.cluster.options import AUTO, ProcessOptions
-from gossip_jax.finetune.data.stream_sizes import Reading
+from gossip_jax.finetune.data.stream_sizes import TextInContext
 from gossip_jax.finetune.settings import Request
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.run import frontend
@@ -40,8 +40,10 @@ class _Cluster:
         self.processes = discovery.resolve(self.processes.checked())
         return train.workers_per_process(config, self.processes)
 
-    def survey(self, own: Reading) -> tuple[Mapping[int, Reading], Mapping[str, Any] | None]:
-        return rendezvous.survey(self.processes, "data", own)
+    def survey(
+        self, reading: TextInContext
+    ) -> tuple[Mapping[int, TextInContext], Mapping[str, Any] | None]:
+        return rendezvous.survey(self.processes, "data", reading)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -10,7 +10,7 @@ import tyro
 
 from gossip_jax.runner import table_api
 from gossip_jax.runner.sweep.options import TableOptions
-from gossip_jax.runner.sweep.table_file import Source
+from gossip_jax.runner.sweep.table_file import TableFile
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import make_console, reported
 
@@ -41,7 +41,7 @@ def run(
     console = make_console()
     memory.reuse_freed_blocks()
     with reported(ValueError, OSError, kept=options.out):
-        table = Source.read(find(options.table))
+        table = TableFile.read(find(options.table))
         _, outlook = table_api.train_table(table, options, console)
         outlook.require_success()
     console.print(f"next: {report_command} --results {shlex.quote(str(options.out))}", soft_wrap=True)

@@ -245,7 +245,7 @@ def _train(
             with reported(OSError, DisagreementError, UserCodeError, kept=out):
                 try:
                     record = frontend.train(
-                        run, console, signals, stopwatch.enter, flags, source=driver.epochs
+                        run, console, signals, stopwatch.enter, flags, train_epochs=driver.epochs
                     )
                 except Interrupted:
                     # If only some processes leave, the coordinator restarts the others from here.

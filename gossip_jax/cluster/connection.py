@@ -6,7 +6,7 @@ import threading
 from ipaddress import ip_address
 
 from gossip_jax.cluster.messages import Message, ProtocolError, Route, decode, encode
-from gossip_jax.runner.util.address import plain
+from gossip_jax.runner.util.address import canonical_ip
 
 MAX_MESSAGE_BYTES = 1 << 18  # room for the names of the most processes that a run may have
 
@@ -34,8 +34,8 @@ class Connection:
 
         On one machine, the two addresses may still differ: Debian resolves its host name to 127.0.1.1.
         """
-        local = plain(self._socket.getsockname()[0])
-        remote = plain(self._socket.getpeername()[0])
+        local = canonical_ip(self._socket.getsockname()[0])
+        remote = canonical_ip(self._socket.getpeername()[0])
         if local == remote or ip_address(local).is_loopback:
             return None
         return Route(local, remote)

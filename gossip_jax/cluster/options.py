@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Literal
 
-from gossip_jax.runner.util.address import Address, own_address, require_private
+from gossip_jax.runner.util.address import Address, advertised_address, require_private
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import announce
 
@@ -95,7 +95,7 @@ class ProcessOptions:
             if self.coordinator == AUTO and name in _MEMBERSHIP_OPTIONS:
                 raise ValueError(f"{flag(name)} must be left out with --coordinator {AUTO}")
         if self.advertise_address is not None:
-            host = own_address(self.advertise_address)
+            host = advertised_address(self.advertise_address)
             if not self.trust_network:
                 require_private("this process (--advertise-address)", [host])
         if self.jax_port is not None and not 0 < self.jax_port < 2**16:

@@ -44,7 +44,7 @@ class DistributedGroup(ProcessGroup):
         self.hosts = dict(zip(start.processes, start.hosts, strict=True))
         self.has_restarted = start.generation > 1
         self.has_trained = start.has_trained
-        self.processes = start.processes
+        self.ids = start.processes
         self.snapshots = snapshots
         self.has_snapshots = len(start.joining) < self.size
         self.is_branch = start.is_branch
@@ -83,7 +83,7 @@ class DistributedGroup(ProcessGroup):
     def send(
         self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
     ) -> tuple[dict[str, np.ndarray] | None, int]:
-        name = f"a transfer to process {self.processes[target]}"
+        name = f"a transfer to process {self.ids[target]}"
         outgoing = arrays or {}
         layout = self.gather(packing.layout(outgoing), packing.Layout, name)[source]
         size = packing.size(layout)
@@ -111,7 +111,7 @@ class DistributedGroup(ProcessGroup):
         ]
         if others:
             raise DisagreementError(
-                f"{', '.join(others)} drew different rounds than process {self.processes[0]} for {name}"
+                f"{', '.join(others)} drew different rounds than process {self.ids[0]} for {name}"
             )
         began = time.monotonic()
         yield

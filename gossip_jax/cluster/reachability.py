@@ -25,10 +25,10 @@ _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 class Reachability:
     """The network checks of one trainer. Each is a barrier, and only one process reports a failure."""
 
-    def __init__(self, start: Start, options: ProcessOptions, group: ProcessGroup):
+    def __init__(self, start: Start, options: ProcessOptions, processes: ProcessGroup):
         self._start = start
         self._options = options
-        self._group = group
+        self._processes = processes
         self._rank = start.processes.index(options.process_id or 0)
         self._is_joining = [process in start.joining for process in start.processes]
         self._hosts = [ip_address(host) for host in start.hosts]
@@ -48,7 +48,7 @@ class Reachability:
                     stack.enter_context(listen(address))
                 except OSError as error:
                     listen_error = f"--jax-port: {error}"
-            reports = self._group.all_gather([listen_error, _port_range()], "the network check")
+            reports = self._processes.all_gather([listen_error, _port_range()], "the network check")
             problem, ports = reports[0]
             if problem:
                 self._fail(0, problem, is_transient=self._options.jax_port is None)
@@ -60,7 +60,7 @@ class Reachability:
 
     def await_service(self, address: Address) -> None:
         """Holds the others back until the first process runs the service, to save gRPC's backoff."""
-        self._group.all_gather(None, "the start of JAX")  # the check's listener is closed by then
+        self._processes.all_gather(None, "the start of JAX")  # the check's listener is closed by then
         deadline = time.monotonic() + _GRPC_BACKOFF
         if self._rank == 0:
             return
@@ -78,7 +78,7 @@ class Reachability:
         with socket.create_server(
             (str(local_host), 0), family=family, backlog=socket.SOMAXCONN
         ) as listener:
-            offers = self._group.all_gather(
+            offers = self._processes.all_gather(
                 [listener.getsockname()[1], _port_range()], "the network check of the devices"
             )
             targets = {}
@@ -128,7 +128,7 @@ class Reachability:
                 f"{self._start.names[self._rank]} cannot connect to {self._start.names[rank]} at "
                 f"{address} ({error}): {remedy}. Across NAT, use a VPN",
             )
-        for failure in self._group.all_gather(report, "the end of the network check"):
+        for failure in self._processes.all_gather(report, "the end of the network check"):
             if failure:
                 culprit, problem = failure
                 self._fail(culprit, problem)
@@ -140,7 +140,7 @@ class Reachability:
     def _fail(self, culprit: int, problem: str, is_transient: bool = False) -> NoReturn:
         """Raises in the process of rank `culprit`. The others wait until their trainers are killed."""
         while self._rank != culprit:
-            self._group.barrier("the report of a network fault")
+            self._processes.barrier("the report of a network fault")
         if is_transient or not self._is_joining[culprit]:
             # An exit would end a run that is under way. As a failure of JAX's runtime, it is tried
             # again, and then costs only this process.

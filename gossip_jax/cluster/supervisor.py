@@ -25,7 +25,7 @@ from gossip_jax.cluster.heartbeat import HeartbeatClient
 from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST, Cause, Crashed, Failed, Finished, Start
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
-from gossip_jax.runner.util.address import free_port, own_address
+from gossip_jax.runner.util.address import advertised_address, free_port
 from gossip_jax.runner.util.awake_clock import Clock
 from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import STOP_BARRIER, StopRequest, exit_code, stop_signals
@@ -156,7 +156,7 @@ class Supervisor:
             on_lost=options.on_lost,
             peer_timeout=options.peer_timeout,
             join_timeout=options.join_timeout,
-            host=own_address(options.advertise_address) if options.advertise_address else None,
+            host=advertised_address(options.advertise_address) if options.advertise_address else None,
             route=None,
             trusts_network=options.trust_network,
             gpu_pool=self._gpu_pool.key if self._gpu_pool else None,

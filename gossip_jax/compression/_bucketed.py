@@ -9,14 +9,14 @@ import jax.numpy as jnp
 from jax import Array
 from jax.typing import DTypeLike
 
-from gossip_jax._base._buckets import MAX_BYTES, Groups, concatenated, for_each_row, kind_of
+from gossip_jax._base._buckets import MAX_BYTES, Buckets, concatenated, for_each_row, kind_of
 from gossip_jax.compression import Compressor, Decode, _TopK
 from gossip_jax.compression._blocks import Blocks, JoinedBlocks, as_stacks
 
 
-def grouped(
+def bucketed(
     compressor: Compressor, leaves: Sequence[Array], largest: float = MAX_BYTES
-) -> tuple[Groups, list[Compressor]]:
+) -> tuple[Buckets, list[Compressor]]:
     """Puts the leaves of up to `largest` bytes into buckets. Returns these, and a compressor for each.
 
     Leaves of one shape are stacked. Top-k treats blocks independently, so it joins all leaves whose
@@ -24,7 +24,7 @@ def grouped(
     """
     sparsifier = _TopK.of(compressor)
     if sparsifier is None:
-        buckets = Groups.stacks(leaves, largest)
+        buckets = Buckets.stacks(leaves, largest)
         compressors = [
             _stacked(compressor) if len(bucket) > 1 else compressor for bucket in buckets.indices
         ]
@@ -35,7 +35,7 @@ def grouped(
     for i, leaf in enumerate(leaves):
         kind = kind_of(leaf, largest) if leaf.size else None
         kinds.append(None if kind is None else (kind, blocks[i].size))
-    buckets = Groups.vectors(leaves, kinds)
+    buckets = Buckets.vectors(leaves, kinds)
     indices = []
     compressors = []
     for bucket in buckets.indices:

@@ -271,16 +271,16 @@ def all_gather(tree: PyTree, axis_name: AxisName) -> PyTree:
     return structure.unflatten(jax.vmap(buckets.split)(gathered))
 
 
-def _message_buckets(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Groups:
+def _message_buckets(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Buckets:
     """Decides which leaves are joined into one message of a collective.
 
     Coded leaves are joined, and over gloo all leaves are. Otherwise each leaf stays alone, because XLA
     combines the collectives without a copy.
     """
     if workers.num_devices == 1 or not (is_coded or uses_gloo()):
-        return _buckets.Groups.vectors(leaves, [None] * len(leaves))
+        return _buckets.Buckets.vectors(leaves, [None] * len(leaves))
     largest = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
-    return _buckets.Groups.vectors(leaves, [_buckets.kind_of(leaf, largest) for leaf in leaves])
+    return _buckets.Buckets.vectors(leaves, [_buckets.kind_of(leaf, largest) for leaf in leaves])
 
 
 def mean(

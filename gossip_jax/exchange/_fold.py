@@ -18,7 +18,7 @@ from jax.extend.core import get_opaque_trace_state
 from jax.typing import ArrayLike
 
 from gossip_jax._base import _buckets, axis
-from gossip_jax._base._buckets import Groups
+from gossip_jax._base._buckets import Buckets
 from gossip_jax._base._mesh import inner_axes
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import Axis, AxisName
@@ -118,8 +118,8 @@ class Part:
     """Leaves that are sent together, and are combined before the next part is sent."""
 
     indices: list[int]  # the positions of the part's leaves in the replica
-    messages: Groups  # how the leaves are joined for sending
-    totals: Groups  # how their accumulators are joined for combining
+    messages: Buckets  # how the leaves are joined for sending
+    totals: Buckets  # how their accumulators are joined for combining
     coded: list[int]  # the positions of the messages that are sent in `wire_bits`
 
     def select(self, arrays: list[Array]) -> list[Array]:
@@ -196,7 +196,7 @@ def plan_exchange(
     def plan_part(indices: list[int]) -> Part:
         sent = [leaves[i] for i in indices]
         lengths = [_lattice.padded_size(leaf) if is_coded(leaf) else leaf.size for leaf in sent]
-        messages = Groups.vectors(sent, [kind_of_message(leaf) for leaf in sent], lengths)
+        messages = Buckets.vectors(sent, [kind_of_message(leaf) for leaf in sent], lengths)
         joined_totals = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
         coded = [i for i, bucket in enumerate(messages.indices) if is_coded(sent[bucket[0]])]
         return Part(indices, messages, joined_totals, coded)
@@ -294,8 +294,8 @@ class _Exchange:
 
         def combined(joined: list[Array]) -> list[Array]:
             sent, received = read()
-            mine = part.messages.regroup(sent, part.totals)
-            theirs = part.messages.regroup(received, part.totals)
+            mine = part.messages.rebucket(sent, part.totals)
+            theirs = part.messages.rebucket(received, part.totals)
             return [
                 self.combine(total, my_values, their_values, weight_or_route)
                 for total, my_values, their_values in zip(joined, mine, theirs, strict=True)

@@ -247,7 +247,7 @@ class Coder:
         """Like `Transport.receive`, for small messages: those of one dtype travel together."""
         crosses_devices = self.transport.crosses_devices
         kinds = [_buckets.kind_of(message) if crosses_devices else None for message in messages]
-        buckets = _buckets.Groups.vectors(messages, kinds)
+        buckets = _buckets.Buckets.vectors(messages, kinds)
         received = self.transport.receive(buckets.join(messages), route)
         return buckets.split(received)
 

@@ -108,7 +108,7 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
     return config.replace(task=settings.TASK, task_args=arguments)
 
 
-def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_sizes.Reading]:
+def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_sizes.TextInContext]:
     """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
     pinned = lora.pinned(request.finetuning)
     config = request.config(request.training.steps)
@@ -214,7 +214,7 @@ def _with_warmup(request: Request, default: int) -> Request:
 
 def _show_data(
     finetuning: Finetuning, config: Config, request: Request, must_fit: bool = False
-) -> stream_sizes.Reading:
+) -> stream_sizes.TextInContext:
     """Reads the data and prints what it holds."""
     data = config.data
     epochs = request.training.epochs
@@ -231,8 +231,10 @@ def _show_data(
     dataset = finetuning.split(texts)
     announce(describe(texts, dataset, finetuning.encoder))
     dataset.train.require_batch(batch_size // config.training.workers)
-    text = stream_sizes.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
-    return stream_sizes.Reading(text, context, "least" if texts.train.tokens.is_packed else "most")
+    text = stream_sizes.WorkerText.of(dataset.about["sha256"], dataset.train.num_sequences)
+    return stream_sizes.TextInContext(
+        text, context, "least" if texts.train.tokens.is_packed else "most"
+    )
 
 
 def stored_run(path: Path) -> Resolved:

@@ -27,7 +27,7 @@ from gossip_jax.runner.util.cli import IntOrAuto
 from gossip_jax.runner.util.flag_names import flag
 
 TASK = registry.FINETUNE
-TRAITS = registry.arguments_of(TASK)
+TRAITS = registry.traits_of(TASK)
 
 DEFAULT_STEPS = 1000
 """The default length of a run, unless it would make more than a few passes over the data."""

@@ -17,7 +17,7 @@ from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import AxisName
 from gossip_jax.compression import Compressor, _TopK
 from gossip_jax.compression._bitpack import refusing_derivative
-from gossip_jax.compression._bucketed import grouped
+from gossip_jax.compression._bucketed import bucketed
 from gossip_jax.spec import Option
 
 CompressorName = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]
@@ -152,7 +152,7 @@ def compressed_mean(
 
     def average(tree: PyTree, key: Array, scale: Array | float) -> tuple[PyTree, PyTree]:
         leaves, structure = jax.tree.flatten(tree)
-        buckets, compressors = grouped(compressor, leaves)
+        buckets, compressors = bucketed(compressor, leaves)
         # Without a barrier, a GPU would compute and join the leaves in each kernel that reads them.
         arrays = [lax.optimization_barrier(array) for array in buckets.join(leaves)]
         sent = [encoded(codec, array, key) for codec, array in zip(compressors, arrays, strict=True)]

@@ -19,7 +19,7 @@ from gossip_jax._base._finite import without_masks
 from gossip_jax._base._mesh import with_auto_axes
 from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor
-from gossip_jax.compression._bucketed import grouped
+from gossip_jax.compression._bucketed import bucketed
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -105,7 +105,7 @@ def choco(
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
         public, structure = jax.tree.flatten(state.public)
-        buckets, compressors = grouped(compressor, public, _buckets.part_bytes(public))
+        buckets, compressors = bucketed(compressor, public, _buckets.part_bytes(public))
         changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
         def make_encoder(compressor: Compressor) -> Callable[[Array], PyTree]:

@@ -178,7 +178,9 @@ def _train(
             interrupts = stack.enter_context(
                 Interrupts(console, resume.hint(out, config), is_call=True)
             )
-            record = frontend.train(run, console, interrupts, callback=callback, source=driver.epochs)
+            record = frontend.train(
+                run, console, interrupts, callback=callback, train_epochs=driver.epochs
+            )
             frontend.show_result(config, record, out, console)
         export_path = config.output.export
         if export_path is not None and export.is_missing(config):

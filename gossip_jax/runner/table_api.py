@@ -24,9 +24,9 @@ from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.planned_run import model_path
 from gossip_jax.runner.sweep.rows import ENTRY_NAME, SETTINGS, require_known
-from gossip_jax.runner.sweep.sweep import Plan
+from gossip_jax.runner.sweep.sweep import Agenda
 from gossip_jax.runner.sweep.table import Table, slug
-from gossip_jax.runner.sweep.table_file import Source
+from gossip_jax.runner.sweep.table_file import TableFile
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
@@ -125,9 +125,9 @@ def table(
             "table: `callback` must be a function, and needs runs_at_once=1, since it may end a run"
         )
     with caller.call(quiet) as console:
-        table_source = _read_table(source, task)
+        file = _read_table(source, task)
         options = _options_from(arguments)
-        results, outlook = train_table(table_source, options, console, is_call=True, callback=callback)
+        results, outlook = train_table(file, options, console, is_call=True, callback=callback)
         outlook.require_success()
     return TableResults(results)
 
@@ -155,7 +155,7 @@ def _options_from(arguments: Mapping[str, Any]) -> TableOptions:
 
 
 def train_table(
-    source: Source,
+    file: TableFile,
     options: TableOptions,
     console: Console,
     is_call: bool = False,
@@ -165,28 +165,28 @@ def train_table(
     options.check()
     planned_tables: list[Table] = []
 
-    def make_plan() -> Plan:
-        plan = _plan_runs(source, options)
-        planned_tables[:] = plan.tables
-        return plan._replace(callback=callback)
+    def make_agenda() -> Agenda:
+        agenda = _plan_runs(file, options)
+        planned_tables[:] = agenda.tables
+        return agenda._replace(callback=callback)
 
-    outlook = command.train(options, source.max_workers, make_plan, console, is_call=is_call)
-    if not planned_tables:  # With --jobs, only the child processes have called `make_plan`.
-        planned_tables.append(table_file.with_stored_versions(source.table(), options.out))
+    outlook = command.train(options, file.max_workers, make_agenda, console, is_call=is_call)
+    if not planned_tables:  # With --jobs, only the child processes have called `make_agenda`.
+        planned_tables.append(table_file.with_stored_versions(file.table(), options.out))
     results = Results(options.out, planned_tables)
     if cell_of(console) is None:  # A notebook's cell shows the returned value by itself.
         comparison.show(console, results)
     return results, outlook
 
 
-def _plan_runs(source: Source, options: TableOptions) -> Plan:
+def _plan_runs(file: TableFile, options: TableOptions) -> Agenda:
     """Matches the selected rows with their stored runs, validates them, and lists their runs."""
-    table = table_file.with_stored_versions(source.table(), options.out)
+    table = table_file.with_stored_versions(file.table(), options.out)
     matcher = Matcher(options)
     table = dataclasses.replace(table, seeds=tuple(sorted({*table.seeds, *options.named_seeds})))
-    labels = {row.label for row in table.with_sources(table.select(options.rows))}
+    labels = {row.label for row in table.with_parents(table.select(options.rows))}
     table = matcher.matched(table, labels)
-    rows = table.with_sources(table.select(options.rows))
+    rows = table.with_parents(table.select(options.rows))
     list_runs = functools.partial(options.runs, table, rows, options.named_seeds)
     # Listing the runs refuses settings that are out of range.
     record_paths = {run.record_path(options.out) for run in list_runs()}
@@ -204,7 +204,7 @@ def _plan_runs(source: Source, options: TableOptions) -> Plan:
             f"{len(without_model)} of the runs finished without {flag('keep_models')}, and have no "
             f"model; to train one again, move its record out of {options.out / 'runs' / table.group}"
         )
-    return Plan(
+    return Agenda(
         lambda: [list_runs()], lambda: list_runs(guess=True), [table], warnings, matcher.datasets
     )
 
@@ -228,7 +228,7 @@ def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = (
         return TableResults(Results.of_paths(paths, replacements))
 
 
-def _read_table(table: TableSource, task: Task | str | None) -> Source:
+def _read_table(table: TableSource, task: Task | str | None) -> TableFile:
     """Parses a table from a path, a name or a dict. `task`, if given, replaces the table's task.
 
     Raises:
@@ -252,7 +252,7 @@ def _read_table(table: TableSource, task: Task | str | None) -> Source:
         directory = Path.cwd()
         name = slug(str(content.get("title") or content.get("group") or task_name))
     else:
-        file = Source.read(Path(os.path.expanduser(table)))
+        file = TableFile.read(Path(os.path.expanduser(table)))
         if task is None:
             return file
         content = file.given
@@ -275,7 +275,7 @@ def _read_table(table: TableSource, task: Task | str | None) -> Source:
     with prefixed(f"table {name}", TypeError, ValueError):
         content = _Converter().table(content)
         text = table_file.dumps(content)
-    return Source(name, text, directory, content=content)
+    return TableFile(name, text, directory, content=content)
 
 
 def _for_other_task(content: dict[str, Any], task_name: str) -> dict[str, Any]:
@@ -312,7 +312,7 @@ class _Converter:
     def table(self, content: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the converted table, or raises ValueError for a value that TOML cannot store.
 
-        Parts with a wrong structure are passed on unchanged, since `Source` reports them.
+        Parts with a wrong structure are passed on unchanged, since `TableFile` reports them.
         """
         converted = {key: value for key, value in content.items() if value is not None}
         shared = converted.get("settings", {})

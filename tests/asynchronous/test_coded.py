@@ -16,7 +16,7 @@ from tests.asynchronous.test_peer import assert_equal, exchange_once, step_until
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
     monkeypatch.setattr(layout, "CHUNK_BYTES", 500)  # each kind of data takes several chunks
-    monkeypatch.setattr(coded, "_BLOCKS_PER_GROUP", 3)
+    monkeypatch.setattr(coded, "_BLOCKS_PER_BATCH", 3)
 
 
 @pytest.fixture(autouse=True)

@@ -135,7 +135,7 @@ def test_a_fault_in_the_update_of_large_models_is_found(monkeypatch):
 def test_the_rate_of_any_link_is_found_in_little_time(rate, latency, monkeypatch):
     exchanges = []
 
-    def time_steps(placement, size, group):
+    def time_steps(placement, size, processes):
         exchanges.append(0.01 + latency + 4 * size / rate)
         return 0.01, exchanges[-1]
 

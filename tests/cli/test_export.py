@@ -17,7 +17,7 @@ from gossip_jax.cli import export
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import run_directory
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks.user.loading import Source
+from gossip_jax.runner.tasks.user.loading import TaskReference
 from tests.support.stored import save
 
 TASKS = """
@@ -103,7 +103,7 @@ def exported(called):
 
 def loss_on_test_set(tensors, tasks):
     """Uses nothing but the tensors and NumPy."""
-    x, y = Source(f"{tasks}:task").load().data.test
+    x, y = TaskReference(f"{tasks}:task").load().data.test
     hidden = x @ tensors["frozen.body"] - tensors["state.mean"]
     return np.mean((hidden @ tensors[WEIGHT] + tensors["params.heads.0.bias"] - y) ** 2)
 
@@ -149,7 +149,7 @@ def test_the_file_alone_gives_the_runs_test_scores(run, finished, tasks, exporte
 
 
 def test_load_model_restores_the_tasks_own_types(finished, tasks):
-    task, model = Source(f"{tasks}:task").load(), runner.load_model(finished)
+    task, model = TaskReference(f"{tasks}:task").load(), runner.load_model(finished)
     params, _ = task.init(jax.random.key(0))
     assert jax.tree.structure(model["params"]) == jax.tree.structure(params)
     score = task.score(model["params"], task.data.test, model["frozen"], model["state"])
@@ -174,7 +174,7 @@ def test_a_task_from_python_is_passed_again_for_its_frozen_parameters(run, tasks
         runner.load_model(run)
     with pytest.warns(UserWarning, match="dicts and lists"):
         assert runner.load_model(run, frozen=False)["params"]["heads"][0]["weight"].shape == (5,)
-    task = Source(f"{tasks}:task").load()
+    task = TaskReference(f"{tasks}:task").load()
     assert runner.load_model(run, task=task)["frozen"]["body"].shape == (3, 5)
     other = dataclasses.replace(task, init=lambda key: ({"w": np.zeros(2)}, {}))
     with pytest.raises(ValueError, match="has changed"):

@@ -389,7 +389,7 @@ def test_a_machine_whose_records_exceed_the_context_of_a_run_cannot_join_it_unas
 def test_the_common_context_suits_every_text_unless_a_user_gave_one(reports, expected):
     assert (
         stream_sizes._common_context(
-            stream_sizes.Reading(stream_sizes.Text("", 1), *one) for one in reports
+            stream_sizes.TextInContext(stream_sizes.WorkerText("", 1), *one) for one in reports
         )
         == expected
     )

@@ -17,7 +17,7 @@ import pytest
 from experiments import tables
 from gossip_jax.cli import train
 from gossip_jax.runner.config import DEFAULTS
-from gossip_jax.runner.config.config import GROUPS
+from gossip_jax.runner.config.config import SECTIONS
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.tasks import tfds
@@ -116,7 +116,9 @@ def refusal(function: Callable[..., Any], *arguments: Any) -> str | None:
 
 def odd_arguments(rng: np.random.Generator) -> list[str]:
     """Random settings: half have a value of their type or `Literal`, and half an arbitrary one."""
-    kinds = {name: kind for one in GROUPS.values() for name, kind in typing.get_type_hints(one).items()}
+    kinds = {
+        name: kind for one in SECTIONS.values() for name, kind in typing.get_type_hints(one).items()
+    }
     fields = [name for name in DEFAULTS if name not in ("task_info", "task_object")]
     arguments = []
     for name in rng.choice(fields, int(rng.integers(1, 5)), replace=False):

@@ -54,8 +54,8 @@ def test_the_help_lists_the_flags_and_values_that_the_parser_takes(command, monk
 
 @pytest.mark.parametrize("command", cli.COMMANDS)
 def test_every_flag_is_explained_with_at_most_one_default(command):
-    for group in _help.groups_of(options_of(command)):
-        for flag in group.flags:
+    for section in _help.sections_of(options_of(command)):
+        for flag in section.flags:
             assert flag.text.partition(" Default: ")[0], flag.name
             assert flag.text.count("Default") + ("(default: " in flag.text) <= 1, flag.name
 

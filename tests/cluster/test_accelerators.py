@@ -72,7 +72,7 @@ def test_doctor_also_times_the_link_that_overlap_uses(fork):
 def test_a_single_process_overlaps_without_a_cpu_backend(monkeypatch):
     placement = gj.place(2, "vmap")
     monkeypatch.setattr(jax, "devices", lambda platform: pytest.fail(f"it asked for {platform}"))
-    assert layout.beside(placement, SINGLE_PROCESS) is placement
+    assert layout.placement_for_exchanges(placement, SINGLE_PROCESS) is placement
 
 
 @pytest.mark.parametrize(

@@ -72,18 +72,18 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
     )
 
     @contextlib.contextmanager
-    def faulty_epoch(group: DistributedGroup, program: Any, schedule: Any, name: str) -> Any:
+    def faulty_epoch(processes: DistributedGroup, program: Any, schedule: Any, name: str) -> Any:
         number = int(name.split()[-1])
         if number == faults.get("pause", [0])[0]:
             print("paused")
             wait_for(faults["pause"][1].exists)
-        with epoch(group, program, schedule, name):
+        with epoch(processes, program, schedule, name):
             if number == faults.get("signal", [0])[0]:
                 os.kill(os.getppid(), faults["signal"][1])
             if number == faults.get("kill"):
                 os.kill(os.getppid(), signal.SIGKILL)
             if number == faults.get("kill") or (
-                number == faults.get("crash") and not group.has_restarted
+                number == faults.get("crash") and not processes.has_restarted
             ):
                 os.kill(os.getpid(), signal.SIGKILL)
             before = sockets()

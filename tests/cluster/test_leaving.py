@@ -63,8 +63,8 @@ def script_with_window(seconds, faults, arguments):
     coordinator._SIGNAL_WINDOW = coordinator._MAX_LEAVE_DELAY = seconds
     if "never_restarts" in faults:
         exchange = DistributedGroup.exchange_jax_indices
-        DistributedGroup.exchange_jax_indices = lambda group: (
-            time.sleep(PATIENCE) if group.has_restarted else exchange(group)
+        DistributedGroup.exchange_jax_indices = lambda processes: (
+            time.sleep(PATIENCE) if processes.has_restarted else exchange(processes)
         )
     script(faults, arguments)
 

@@ -20,7 +20,7 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.util import xla
-from gossip_jax.runner.util.address import Address, free_port, listen, own_address, plain
+from gossip_jax.runner.util.address import Address, advertised_address, canonical_ip, free_port, listen
 from tests.support.commands import PATIENCE
 
 
@@ -29,7 +29,7 @@ def own_environment(monkeypatch):
     monkeypatch.setattr(os, "environ", os.environ.copy())
 
 
-def print_listeners(group, _):
+def print_listeners(processes, _):
     own = psutil.Process().net_connections("tcp")
     print("listens at", sorted(tuple(one.laddr) for one in own if one.status == "LISTEN"))
     print("proxy", os.environ.get("https_proxy"))
@@ -125,8 +125,8 @@ def checks(process, hosts, joining=(0, 1), reports=(), **options):
         hosts=hosts,
         joining=joining,
     )
-    group = SimpleNamespace(all_gather=all_gather, barrier=barrier)
-    return Reachability(start, ProcessOptions("localhost:7000", 2, process, **options), group)
+    processes = SimpleNamespace(all_gather=all_gather, barrier=barrier)
+    return Reachability(start, ProcessOptions("localhost:7000", 2, process, **options), processes)
 
 
 @pytest.fixture
@@ -186,7 +186,12 @@ def test_only_the_first_process_starts_jax_before_its_service_listens(monkeypatc
 
 
 def test_an_address_is_given_by_itself_or_by_its_interface():
-    assert own_address("lo") == own_address("127.0.0.1") == plain("::ffff:127.0.0.1") == "127.0.0.1"
+    assert (
+        advertised_address("lo")
+        == advertised_address("127.0.0.1")
+        == canonical_ip("::ffff:127.0.0.1")
+        == "127.0.0.1"
+    )
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.util import address, cli
-from gossip_jax.runner.util.address import Address, UntrustedNetworkError, free_port, plain
+from gossip_jax.runner.util.address import Address, UntrustedNetworkError, canonical_ip, free_port
 from tests.support.commands import PATIENCE
 from tests.support.skips import import_if_built
 
@@ -49,7 +49,7 @@ def test_private_addresses_are_known(host):
     ],
 )
 def test_every_other_address_is_public(host):
-    assert address.first_public(["10.0.0.1", host]) == plain(host)
+    assert address.first_public(["10.0.0.1", host]) == canonical_ip(host)
 
 
 @pytest.fixture
@@ -127,7 +127,11 @@ def print_listeners(*_):
     """Those of this trainer, and of the coordinator, which is another child of its supervisor."""
     family = psutil.Process(os.getppid()).children()
     sockets = [one for child in family for one in child.net_connections("tcp")]
-    print("listens at", *sorted(plain(one.laddr.ip) for one in sockets if one.status == "LISTEN"), ".")
+    print(
+        "listens at",
+        *sorted(canonical_ip(one.laddr.ip) for one in sockets if one.status == "LISTEN"),
+        ".",
+    )
 
 
 def list_listeners(options):

@@ -110,7 +110,9 @@ def with_gpu(process, port, kind):
     jax.config.update("jax_num_cpu_devices", 1)
     options = ProcessOptions(f"localhost:{port}", 2, process, peer_timeout=PATIENCE)
     supervise(
-        lambda group, _: print(layout.name_devices(jax.devices(), group), xla.flags()), options, {}
+        lambda processes, _: print(layout.name_devices(jax.devices(), processes), xla.flags()),
+        options,
+        {},
     )
 
 

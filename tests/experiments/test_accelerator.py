@@ -34,7 +34,7 @@ def host(monkeypatch, tmp_path):
 )
 def test_an_unused_accelerator_gets_a_warning_with_the_command(files, package, host, monkeypatch):
     host(files)
-    (warning,) = reproduce._plan(reproduce.Options(minutes=1, tables=("mnist_protocols",))).warnings
+    (warning,) = reproduce._agenda(reproduce.Options(minutes=1, tables=("mnist_protocols",))).warnings
     assert f"pip install {package}" in warning
     monkeypatch.setenv("JAX_PLATFORMS", "cpu")
     assert accelerator.find() is None

@@ -306,10 +306,10 @@ def test_time_varying_graphs_are_also_refused_when_specialising_per_route(protoc
 @pytest.mark.parametrize(
     ("draw", "small"),
     [
-        (gj.schedules.round_robin(gj.graphs.base_k(4, k=3)), training._SMALL),
-        (gj.schedules.random_turn(gj.graphs.ring(4), 0.5), training._SMALL),
+        (gj.schedules.round_robin(gj.graphs.base_k(4, k=3)), training._SMALL_STATE_BYTES),
+        (gj.schedules.random_turn(gj.graphs.ring(4), 0.5), training._SMALL_STATE_BYTES),
         (gj.schedules.random_turn(gj.graphs.ring(4), 0.5), 0),
-        (gj.schedules.static(gj.graphs.star(4), 2), training._SMALL),
+        (gj.schedules.static(gj.graphs.star(4), 2), training._SMALL_STATE_BYTES),
         (gj.uniform_peers(4, 0.8), 0),
     ],
     ids=[
@@ -322,7 +322,7 @@ def test_time_varying_graphs_are_also_refused_when_specialising_per_route(protoc
 )
 def test_an_epoch_on_a_graph_equals_a_loop_of_steps(draw, small, monkeypatch):
     """Covers rounds that are statically never silent, sometimes silent, and bounded in their routes."""
-    monkeypatch.setattr(training, "_SMALL", small)
+    monkeypatch.setattr(training, "_SMALL_STATE_BYTES", small)
     optimizer = optax.chain(optax.sgd(0.05, momentum=0.9), gj.dpsgd())
 
     def loss(params: Any, model_state: Any, batch: Any, key: jax.Array) -> Any:

@@ -208,4 +208,4 @@ def test_the_task_of_another_users_run_is_imported_only_if_it_is_named(
     config = tmp_path / "run/config.json"
     monkeypatch.undo()
     config.write_text(config.read_text().replace("database=here", "database=there"))
-    assert not RunDirectory(config.parent).is_own()
+    assert not RunDirectory(config.parent).is_signed_by_user()

@@ -568,10 +568,10 @@ def test_a_table_starts_further_runs_from_the_source_that_it_holds_after_its_del
 
 
 def test_a_run_whose_source_has_left_with_its_process_does_not_start_anew():
-    config, group = resolve(configured(task="task", task_object=TASK)), ProcessGroup()
-    group.is_branch = True
+    config, processes = resolve(configured(task="task", task_object=TASK)), ProcessGroup()
+    processes.is_branch = True
     with pytest.raises(ValueError, match="has left before the run began"):
-        with_origin(config, config.load(), group)
+        with_origin(config, config.load(), processes)
 
 
 def go_on(source, steps):

@@ -11,7 +11,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner.run import advice
-from gossip_jax.runner.tasks.user.loading import Source
+from gossip_jax.runner.tasks.user.loading import TaskReference
 from tests.support.regression import TASK, configured, error, set_up
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def test_a_task_function_has_annotations_that_are_read_as_text(tmp_path):
             return dataclasses.replace(TASK, name=name * size)
     """
     (tmp_path / "typed.py").write_text(textwrap.dedent(text))
-    assert Source("typed.py:task", ("name=7", "size=2"), tmp_path).load().name == "77"
+    assert TaskReference("typed.py:task", ("name=7", "size=2"), tmp_path).load().name == "77"
 
 
 @pytest.mark.slow
@@ -71,7 +71,7 @@ def test_a_task_file_can_use_a_pool_of_processes(tmp_path):
     """
     (tmp_path / "letters_beside.py").write_text("LETTERS = 'abc'")
     (tmp_path / "my.task.py").write_text(textwrap.dedent(text))  # `import` cannot name this file
-    assert Source("my.task.py:task", (), tmp_path).load().name == "ca"
+    assert TaskReference("my.task.py:task", (), tmp_path).load().name == "ca"
 
 
 @pytest.mark.parametrize("warmup", [12, 48])

@@ -10,7 +10,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.storage.migrations.runs import has_frozen
-from gossip_jax.runner.tasks.user.loading import Source
+from gossip_jax.runner.tasks.user.loading import TaskReference
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.data.batches import Batches
 
@@ -152,7 +152,7 @@ def test_a_tasks_file_and_function_run_with_precise_products(tmp_path):
         "    name = f'{at_import} {jax.config.jax_default_matmul_precision}'\n"
         "    return Task(data=print, init=print, loss=print, name=name)\n"
     )
-    assert Source("made.py:task", directory=tmp_path).load().name == "highest highest"
+    assert TaskReference("made.py:task", directory=tmp_path).load().name == "highest highest"
     assert jax.config.jax_default_matmul_precision is None
 
 

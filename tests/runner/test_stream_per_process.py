@@ -60,7 +60,7 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(fork, tmp_
 
 
 def test_processes_with_different_kinds_of_examples_are_refused():
-    group = SimpleNamespace(all_gather=lambda kind, name: [kind, 1])
-    _require_same_kind(np.zeros((3, 5), np.int32), group)
+    processes = SimpleNamespace(all_gather=lambda kind, name: [kind, 1])
+    _require_same_kind(np.zeros((3, 5), np.int32), processes)
     with pytest.raises(ValueError, match="different kinds of data"):
-        _require_same_kind([np.zeros((2, 5), np.int32)] * 2, group)
+        _require_same_kind([np.zeros((2, 5), np.int32)] * 2, processes)

@@ -16,7 +16,7 @@ from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax._base import axis
-from gossip_jax._base._mesh import setting, spec_of
+from gossip_jax._base._mesh import set_mesh_unless_tracing, spec_of
 from gossip_jax._training.workers._mapping import Wrapped
 
 # JAX has no public exception class for these errors.
@@ -86,7 +86,7 @@ def without_set_mesh(jitted: Any) -> Wrapped:
     """
 
     def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        with setting(None):
+        with set_mesh_unless_tracing(None):
             return getattr(jitted, method)(*arguments, **keywords)
 
     return Wrapped(run, jitted)

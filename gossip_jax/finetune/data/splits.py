@@ -340,7 +340,7 @@ class TokenStream:
     read: Callable[[np.ndarray], Any]
     num_sequences: int
     may_repeat: bool = False
-    texts: Sequence[stream_sizes.Text] = ()
+    texts: Sequence[stream_sizes.WorkerText] = ()
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int

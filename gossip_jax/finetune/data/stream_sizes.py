@@ -17,33 +17,33 @@ _PASSES = 3  # that a run of the default length makes over the longest text
 _MOST_PASSES = 10  # that it makes over any text
 
 
-class Text(NamedTuple):
+class WorkerText(NamedTuple):
     """A worker's training data."""
 
     name: str
     sequences: int  # 0 if its process was absent when the run started
 
     @classmethod
-    def of(cls, checksum: str, sequences: int) -> Text:
+    def of(cls, checksum: str, sequences: int) -> WorkerText:
         """Names a text by the start of its dataset's checksum, which leaves out held-out files."""
         return cls(checksum[:_NAME_LENGTH], sequences)
 
 
-def encode(texts: Sequence[Text]) -> str:
+def encode(texts: Sequence[WorkerText]) -> str:
     """Returns the text of each worker as a setting, which is empty if all have the same."""
     if len(set(texts)) <= 1:
         return ""
     return ",".join(f"{name}:{size}" for name, size in texts)
 
 
-def decode(setting: str) -> list[Text]:
+def decode(setting: str) -> list[WorkerText]:
     """Inverts `encode`. Raises ValueError if it is no such setting."""
     if not re.fullmatch(r"(\w+:\d+(,\w+:\d+)*)?", setting):
         raise ValueError(f"worker_texts must be NAME:SEQUENCES,...; got {setting}")
-    return [Text(name, int(size)) for name, size in re.findall(r"(\w+):(\d+)", setting)]
+    return [WorkerText(name, int(size)) for name, size in re.findall(r"(\w+):(\d+)", setting)]
 
 
-def start(texts: Sequence[Text], worker: int, size: int) -> int:
+def start(texts: Sequence[WorkerText], worker: int, size: int) -> int:
     """Returns where a worker starts in the order of its text, which has `size` sequences.
 
     The readers of a text are evenly spaced. Those of different texts are interleaved, since a process
@@ -57,14 +57,14 @@ def start(texts: Sequence[Text], worker: int, size: int) -> int:
     return slot * size // num_slots
 
 
-def steps_for(passes: float, texts: Sequence[Text], batch_size: int) -> int:
+def steps_for(passes: float, texts: Sequence[WorkerText], batch_size: int) -> int:
     """Returns the fewest steps that make these passes over every text, given the global batch size."""
     longest = max(text.sequences / texts.count(text) for text in set(texts))  # per worker
     steps = passes * longest * len(texts) / batch_size
     return max(math.ceil(round(steps, 9)), 1)  # a floating-point error must not add a step
 
 
-def default_steps(texts: Sequence[Text], batch_size: int, most: int) -> int:
+def default_steps(texts: Sequence[WorkerText], batch_size: int, most: int) -> int:
     """Returns the steps of about three passes over every text, unless they repeat one too often.
 
     The result is at most `most`. Above ten it is a multiple of ten, so that the run ends on an
@@ -80,7 +80,11 @@ def default_steps(texts: Sequence[Text], batch_size: int, most: int) -> int:
 
 
 def passes_over(
-    text: Text, texts: Sequence[Text], steps: int, batch_size: int, shares: Sequence[int] = ()
+    text: WorkerText,
+    texts: Sequence[WorkerText],
+    steps: int,
+    batch_size: int,
+    shares: Sequence[int] = (),
 ) -> float:
     """Returns the passes that the readers of a text make together, with their --shares of the steps."""
     shares = shares or [1] * len(texts)
@@ -89,10 +93,10 @@ def passes_over(
     return steps * num_readers * batch_size / len(texts) / text.sequences
 
 
-class Reading(NamedTuple):
+class TextInContext(NamedTuple):
     """This machine's text, as it is cut into sequences of `context` tokens."""
 
-    text: Text
+    text: WorkerText
     context: int
     # "fixed": the user gave it. "least": the records need so much. "most": plain text may take less.
     context_is: Literal["fixed", "least", "most"]
@@ -102,7 +106,7 @@ class Agreement(NamedTuple):
     """What the processes of a run have agreed on."""
 
     context: int  # if it is not this process's, the process must read its text again, and ask again
-    texts: list[Text]  # of each worker
+    texts: list[WorkerText]  # of each worker
     begun: Mapping[str, Any] | None = None  # the settings of the run, if this process joins one
 
 
@@ -113,12 +117,14 @@ class Machines(Protocol):
         """Returns the number of workers of each process."""
         ...
 
-    def survey(self, own: Reading) -> tuple[Mapping[int, Reading], Mapping[str, Any] | None]:
+    def survey(
+        self, reading: TextInContext
+    ) -> tuple[Mapping[int, TextInContext], Mapping[str, Any] | None]:
         """Waits for what the processes have read, or for the settings of a run that they have begun."""
         ...
 
 
-def agree(reading: Reading, machines: Machines, counts: Sequence[int]) -> Agreement:
+def agree(reading: TextInContext, machines: Machines, counts: Sequence[int]) -> Agreement:
     """Waits until all processes have read their texts with the same context.
 
     Args:
@@ -144,12 +150,12 @@ def agree(reading: Reading, machines: Machines, counts: Sequence[int]) -> Agreem
         time.sleep(_RETRY_INTERVAL)
     texts = []
     for process, count in enumerate(counts):
-        text = reports[process].text if process in reports else Text(f"process{process}", 0)
+        text = reports[process].text if process in reports else WorkerText(f"process{process}", 0)
         texts.extend([text] * count)
     return Agreement(reading.context, texts)
 
 
-def _common_context(reports: Iterable[Reading]) -> int:
+def _common_context(reports: Iterable[TextInContext]) -> int:
     """Returns the context that a user gave, or else that of the longest record or the shortest text."""
     contexts: dict[str, list[int]] = {"fixed": [], "least": [], "most": []}
     for report in reports:
@@ -161,17 +167,19 @@ def _common_context(reports: Iterable[Reading]) -> int:
     return min(contexts["most"])
 
 
-def recorded_texts(local_text: Text, run: Path, num_workers: int) -> list[Text]:
+def recorded_texts(local_text: WorkerText, run: Path, num_workers: int) -> list[WorkerText]:
     """Returns the texts of a run without `worker_texts`, from the checksums that it recorded."""
     match strict_json.read(run / "config.json"):
         case {"data": {"by_worker": dict(checksums)}}:
             names = (checksums.get(str(worker), local_text.name) for worker in range(num_workers))
-            return [Text.of(str(name), local_text.sequences) for name in names]
+            return [WorkerText.of(str(name), local_text.sequences) for name in names]
         case _:
             return [local_text] * num_workers
 
 
-def show(config: Config, local_text: Text, texts: Sequence[Text], epochs: float | None) -> None:
+def show(
+    config: Config, local_text: WorkerText, texts: Sequence[WorkerText], epochs: float | None
+) -> None:
     """Prints the steps of a run, and the passes that they make over this machine's text."""
     steps = config["steps"]
     batch_size = config["batch_size"]

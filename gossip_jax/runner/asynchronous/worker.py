@@ -90,7 +90,7 @@ class LocalTraining:
             examples = batches.read_piece(worker, piece)
             steps = batches.steps_of(piece)
             if self.setup.identity.data.needs_readings:
-                sample = read_digests.sampled(batches, piece, examples)
+                sample = read_digests.sketch_if_sampled(batches, piece, examples)
                 reading = reading.with_piece(batches, piece, sample)
             for index in range(max(steps_done + 1 - steps.start, 0), len(steps)):
                 yield data.take(examples, index), reading

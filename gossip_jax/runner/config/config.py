@@ -56,8 +56,8 @@ class Config:
     output: OutputConfig = OutputConfig()
 
     def __init__(self, **settings: Any):
-        changes: dict[str, dict[str, Any]] = {section_name: {} for section_name in GROUPS}
-        for name in settings.keys() - GROUPS.keys():
+        changes: dict[str, dict[str, Any]] = {section_name: {} for section_name in SECTIONS}
+        for name in settings.keys() - SECTIONS.keys():
             if name not in FIELDS:
                 similar_names = difflib.get_close_matches(name, FIELDS, n=1)
                 hint = f"; did you mean {similar_names[0]!r}?" if similar_names else ""
@@ -94,7 +94,7 @@ class Config:
     @property
     def groups(self) -> dict[str, Any]:
         """The sections, by name."""
-        return {name: getattr(self, name) for name in GROUPS}
+        return {name: getattr(self, name) for name in SECTIONS}
 
     @property
     def named(self) -> frozenset[str]:
@@ -147,16 +147,16 @@ class Config:
         return {name: as_json(self[name]) for name in names_of("result")}
 
 
-GROUPS: dict[str, Any] = {field.name: type(field.default) for field in dataclasses.fields(Config)}
+SECTIONS: dict[str, Any] = {field.name: type(field.default) for field in dataclasses.fields(Config)}
 """The class of each section, by the name of its field in `Config`."""
 
 _SECTION_OF = {
     field.name: section_name
-    for section_name, section in GROUPS.items()
+    for section_name, section in SECTIONS.items()
     for field in dataclasses.fields(section)
 }
 
-FIELDS = {field.name: field for section in GROUPS.values() for field in dataclasses.fields(section)}
+FIELDS = {field.name: field for section in SECTIONS.values() for field in dataclasses.fields(section)}
 """The field of each setting, by name."""
 
 DEFAULTS: dict[str, Any] = {name: field.default for name, field in FIELDS.items()}

@@ -14,7 +14,7 @@ from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.origin import Cursor
 from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
-from gossip_jax.runner.config.user_protocol import OwnSpec, ProtocolInfo, Source
+from gossip_jax.runner.config.user_protocol import OwnSpec, ProtocolInfo, ProtocolReference
 from gossip_jax.runner.tasks import paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images.classification import FIXED_WIDTH_MODELS
@@ -95,11 +95,11 @@ class Resolved(Config):
         data = self.data
         if data.task is None:
             return registry.find(data.dataset)
-        reference = adapter.Source(data.task, data.task_args, data.task_dir, data.task_object)
+        reference = adapter.TaskReference(data.task, data.task_args, data.task_dir, data.task_object)
         return adapter.spec(reference, data.task_info)
 
     @property
-    def source(self) -> tuple[Any, ...]:
+    def data_key(self) -> tuple[Any, ...]:
         """A key that identifies the data: configs with equal keys load the same dataset."""
         data = self.data
         user_task = (data.task, data.task_args, data.task_dir, data.task_object)
@@ -129,13 +129,15 @@ class Resolved(Config):
         communication = self.communication
         if not user_objects.is_own(communication.protocol):
             return SPECS[communication.protocol]
-        reference = Source(communication.protocol, communication.protocol_args, self.data.task_dir)
+        reference = ProtocolReference(
+            communication.protocol, communication.protocol_args, self.data.task_dir
+        )
         info = communication.protocol_info or self.describe_protocol()
         return OwnSpec.of(reference, self.training.workers, info)
 
     def describe_protocol(self) -> ProtocolInfo:
         """Imports a user's protocol, and describes it with the given options that its factory names."""
-        reference = Source(self["protocol"], self["protocol_args"], self.data.task_dir)
+        reference = ProtocolReference(self["protocol"], self["protocol_args"], self.data.task_dir)
         given_options = self.given().keys() & vars(self.options).keys()
         options = self._select_with_stand_ins(reference.taken(given_options))
         compressor = options.get("compressor", "")

@@ -171,7 +171,7 @@ def _as_matchings(graph: gj.Graph) -> gj.Graph:
     return gj.graphs.from_edges(graph.num_workers, sorted(sorted(edge) for edge in edges))
 
 
-def groups_in_turn(graph: gj.Graph, period: int, pace: Sequence[int]) -> list[tuple[int, ...]]:
+def connected_components(graph: gj.Graph, period: int, pace: Sequence[int]) -> list[tuple[int, ...]]:
     """Returns the strongly connected components under a round-robin schedule with slow workers.
 
     A slow worker may be present in the same phases every time, and so never use some of its edges.
@@ -213,7 +213,7 @@ def without_one_way_edges(graph: gj.Graph, away: tuple[int, ...] = ()) -> gj.Gra
     is_away = np.isin(np.arange(graph.num_workers), away)
     is_live_edge = graph.receives & ~(is_away | is_away[graph.sources])
     live_graph = _with_edges(graph, is_live_edge)
-    components = groups_in_turn(live_graph, period=1, pace=(1,) * graph.num_workers)
+    components = connected_components(live_graph, period=1, pace=(1,) * graph.num_workers)
     component_of = np.zeros(graph.num_workers, int)
     for number, workers in enumerate(components):
         component_of[list(workers)] = number

@@ -13,12 +13,12 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 import msgspec
 
 from gossip_jax.runner.config import user_objects
-from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
+from gossip_jax.runner.config.config import FIELDS, SECTIONS, Config, as_json
 from gossip_jax.runner.config.optimizers import SPANS
 from gossip_jax.runner.config.origin import Origin
 from gossip_jax.runner.config.user_protocol import ProtocolInfo
 from gossip_jax.runner.config.validation import BUILT_IN
-from gossip_jax.runner.tasks.registry import TASKS, arguments_of
+from gossip_jax.runner.tasks.registry import TASKS, traits_of
 from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util import keywords
 
@@ -33,7 +33,7 @@ KINDS = {
 """The names of value types in error messages."""
 
 _RATE = re.compile(r"\d[\d.,/@%~ ]*")
-_TYPES = {name: hint for section in GROUPS.values() for name, hint in get_type_hints(section).items()}
+_TYPES = {name: hint for section in SECTIONS.values() for name, hint in get_type_hints(section).items()}
 
 STORED = [name for name, field in FIELDS.items() if "not_stored" not in field.metadata]
 """The names of the settings in `config.json`."""
@@ -100,7 +100,7 @@ def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
     if result.get("dataset") not in TASKS:
         result["dataset"] = "(your own)"
     if "task_args" in result:
-        traits = arguments_of(result.get("task"))
+        traits = traits_of(result.get("task"))
         arguments = []
         for argument in result["task_args"]:
             name, _, text = argument.partition("=")
@@ -128,7 +128,7 @@ def moved_task_args(
 
     def moved(argument: str) -> str:
         name, _, text = argument.partition("=")
-        if name not in arguments_of(task).paths or not Path(text).is_relative_to(old.absolute()):
+        if name not in traits_of(task).paths or not Path(text).is_relative_to(old.absolute()):
             return argument
         new_path = new.absolute() / Path(text).relative_to(old.absolute())
         return f"{name}={new_path}" if new_path.exists() else argument

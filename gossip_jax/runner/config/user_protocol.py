@@ -33,16 +33,16 @@ _DEFAULTS = Literal["p", "period", "peers", "routes", "momentum", "learning_rate
 ANY_ARGUMENT = "**"
 
 
-class Source(NamedTuple):
+class ProtocolReference(NamedTuple):
     """Where to find a user's protocol: the settings `protocol`, `protocol_args` and `task_dir`."""
 
-    reference: str
+    text: str
     arguments: tuple[str, ...]
     directory: Path | None
 
     def load(self) -> tuple[Spec, dict[str, Any]]:
         """Imports the protocol, and returns it with its `protocol_args`. Raises ValueError."""
-        target = user_objects.find("protocol", self.reference, self.directory, Spec)
+        target = user_objects.find("protocol", self.text, self.directory, Spec)
         if isinstance(target, Spec):
             spec = target
         elif callable(target):
@@ -51,11 +51,11 @@ class Source(NamedTuple):
             spec = Spec(factory=lambda: target, needs_all=True)
         else:
             raise ValueError(
-                f"{flag('protocol', self.reference)} must be a function that returns a "
+                f"{flag('protocol', self.text)} must be a function that returns a "
                 f"gossip_jax.Protocol, or a gossip_jax.spec.Spec; got {type(target).__name__}"
             )
         protocol_args = parse_arguments(
-            flag("protocol_args"), parameters(spec), self.arguments, self.reference
+            flag("protocol_args"), parameters(spec), self.arguments, self.text
         )
         return spec, protocol_args
 
@@ -98,23 +98,27 @@ class ProtocolInfo:
     options: tuple[str, ...] = ()
     """The settings that the factory gets."""
     arguments: tuple[str, ...] | None = None
-    """The names of the factory's arguments, as `Source.argument_names` returns them."""
+    """The names of the factory's arguments, as `ProtocolReference.argument_names` returns them."""
     needs_learning_rate: bool = False
     """Whether the factory gets the run's learning rate even if that is constant."""
     keeps_learning_rate: bool = False
     """Whether the factory uses its default for `learning_rate`, and not the run's schedule."""
 
     @classmethod
-    def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> ProtocolInfo:
+    def of(
+        cls, reference: ProtocolReference, num_workers: int, options: Mapping[str, object]
+    ) -> ProtocolInfo:
         """Imports a protocol, builds it with these settings, and describes it. Raises ValueError."""
-        spec, protocol_args = source.load()
+        spec, protocol_args = reference.load()
         declared_options = {option.name: option for option in spec.options}
         if "learning_rate" in declared_options:
             default_rate = declared_options["learning_rate"].default
         else:
             default_rate = user_objects.defaults_of(spec.make or spec.factory).get("learning_rate")
         needs_rate = spec.follows_learning_rate and default_rate is None and not _is_built_in(spec)
-        lazy_spec = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
+        lazy_spec = OwnSpec(
+            reference=reference, num_workers=num_workers, needs_learning_rate=needs_rate
+        )
         protocol = lazy_spec.build(**options)
         rounds = "none" if protocol.goes_by_step else spec.rounds
 
@@ -138,11 +142,11 @@ class ProtocolInfo:
             "can_resize": spec.can_resize or protocol.allows_sampling,
             "can_sample": protocol.allows_sampling,
             "options": sorted(options),
-            "arguments": source.argument_names(),
+            "arguments": reference.argument_names(),
             "needs_learning_rate": needs_rate,
             "keeps_learning_rate": default_rate is not None,
         }
-        with prefixed(flag("protocol", source.reference)):
+        with prefixed(flag("protocol", reference.text)):
             return cls.from_json(fields)  # which checks the types of what the user has declared
 
     def to_json(self) -> dict[str, Any]:
@@ -175,7 +179,7 @@ _FIELD_DEFAULTS = {field.name: field.default for field in dataclasses.fields(Pro
 class OwnSpec(Spec):
     """A user's protocol with its `protocol_args`. Its fields and name run none of the user's code."""
 
-    source: Source
+    reference: ProtocolReference
     num_workers: int
     needs_learning_rate: bool = False
     keeps_learning_rate: bool = False
@@ -183,12 +187,12 @@ class OwnSpec(Spec):
     factory: Any = lambda key=None, learning_rate=None, **options: None
 
     @classmethod
-    def of(cls, source: Source, num_workers: int, info: ProtocolInfo) -> OwnSpec:
+    def of(cls, reference: ProtocolReference, num_workers: int, info: ProtocolInfo) -> OwnSpec:
         """Returns the spec that `info` describes."""
         fields = {name: getattr(info, name) for name in _FIELD_DEFAULTS if name != "arguments"}
         fields["defaults"] = dict(info.defaults)
         fields["options"] = tuple(Option(name, object, "") for name in info.options)
-        return cls(source=source, num_workers=num_workers, **fields)
+        return cls(reference=reference, num_workers=num_workers, **fields)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -197,7 +201,7 @@ class OwnSpec(Spec):
     @property
     def name(self) -> str:
         """The NAME in FILE.py:NAME or MODULE:NAME."""
-        return self.source.reference.rpartition(":")[2]
+        return self.reference.text.rpartition(":")[2]
 
     @property
     def follows_learning_rate(self) -> bool:
@@ -207,7 +211,7 @@ class OwnSpec(Spec):
     @property
     def kept_at_restart(self) -> tuple[type, ...]:
         """The state types that a restarted worker does not copy. This imports the user's protocol."""
-        spec, _ = self.source.load()
+        spec, _ = self.reference.load()
         return *spec.conserved, *super().kept_at_restart
 
     def arguments(self, **offered: Any) -> tuple[Spec, dict[str, Any]]:
@@ -215,7 +219,7 @@ class OwnSpec(Spec):
 
         `protocol_args` override the offered values, which override the defaults of the spec's options.
         """
-        spec, protocol_args = self.source.load()
+        spec, protocol_args = self.reference.load()
         compressor = offered.get("compressor")
         if isinstance(compressor, str) and not spec.has("compressor"):
             # A factory that does not declare this option expects a `Compressor`, and not its name.
@@ -233,8 +237,8 @@ class OwnSpec(Spec):
 
         A caller that only inspects the protocol may leave out the key and the learning rate.
         """
-        label = flag("protocol", self.source.reference)
-        user_spec, _ = self.source.load()
+        label = flag("protocol", self.reference.text)
+        user_spec, _ = self.reference.load()
         if self.needs_learning_rate:
             options.setdefault("learning_rate", optax.constant_schedule(1.0))
         elif not self.keeps_learning_rate and _is_built_in(user_spec):
@@ -259,10 +263,10 @@ class OwnSpec(Spec):
     @retracing.anew()
     def count(self, rounds: Round, params: PyTree, **options: Any) -> Traffic:
         """Counts the traffic of stacked rounds, by the user's function if the spec has one."""
-        spec, _ = self.source.load()
+        spec, _ = self.reference.load()
         if spec.traffic is unknown:
             return _infer_traffic(self.build(**options), rounds, params)
-        label = f"the traffic of {flag('protocol', self.source.reference)}"
+        label = f"the traffic of {flag('protocol', self.reference.text)}"
         with user_code(label):
             traffic = self._call(spec.traffic, (rounds, params), options)
         if not isinstance(traffic, Traffic) or np.shape(traffic.bytes_sent) != (rounds.num_workers,):
@@ -270,8 +274,8 @@ class OwnSpec(Spec):
         return dataclasses.replace(traffic, exchanges=float(traffic.exchanges))
 
     def _check(self, round: Round, **options: Any) -> None:
-        spec, _ = self.source.load()
-        with user_code(flag("protocol", self.source.reference)):
+        spec, _ = self.reference.load()
+        with user_code(flag("protocol", self.reference.text)):
             self._call(spec.check, (round,), options)
 
     def _call(

@@ -125,11 +125,11 @@ def own_form(name: str) -> str:
     return f". Your own is given as {_BELONG_TO_THE_TASK[name]}"
 
 
-def require_types(group: object, owner: str = "train") -> None:
-    """Raises ValueError if a field of `group`, a dataclass of settings, has the wrong type."""
-    for name, alternatives in _declared_types(type(group)).items():
-        value = getattr(group, name)
-        if value is getattr(type(group), name, ...):  # most values are the default, and need no check
+def require_types(section: object, owner: str = "train") -> None:
+    """Raises ValueError if a field of `section`, a dataclass of settings, has the wrong type."""
+    for name, alternatives in _declared_types(type(section)).items():
+        value = getattr(section, name)
+        if value is getattr(type(section), name, ...):  # most values are the default, and need no check
             continue
         if any(_has_type(value, hint) for hint in alternatives):
             continue

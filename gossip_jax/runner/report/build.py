@@ -272,7 +272,7 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
         plot_lines = grouped(trials, lambda runs: runs.row.method)
     else:
         free = labels.FREQUENCY if name == "p" else (name,)
-        plot_lines = grouped(trials, lambda runs: labels.kind(runs.row, free))
+        plot_lines = grouped(trials, lambda runs: labels.settings_key(runs.row, free))
 
     min_points = 3 if is_size else 2  # Two sizes are compared well enough by their panels.
     for line in plot_lines.values():

@@ -542,7 +542,7 @@ def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
         for sharing in by_code.values():
             if names[0] in edited(_starts(sharing)):
                 edited_labels.update(runs.row.label for runs in sharing)
-    by_data = grouped(rows, lambda runs: (runs.config.source, runs.config["workers"]))
+    by_data = grouped(rows, lambda runs: (runs.config.data_key, runs.config["workers"]))
     for sharing in by_data.values():
         if are_mixed(_starts(sharing)):
             edited_labels.update(runs.row.label for runs in sharing)
@@ -557,7 +557,7 @@ def _starts(rows: Sequence[RowRuns]) -> list[dict[str, Any]]:
 def _data_warnings(rows: Sequence[RowRuns]) -> str:
     """Returns a sentence for each dataset of which the runs have seen different copies."""
     text = ""
-    for sharing in grouped(rows, lambda runs: runs.config.source).values():
+    for sharing in grouped(rows, lambda runs: runs.config.data_key).values():
         starts = [record.provenance[-1] for runs in sharing for record in runs.records]
         different = different_data(sharing[0].config.task.name, starts)
         if different:

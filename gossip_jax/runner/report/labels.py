@@ -51,14 +51,14 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
         return _styles_of_methods(table)
     panel_settings = ("workers", *PARTITION) if in_panels else ()
     if free:
-        lines = grouped(table.rows, lambda row: kind(row, (*free, *panel_settings))).values()
+        lines = grouped(table.rows, lambda row: settings_key(row, (*free, *panel_settings))).values()
         single_styles = styles(table, (), in_panels)
         return {row.label: single_styles[line[0].label] for line in lines for row in line}
 
     rank = {"all_reduce": -1, "no_communication": 1}
     rows = sorted(table.rows, key=lambda row: rank.get(row.config["protocol"], 0))
     start = _first_style_number(rows)
-    methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel_settings))).values()
+    methods = grouped(rows, lambda row: settings_key(row, (*_AMOUNTS, *panel_settings))).values()
     # The first row of a method has the method's number. Its other rows get numbers after all methods'.
     later_numbers = itertools.count(start + len(methods))
     numbers: dict[tuple[Any, ...], int] = {}
@@ -66,9 +66,9 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
     style_by_label: dict[str, Style] = {}
     for method_number, method_rows in enumerate(methods, start):
         for row in method_rows:
-            all_settings = kind(row, ())
+            all_settings = settings_key(row, ())
             repetitions[all_settings] += 1
-            key = (kind(row, panel_settings), repetitions[all_settings])
+            key = (settings_key(row, panel_settings), repetitions[all_settings])
             if key not in numbers:
                 numbers[key] = method_number if row is method_rows[0] else next(later_numbers)
             style_by_label[row.label] = _style(numbers[key], method_number)
@@ -110,7 +110,7 @@ def dash_of_size(number: int) -> Dash:
     return 0, (*dash, *(dot * num_dots))
 
 
-def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
+def settings_key(row: Row, free: Collection[str]) -> tuple[Any, ...]:
     """Returns a key that is equal for rows that differ only in `free`, tuned or derived settings."""
     config = row.config
     schedules = {name for name in ("p", "alpha") if config.varies(name)}

@@ -507,7 +507,7 @@ def _panels(
         title_parts = [f"W = {workers}"] if by_workers else []
         if partition:
             title_parts.append(partition)
-        lines = _lines(by_panel[workers, partition], lambda row: labels.kind(row, free))
+        lines = _lines(by_panel[workers, partition], lambda row: labels.settings_key(row, free))
         panels.append(Panel(", ".join(title_parts), _series(lines, setting, free, in_title, in_panels)))
     return panels
 
@@ -532,7 +532,8 @@ def _panels_of_sizes(
         panel_curves = [curve for curve in curves if title in titles_of(curve.runs.row)]
         if panel_curves:
             lines = _lines(
-                panel_curves, lambda row: labels.kind(row, free) if joins_methods else row.method
+                panel_curves,
+                lambda row: labels.settings_key(row, free) if joins_methods else row.method,
             )
             panels.append(Panel(title, _series(lines, setting, free, (), in_panels)))
     if in_panels or len(panels) == 1:
@@ -636,7 +637,9 @@ def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
     """Returns whether rows have several sizes, and no two differ only in how often they communicate."""
     if len({curve.runs.settings["parameters"] for curve in curves} - {None}) < 2:
         return False
-    return len({labels.kind(curve.runs.row, labels.FREQUENCY) for curve in curves}) == len(curves)
+    return len({labels.settings_key(curve.runs.row, labels.FREQUENCY) for curve in curves}) == len(
+        curves
+    )
 
 
 def _size_settings(rows: Sequence[RowRuns]) -> tuple[str, ...]:

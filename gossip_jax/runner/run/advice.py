@@ -8,7 +8,7 @@ from gossip_jax.exchange import _lattice
 from gossip_jax.mixing import preserves_sum
 from gossip_jax.runner.config import optimizers
 from gossip_jax.runner.config.optimizers import LAYERWISE
-from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
+from gossip_jax.runner.config.schedules import connected_components, routes_of, without_one_way_edges
 from gossip_jax.runner.storage import changes
 from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
 from gossip_jax.runner.tasks.user.adapter import OWN
@@ -85,10 +85,12 @@ def _disconnected(setup: RunSpec) -> str | None:
     else:
         cause = "without the lost workers, "
         remaining = graph.subgraph(workers)
-    components = groups_in_turn(remaining, 1, (1,) * len(workers))
+    components = connected_components(remaining, 1, (1,) * len(workers))
     why = f"{graph.name} does not connect them"
     if len(components) == 1 and is_paced:
-        components = groups_in_turn(remaining, config["period"], [pace[worker] for worker in workers])
+        components = connected_components(
+            remaining, config["period"], [pace[worker] for worker in workers]
+        )
         cause += f"with {flag('pace')} {' '.join(map(str, pace))}, "
         why = (
             f"a slow worker always takes part in the same of the {graph.num_turns} phases of "
@@ -310,7 +312,7 @@ def _user_schedule_lags(setup: RunSpec) -> str | None:
     config = setup.config
     if not (config["balance"] or config.skips_steps or config["participation"] < 1):
         return None
-    if config.optimization.schedule != OWN or config.task.own().schedule is not None:
+    if config.optimization.schedule != OWN or config.task.import_task().schedule is not None:
         return None
     return (
         "a schedule inside the task's optimizer counts each worker's own steps, so it lags on those "
@@ -389,7 +391,7 @@ def _statistics(setup: RunSpec) -> str | None:
     """Warns if --share-statistics has no effect, or is missing where workers sit out some rounds."""
     is_shared = setup.config["share_statistics"]
     is_sampled = setup.config["participation"] < 1
-    has_state = statistics.has_any(setup.engine.worker_state.model_state)
+    has_state = statistics.has_shared_arrays(setup.engine.worker_state.model_state)
     if is_shared and not (is_sampled or has_state):
         return f"{flag('share_statistics', True)} has no effect: the model has no state"
     if is_shared and setup.config.spec.averages_gradients and not setup.engine.program.step.shared:

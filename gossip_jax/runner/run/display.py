@@ -206,7 +206,7 @@ class EpochProgress:
         self._bar = Live(
             console=console,
             transient=True,
-            get_renderable=lambda: _bars([(label, self._now())], console.width),
+            get_renderable=lambda: _bars([(label, self._current_status())], console.width),
         )
 
     def __enter__(self) -> EpochProgress:
@@ -273,7 +273,7 @@ class EpochProgress:
         is_due = since_line >= max(_SECONDS_BETWEEN_LINES, min_interval)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
             self._last_line = now
-            self._print(f"{self._now().reached}, {self._status}")
+            self._print(f"{self._current_status().reached}, {self._status}")
         self._tell()
 
     def _tell(self) -> None:
@@ -284,7 +284,7 @@ class EpochProgress:
             text = self._status
         else:
             text = f"{self._status}, {self._phase}"
-        self._on_status(self._now()._replace(text=text))
+        self._on_status(self._current_status()._replace(text=text))
 
     def _reach(self, step: int) -> None:
         """Notes the steps done, and updates the rate, the remaining time and the status text."""
@@ -314,7 +314,7 @@ class EpochProgress:
             if now - self._printed >= max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)):
                 self._print(self._line())
 
-    def _now(self) -> Status:
+    def _current_status(self) -> Status:
         """Returns the current status. Its text ends with the phase, unless steps are being counted."""
         seconds = datetime.timedelta(seconds=round(awake_clock.seconds() - self._entered))
         parts = [self._status] if self._status else []
@@ -324,7 +324,7 @@ class EpochProgress:
         return Status(self._unit, self._position, self._total, text, self._seconds)
 
     def _line(self) -> str:
-        status = self._now()
+        status = self._current_status()
         return f"{status.reached}, {status.text}"
 
     @property

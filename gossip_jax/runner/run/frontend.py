@@ -19,7 +19,7 @@ from gossip_jax.runner.config import Config, Resolved, outer, resolve, values
 from gossip_jax.runner.config.validation import check_ranges, require_effect
 from gossip_jax.runner.run import advice, estimates, resume
 from gossip_jax.runner.run.display import EpochProgress, describe, format_rate, result_grid
-from gossip_jax.runner.run.run import Callback, EpochSource, OnPhase, Run
+from gossip_jax.runner.run.run import Callback, EpochTrainer, OnPhase, Run
 from gossip_jax.runner.storage import changes, export, logs
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.provenance import identity
@@ -221,7 +221,7 @@ def prepare(
     dataset = config.load()
     on_phase("compiling")
     # This folder's name begins like the lock's, so that the run directory still counts as empty.
-    parent_folder = out.absolute() / f"{LOCK}.source-{processes.processes[processes.rank]}"
+    parent_folder = out.absolute() / f"{LOCK}.source-{processes.ids[processes.rank]}"
     held.callback(shutil.rmtree, parent_folder, ignore_errors=True)
     branched = with_origin(config, dataset, processes, _stored_settings(out, processes), parent_folder)
     setup = set_up(branched, dataset, processes=processes)
@@ -275,7 +275,7 @@ def train(
     on_phase: OnPhase = lambda phase: None,
     flags: str = "",
     callback: Callback | None = None,
-    source: EpochSource | None = None,
+    train_epochs: EpochTrainer | None = None,
 ) -> Record:
     """Trains a run that has a directory, and prints estimates, notes and how to resume it.
 
@@ -308,7 +308,7 @@ def train(
 
     display = EpochProgress(console, config.spec.name, setup.engine, run.step)
     try:
-        records = run.train(display, interrupts, enter, callback=callback, source=source)
+        records = run.train(display, interrupts, enter, callback=callback, train_epochs=train_epochs)
     except Diverged as diverged:
         can_isolate = (
             config.spec.tolerates_dropout

@@ -103,7 +103,7 @@ def _validation_set(model: TrainedModel, dataset: Dataset, identity: Identity) -
 
 def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: Identity) -> None:
     """Raises ValueError if the task would score other parameters than the run has stored."""
-    task = identity.config.task.own()
+    task = identity.config.task.import_task()
     refusal = (
         f"evaluate scores the replicas that the run in {model.path} has stored, and cannot apply "
         f"another eval_params"
@@ -136,7 +136,7 @@ def _scorer(config: Resolved, program: Program, examples: PyTree) -> Callable[[M
     """Checks the task's score on some examples, and returns the function that scores a replica."""
     shapes = None
     if config.data.task is not None:
-        task = config.task.own()
+        task = config.task.import_task()
         shapes = inspection.score_shapes(config, program, examples)
         if inspection.is_loss_default_score(task):  # The inspection refuses a loss in training mode.
             batch = data.batch_shapes(examples, min(task.eval_batch_size, data.number_of(examples)))

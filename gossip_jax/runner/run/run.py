@@ -43,7 +43,7 @@ OnPhase = Callable[[str], object]
 
 Callback = Callable[[EpochMetrics], object]
 
-EpochSource = Callable[
+EpochTrainer = Callable[
     [Journal, Progress, Path, Callable[[int], bool], OnPhase], Generator[list[Epoch]]
 ]
 """Trains in place of `loop.epochs`, as `asynchronous.driver.epochs` does."""
@@ -161,7 +161,7 @@ class Run:
         should_stop: Callable[[], bool] = lambda: False,
         callback: Callback | None = None,
         log_folders: Sequence[Path] = (),
-        source: EpochSource | None = None,
+        train_epochs: EpochTrainer | None = None,
     ) -> list[Record]:
         """Trains, validates, logs and saves up to the last epoch, and tests the run.
 
@@ -173,7 +173,7 @@ class Run:
           callback: gets each validation, and ends the run by returning True. It is for one run in a
             single process.
           log_folders: where `--log` writes, for each run. Default: the run's directory, if it has one.
-          source: trains the epochs of an asynchronous run.
+          train_epochs: trains the epochs of an asynchronous run.
 
         Returns:
           The record of each run, or an empty list if a signal or `should_stop` ended the run.
@@ -212,7 +212,7 @@ class Run:
             stack.enter_context(self._saved_after_errors())
             stack.enter_context(shown)
             with (
-                contextlib.closing(self._epochs(hooks, source, callback is not None)) as epochs,
+                contextlib.closing(self._epochs(hooks, train_epochs, callback is not None)) as epochs,
                 self._saved_if_stuck(interrupts) as writing,
             ):
                 for after in epochs:
@@ -304,7 +304,7 @@ class Run:
                 self.directory.append_metrics(metrics)
 
     def _epochs(
-        self, hooks: Hooks, source: EpochSource | None, may_end: bool
+        self, hooks: Hooks, train_epochs: EpochTrainer | None, may_end: bool
     ) -> Generator[list[Epoch]]:
         """Returns the epochs of training. If a callback `may_end` the run, any epoch may be saved."""
 
@@ -312,11 +312,11 @@ class Run:
             return may_end or self.saver.is_due(Position(epoch))
 
         if any(setup.config.asynchrony.asynchronous for setup in self.group.members):
-            assert source is not None
+            assert train_epochs is not None
             assert self.directory is not None
             (journal,) = self.journals
             (progress,) = self.progress
-            return source(journal, progress, self.directory.path, is_saved, hooks.on_phase)
+            return train_epochs(journal, progress, self.directory.path, is_saved, hooks.on_phase)
         recover = functools.partial(nonfinite.recover, self.group, self.journals)
         return loop.epochs(self.group, self.progress, recover, hooks)
 

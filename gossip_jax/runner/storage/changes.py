@@ -397,10 +397,10 @@ def _decides_the_same(starts: Sequence[Start], present: Identity, workers: Set[i
 def _finishes_the_same(starts: Sequence[Start], present: Identity, workers: Set[int]) -> bool | None:
     """Replays the task's `finish`: it must turn the recorded totals into the same scores."""
     recorded = _latest(starts, "totals")
-    replayed = finish_samples.asked_again(recorded, present.finish)
+    replayed = finish_samples.replay(recorded, present.finish)
     if finish_samples.are_close(recorded, replayed):
         return True
-    replayed_again = finish_samples.asked_again(recorded, present.finish)
+    replayed_again = finish_samples.replay(recorded, present.finish)
     is_repeatable = finish_samples.are_close(replayed, replayed_again)
     return False if is_repeatable else None
 
@@ -433,7 +433,7 @@ def baseline(starts: Sequence[Start], present: Identity) -> dict[str, Any]:
     totals = _latest(starts, "totals")
     if totals:
         try:
-            replacements["totals"] = finish_samples.asked_again(totals, present.finish)
+            replacements["totals"] = finish_samples.replay(totals, present.finish)
         except ValueError:  # an edited score has other totals
             replacements["totals"] = []
     with contextlib.suppress(ValueError):

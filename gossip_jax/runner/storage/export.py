@@ -24,7 +24,7 @@ from gossip_jax.runner.config import Resolved, public
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.tasks.user import adapter
-from gossip_jax.runner.tasks.user.loading import Source
+from gossip_jax.runner.tasks.user.loading import TaskReference
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import keywords, ownership, strict_json
 from gossip_jax.runner.util.files import (
@@ -64,7 +64,7 @@ def require_free(config: Resolved) -> None:
     assert path is not None
     task = None
     if data.task:
-        task = Source(data.task, data.task_args, data.task_dir, data.task_object).load()
+        task = TaskReference(data.task, data.task_args, data.task_dir, data.task_object).load()
     as_file = is_file(task, path)
     _require_free(path, flag("export"), as_file=as_file)
     run = config.output.resume or config.output.out
@@ -92,7 +92,7 @@ def is_missing(config: Resolved) -> bool:
     return not (path.is_dir() and any(path.iterdir()))
 
 
-def is_writer(path: Path | None, group: ProcessGroup) -> bool:
+def is_writer(path: Path | None, processes: ProcessGroup) -> bool:
     """Returns whether this process is to write the export. All processes must call this function.
 
     Of the processes whose paths lead to the same place on a shared disk, the lowest rank writes. Each
@@ -106,11 +106,11 @@ def is_writer(path: Path | None, group: ProcessGroup) -> bool:
         with contextlib.suppress(OSError):  # the export will report it
             target.parent.mkdir(parents=True, exist_ok=True)
             Path(f"{marker_prefix}{token}").touch()
-    tokens = group.barrier(f"the paths of {flag('export')}", token)
+    tokens = processes.barrier(f"the paths of {flag('export')}", token)
     is_first = marker_prefix is not None and not any(
-        os.path.exists(f"{marker_prefix}{earlier}") for earlier in tokens[: group.rank]
+        os.path.exists(f"{marker_prefix}{earlier}") for earlier in tokens[: processes.rank]
     )
-    group.barrier(f"the writers of {flag('export')}")
+    processes.barrier(f"the writers of {flag('export')}")
     if marker_prefix is not None:
         with contextlib.suppress(OSError):
             os.unlink(f"{marker_prefix}{token}")

@@ -139,7 +139,7 @@ class RunDirectory:
         self.read_config()
         return run_of(strict_json.read(self.path / "config.json"))
 
-    def is_own(self) -> bool:
+    def is_signed_by_user(self) -> bool:
         """Returns whether this user has trained the run. Raises like `read_config`."""
         signature = sign(self.read_config())
         stored = strict_json.read(self.path / "config.json").get(_SIGNATURE)

@@ -94,7 +94,7 @@ def donor_of(worker: int, healthy: Sequence[int]) -> int:
     return healthy[0]
 
 
-def restarted(
+def restart_workers(
     setup: RunSpec, states: States, workers: Collection[int], healthy: Sequence[int]
 ) -> States:
     """Returns the states after some workers have copied a healthy one's. All processes must call it.
@@ -118,7 +118,7 @@ def restarted(
         if received is None:
             continue
         state = leaves.to_tree(received, like)
-        new_keys = worker_keys.derived(worker_keys.select(state, engine.own_keys), worker)
+        new_keys = worker_keys.derived(worker_keys.select(state, engine.per_worker_keys), worker)
         state = worker_keys.replaced(state, new_keys)
         if kept_types:
             state = adopt(state, old_states[worker], kept_types)

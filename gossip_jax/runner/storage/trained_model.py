@@ -23,7 +23,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.tasks.user import adapter
-from gossip_jax.runner.tasks.user.loading import Source, digest_of
+from gossip_jax.runner.tasks.user.loading import TaskReference, digest_of
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util import keywords
@@ -68,11 +68,11 @@ class TrainedModel:
         self.worker = worker
         self._accepts_changes = accept_changes
         self.warnings: list[str] = []
-        self._source = _task_source(self.config, task, task_dir)
+        self._reference = _task_reference(self.config, task, task_dir)
         # Importing a task runs its code, so the task of another user's run must be named explicitly.
         self._is_foreign = not (task or self._may_import(task_dir))
         if self._is_foreign:
-            self._source = None
+            self._reference = None
         incomplete = f"the checkpoints of {run} have incomplete metadata"
         with prefixed(incomplete, KeyError, IndexError, TypeError, AttributeError):
             self._checkpoint = self._select_checkpoint(best)
@@ -93,7 +93,7 @@ class TrainedModel:
     @property
     def task(self) -> Task | None:
         """The user's task, imported. None if the task is built in, or had to be named and was not."""
-        return None if self._source is None else self._source.load()
+        return None if self._reference is None else self._reference.load()
 
     @property
     def has_frozen(self) -> bool:
@@ -109,10 +109,10 @@ class TrainedModel:
     @property
     def has_same_source(self) -> bool:
         """Whether the task is the one that the run names, imported from files with the same code."""
-        source = self._source
-        if source is None or source.given or source.reference != self.config.data.task:
+        reference = self._reference
+        if reference is None or reference.given or reference.text != self.config.data.task:
             return False
-        digest = digest_of(source.reference, source.directory)
+        digest = digest_of(reference.text, reference.directory)
         return digest is not None and digest == self.provenance.get("source")
 
     @functools.cached_property
@@ -137,8 +137,8 @@ class TrainedModel:
     def variables(self, frozen: bool = True) -> dict[str, Any]:
         """Returns the model as `load_model` does."""
         frozen_entry = {"frozen": self._frozen} if self._includes_frozen(frozen) else {}
-        if self._source is not None:
-            params, state = self._trees(self._source, may_skip_init=not frozen_entry)
+        if self._reference is not None:
+            params, state = self._trees(self._reference, may_skip_init=not frozen_entry)
             trees = {"params": params}
             if jax.tree.leaves(state):
                 trees["state"] = state
@@ -182,25 +182,25 @@ class TrainedModel:
         """Returns the run's settings with the task's present location. Raises ValueError without it."""
         if self.config.data.task is None:
             return self.config
-        source = self._source
-        if source is None:
+        reference = self._reference
+        if reference is None:
             if self._is_foreign:
                 raise ValueError(self._not_imported("it cannot be run"))
             raise ValueError(
                 f"the run's task was passed from Python: pass it again with {flag('task')}"
             )
         return self.config.replace(
-            task=source.reference,
-            task_args=() if source.given else source.arguments,
-            task_dir=source.directory or Path.cwd(),
-            task_object=source.given,
+            task=reference.text,
+            task_args=() if reference.given else reference.arguments,
+            task_dir=reference.directory or Path.cwd(),
+            task_object=reference.given,
         )
 
     def _may_import(self, task_dir: Path | None) -> bool:
         """Returns whether the stored task is built in or in `task_dir`, or the run is this user's."""
-        if self._source is None or registry.is_built_in(self._source.reference):
+        if self._reference is None or registry.is_built_in(self._reference.text):
             return True
-        return self._directory.is_own() or bool(task_dir and self._source.is_in(task_dir))
+        return self._directory.is_signed_by_user() or bool(task_dir and self._reference.is_in(task_dir))
 
     def _includes_frozen(self, is_wanted: bool) -> bool:
         """Returns whether to include frozen parameters, and warns if wanted ones are left out."""
@@ -414,23 +414,23 @@ class TrainedModel:
     @functools.cached_property
     def _frozen(self) -> PyTree:
         """The frozen parameters, which the task loads again, since no checkpoint holds them."""
-        if self._source is None:
+        if self._reference is None:
             raise ValueError(
                 f"the frozen parameters of {self._directory.path} are not in its checkpoints, and its "
                 f"task was passed from Python: pass it again with {flag('task')}, or leave them out "
                 f"with {flag('frozen', False)}"
             )
         with jax.enable_x64(self.has_x64):
-            frozen = jax.tree.map(_as_trained, adapter.spec(self._source, None).frozen())
+            frozen = jax.tree.map(_as_trained, adapter.spec(self._reference, None).frozen())
             if not has_frozen(self.provenance, frozen):
                 self._require_unchanged(Changes(("frozen parameters",)))
         return registry.frozen_for_export(self.config.data.task, frozen)
 
     def require_same_model(self) -> None:
         """Raises ValueError if the task's file now computes another model. That may load its data."""
-        source = self._source
+        reference = self._reference
         identities = self.provenance.get("identity")
-        if not (source and identities and source.is_edited(self.provenance.get("source"))):
+        if not (reference and identities and reference.is_edited(self.provenance.get("source"))):
             return
         try:
             config = resolve(self.with_present_task())
@@ -461,9 +461,9 @@ class TrainedModel:
             return ("params", *rest)
         return tuple(rest) if self.config.data.task is None else ("state", *rest)
 
-    def _trees(self, source: Source, may_skip_init: bool) -> tuple[PyTree, PyTree]:
+    def _trees(self, reference: TaskReference, may_skip_init: bool) -> tuple[PyTree, PyTree]:
         """Returns the parameters and the state in the structure that the task's `init` gives them."""
-        needs_frozen = self.has_frozen and keywords.takes(source.load().init, "frozen")
+        needs_frozen = self.has_frozen and keywords.takes(reference.load().init, "frozen")
         if (
             needs_frozen
             and may_skip_init
@@ -474,12 +474,12 @@ class TrainedModel:
             return trees["params"], trees.get("state", {})
 
         def init(key: jax.Array, frozen: PyTree) -> WorkerState:
-            params, state = adapter.spec(source, None).make(None, frozen=frozen).init(key)
+            params, state = adapter.spec(reference, None).make(None, frozen=frozen).init(key)
             return WorkerState(params, (), state)
 
         with jax.enable_x64(self.has_x64):
             like = jax.eval_shape(init, jax.random.key(0), self._frozen if needs_frozen else None)
-        changed = f"the task {source.reference} has changed since {self._checkpoint.path} was written"
+        changed = f"the task {reference.text} has changed since {self._checkpoint.path} was written"
         with prefixed(changed):
             restored = leaves.to_tree(self._arrays, like)
         return restored.params, restored.model_state
@@ -503,19 +503,21 @@ def _listed(workers: Iterable[int]) -> str:
     return ", ".join(str(worker) for worker in workers)
 
 
-def _task_source(config: Resolved, task: Task | str | None, task_dir: Path | None) -> Source | None:
-    """Returns the source of a user's task, or None if there is none or it cannot be imported."""
+def _task_reference(
+    config: Resolved, task: Task | str | None, task_dir: Path | None
+) -> TaskReference | None:
+    """Returns the reference to a user's task, or None if there is none or it cannot be imported."""
     data = config.data
     if data.task is None:
         if task is not None or task_dir is not None:
             raise ValueError(f"the run has the built-in task {data.dataset}, so it takes no other task")
         return None
     if isinstance(task, str):
-        return Source(task, data.task_args, task_dir)
+        return TaskReference(task, data.task_args, task_dir)
     if task is None and ":" not in data.task:  # it was passed from Python
         return None
     arguments = moved_task_args(data.task, data.task_args, data.task_dir, task_dir)
-    return Source(data.task, arguments, task_dir or data.task_dir, task)
+    return TaskReference(data.task, arguments, task_dir or data.task_dir, task)
 
 
 def _has_class(name: str) -> bool:

@@ -25,7 +25,7 @@ from gossip_jax.runner.trainer.setup import RunSpec, set_up
 from gossip_jax.runner.util.messages import log, redirected
 
 Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
-"""Each dataset with the programs compiled for it, by `Resolved.source`."""
+"""Each dataset with the programs compiled for it, by `Resolved.data_key`."""
 
 _Errors = list[tuple[list[PlannedRun], Exception]]
 
@@ -84,7 +84,7 @@ class Download:
 
 
 class Backlog:
-    """The missing runs of a plan, as far as its stages have been added.
+    """The missing runs of an agenda, as far as its stages have been added.
 
     Args:
       results: the results folder.
@@ -97,7 +97,7 @@ class Backlog:
     Attributes:
       missing: the runs that have neither finished nor failed.
       known: the keys of all runs that were ever added.
-      expected: all runs of the plan, also those of stages that are yet to be added.
+      expected: all runs of the agenda, also those of stages that are yet to be added.
       datasets: the datasets that have been read.
       kinds: for each checked run, what the runs of its group share, and that group's default size.
         A run that is not in here must not train yet.
@@ -124,7 +124,7 @@ class Backlog:
         self.known: set[Key] = set()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
         self._collected: set[Download] = set()
-        self._unreadable: dict[object, Exception] = {}  # by `Resolved.source`
+        self._unreadable: dict[object, Exception] = {}  # by `Resolved.data_key`
         self._warned: set[str] = set()
         self._compiled = functools.cache(Resolved.compiled)
 
@@ -163,13 +163,13 @@ class Backlog:
         self.known |= new_keys
 
         missing = [self.missing[run.key] for run in runs if run.key in self.missing]
-        config_by_data = {run.config.source: run.config for run in missing}
+        config_by_data = {run.config.data_key: run.config for run in missing}
         for config in config_by_data.values():
             self._read(config)
-        if is_first and missing and all(run.config.source in self._unreadable for run in missing):
-            raise self._unreadable[missing[0].config.source]
+        if is_first and missing and all(run.config.data_key in self._unreadable for run in missing):
+            raise self._unreadable[missing[0].config.data_key]
         self._give_up_unreadable()
-        readable = [run for run in missing if run.config.source in self.datasets]
+        readable = [run for run in missing if run.config.data_key in self.datasets]
         to_check = [run for run in readable if self._is_unchecked(run)]
         warnings, errors = self._check(to_check)
         if is_first:
@@ -188,15 +188,15 @@ class Backlog:
 
     def set_up(self, run: PlannedRun) -> RunSpec:
         """Sets up a run whose data has been read."""
-        dataset, programs = self.datasets[run.config.source]
+        dataset, programs = self.datasets[run.config.data_key]
         try:
             config = with_origin(run.config, dataset)
         except ValueError as error:
-            if run.source is None:
+            if run.parent_record is None:
                 raise
             raise ValueError(
                 f"{error}. A row keeps the checkpoints that other rows need while it trains: to train "
-                f"it again, move {run.source} elsewhere"
+                f"it again, move {run.parent_record} elsewhere"
             ) from error
         return set_up(config, dataset, programs)
 
@@ -229,7 +229,7 @@ class Backlog:
                 detail = f" ({trouble})" if trouble else ""
                 error = OSError(f"the time ended before the download did{detail}; {RESUME_HINT}")
             if error is not None:
-                self._unreadable[run.config.source] = error
+                self._unreadable[run.config.data_key] = error
         self._give_up_unreadable()
 
     def close(self) -> None:
@@ -250,7 +250,7 @@ class Backlog:
         for run in runs:
             compiled = self._compiled(run.config)
             if not any(self._compiled(other.config) == compiled for other in later):
-                _, programs = self.datasets[run.config.source]
+                _, programs = self.datasets[run.config.data_key]
                 programs.drop(compiled)
                 has_dropped = True
         return has_dropped
@@ -321,25 +321,25 @@ class Backlog:
         """Reads a dataset, notes why that fails, or starts its download."""
         place = config.data.dataset, config.data.data_dir
         download = self._downloads.get(place)
-        is_known = config.source in self.datasets or config.source in self._unreadable
+        is_known = config.data_key in self.datasets or config.data_key in self._unreadable
         if is_known or (download and download not in self._collected):
             return
         if download and download.error:
-            self._unreadable[config.source] = download.error
+            self._unreadable[config.data_key] = download.error
             return
         self._report(Note(f"reading {config.task.name}", is_common=True))
         try:
             dataset = config.load(may_download=bool(download))
-            self.datasets[config.source] = dataset, Programs(dataset)
+            self.datasets[config.data_key] = dataset, Programs(dataset)
         except Exception as error:
             if download or not (config.data.download and isinstance(error, ValueError)):
-                self._unreadable[config.source] = error
+                self._unreadable[config.data_key] = error
                 return
             self._downloads[place] = Download(*place, self._results, self._claims.command)
 
     def _give_up_unreadable(self) -> None:
         for data_key, error in self._unreadable.items():
-            runs = [run for run in self.missing.values() if run.config.source == data_key]
+            runs = [run for run in self.missing.values() if run.config.data_key == data_key]
             if runs:
                 label = f"the runs on {runs[0].config.task.name}"
                 self.give_up(runs, Failure.before_training(error, label))

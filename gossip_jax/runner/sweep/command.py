@@ -1,4 +1,4 @@
-"""Trains the plan of a command that runs tables: in this process, or in those of `--jobs`."""
+"""Trains the agenda of a command that runs tables: in this process, or in those of `--jobs`."""
 
 import contextlib
 import dataclasses
@@ -28,7 +28,7 @@ from gossip_jax.runner.sweep.outlook import (
 )
 from gossip_jax.runner.sweep.planned_run import distinct
 from gossip_jax.runner.sweep.pool import Job, Pool
-from gossip_jax.runner.sweep.sweep import Plan, Sweep
+from gossip_jax.runner.sweep.sweep import Agenda, Sweep
 from gossip_jax.runner.util import children
 from gossip_jax.runner.util.cli import make_console
 from gossip_jax.runner.util.flag_names import either, flag
@@ -39,12 +39,12 @@ from gossip_jax.runner.util.messages import log, progress, redirected
 def train(
     options: SweepOptions,
     max_workers: int,
-    make_plan: Callable[[], Plan],
+    make_agenda: Callable[[], Agenda],
     console: Console,
     deadline: float = math.inf,
     is_call: bool = False,
 ) -> Outlook:
-    """Trains the missing runs of a plan, and returns what is left and what has failed.
+    """Trains the missing runs of an agenda, and returns what is left and what has failed.
 
     Unless `is_call` is set, this handles signals and may fork. So call it in the main thread, before
     JAX creates devices.
@@ -52,7 +52,7 @@ def train(
     Args:
       options: the command's flags.
       max_workers: see `SweepOptions.prepare`.
-      make_plan: called in each process once it has its devices, since a user's code may use them.
+      make_agenda: called in each process once it has its devices, since a user's code may use them.
       console: shows the progress.
       deadline: see `Sweep`.
       is_call: whether this is a Python call, which has one job and leaves the process to its caller.
@@ -63,17 +63,17 @@ def train(
     """
     resume_hint = either(RESUME_HINT, "repeat the same call to resume")
 
-    def start() -> Plan:
+    def start() -> Agenda:
         options.prepare(max_workers)
-        return make_plan()
+        return make_agenda()
 
     shares = [] if options.num_jobs == 1 else _divide_devices(options, start)
     if len(shares) > 1:
-        outlook = _train_in_jobs(options, max_workers, make_plan, shares, console, deadline)
+        outlook = _train_in_jobs(options, max_workers, make_agenda, shares, console, deadline)
     else:
-        plan = start()
+        agenda = start()
         with Interrupts(console, resume_hint, is_call) as interrupts:
-            outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
+            outlook = train_here(options, agenda, console, deadline, lambda: bool(interrupts.received))
             if interrupts.received and outlook.has_missing_runs:
                 raise Interrupted(interrupts.received, resume_hint)
     if outlook.has_missing_runs and not outlook.failures and time.monotonic() < deadline:
@@ -83,7 +83,7 @@ def train(
 
 def train_here(
     options: SweepOptions,
-    plan: Plan,
+    agenda: Agenda,
     console: Console,
     deadline: float = math.inf,
     should_stop: Callable[[], bool] = lambda: False,
@@ -110,17 +110,17 @@ def train_here(
             case Ended(is_finished=True) if outlook.has_missing_runs and cell is None:
                 console.print(outlook.summary(), soft_wrap=True)
 
-    Sweep(plan, options, console, report, deadline, should_stop).run()
+    Sweep(agenda, options, console, report, deadline, should_stop).run()
     outlook.look_for_records(asks_server=True)
     return outlook
 
 
-def _divide_devices(options: SweepOptions, start: Callable[[], Plan]) -> list[Share]:
+def _divide_devices(options: SweepOptions, start: Callable[[], Agenda]) -> list[Share]:
     """Returns the devices of each job. With fewer than two jobs, this process trains alone.
 
     Args:
       options: the command's flags.
-      start: creates the devices and the plan. It is called in a forked process.
+      start: creates the devices and the agenda. It is called in a forked process.
 
     Raises:
       ValueError, Failed: the input is bad.
@@ -130,9 +130,9 @@ def _divide_devices(options: SweepOptions, start: Callable[[], Plan]) -> list[Sh
         try:
             # The output is dropped, since the jobs print the same again.
             with contextlib.redirect_stdout(io.StringIO()), redirected(progress, lambda text: None):
-                plan = start()
+                agenda = start()
                 devices = Devices.of_jax()
-                return devices, _needs_of_missing_runs(options, plan, devices)
+                return devices, _needs_of_missing_runs(options, agenda, devices)
         except Exception as error:
             return Failure.before_training(error)
 
@@ -151,9 +151,9 @@ def _divide_devices(options: SweepOptions, start: Callable[[], Plan]) -> list[Sh
     return shares
 
 
-def _needs_of_missing_runs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
+def _needs_of_missing_runs(options: SweepOptions, agenda: Agenda, devices: Devices) -> Needs:
     """Returns what the missing runs need. Their memory, a slow estimate, is given only if needed."""
-    runs = [run for run in distinct(plan.expected()) if not run.has_record(options.out)]
+    runs = [run for run in distinct(agenda.expected()) if not run.has_record(options.out)]
     workers = max((run.config.training.workers for run in runs), default=1)
     needs = Needs(len(runs), 1 if options.backend == "vmap" else workers)
     if options.num_jobs == "auto" and devices.platform == "cpu" and devices.best_jobs(needs) > 1:
@@ -166,12 +166,12 @@ def _needs_of_missing_runs(options: SweepOptions, plan: Plan, devices: Devices) 
 def _train_in_jobs(
     options: SweepOptions,
     max_workers: int,
-    make_plan: Callable[[], Plan],
+    make_agenda: Callable[[], Agenda],
     shares: Sequence[Share],
     console: Console,
     deadline: float,
 ) -> Outlook:
-    """Trains the plan in a forked process for each share of the devices."""
+    """Trains the agenda in a forked process for each share of the devices."""
     command = secrets.token_hex(8)
     draws_bars = has_bars(console)  # A job cannot find that out, since its output is a pipe.
 
@@ -185,7 +185,7 @@ def _train_in_jobs(
         except ValueError as error:
             send(Failure.of(error))
             return
-        plan = make_plan()
+        agenda = make_agenda()
         # After a failure the process ends, so that the job's next process has fresh devices.
         has_failed = threading.Event()
 
@@ -203,7 +203,7 @@ def _train_in_jobs(
             if job.trains_one_by_one:
                 job_options = dataclasses.replace(options, runs_at_once=1)
             sweep = Sweep(
-                plan,
+                agenda,
                 job_options,
                 sweep_console,
                 report,

@@ -133,14 +133,14 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
     loaded: dict[Hashable, Dataset] = {}
     activations: dict[Hashable, int] = {}
     largest = 0
-    distinct_configs = {(run.config.source, run.config.compiled()): run.config for run in runs}
+    distinct_configs = {(run.config.data_key, run.config.compiled()): run.config for run in runs}
     for config in distinct_configs.values():
         with contextlib.suppress(Exception):
-            if config.source not in loaded:
-                loaded[config.source] = _load(config)
-            setup = set_up(config, loaded[config.source])
+            if config.data_key not in loaded:
+                loaded[config.data_key] = _load(config)
+            setup = set_up(config, loaded[config.data_key])
             training = config.training
-            model = config.source, *config.select(config.task.options).values()
+            model = config.data_key, *config.select(config.task.options).values()
             key = (*model, training.batch_size // training.workers)
             if key not in activations:
                 activations[key] = _activations(setup)

@@ -152,13 +152,13 @@ class SweepOptions:
                 f"table: {len(rows):,} rows with {len(seeds):,} seeds are more than the limit of "
                 f"{MAX_RUNS:,} runs; use {flag('rows')}, or fewer {flag('seeds')}"
             )
-        rows = table.with_sources(rows)
+        rows = table.with_parents(rows)
         # The trials of a tuned row need the runs of its parent rows with the same seed.
-        needs_trials = {row.label for row in table.with_sources(row for row in rows if row.grid)}
+        needs_trials = {row.label for row in table.with_parents(row for row in rows if row.grid)}
         runs: list[PlannedRun] = []
         for row in rows:
             if not guess:
-                parent = table.source_of(row)
+                parent = table.parent_of(row)
                 if parent is not None and self._at_best_choice(table, parent) is None:
                     continue
             if row.label in needs_trials:
@@ -170,11 +170,11 @@ class SweepOptions:
                 runs.extend(self._run(table, chosen, seed) for seed in seeds)
         if guess:
             return runs
-        return [run for run in runs if run.source is None or run.source.exists()]
+        return [run for run in runs if run.parent_record is None or run.parent_record.exists()]
 
-    def source_run(self, table: Table, row: Row, seed: int) -> PlannedRun | None:
+    def parent_run(self, table: Table, row: Row, seed: int) -> PlannedRun | None:
         """Returns the run that a row starts from. While the parent row is tuned, this is a guess."""
-        parent = table.source_of(row)
+        parent = table.parent_of(row)
         if parent is None:
             return None
         chosen = self._at_best_choice(table, parent)
@@ -199,7 +199,7 @@ class SweepOptions:
         """Returns the run of a row with one seed, linked to its parent run if it has one."""
         template = self._cached_template(table, row)
         config = template.config.with_seed(seed)
-        parent = self.source_run(table, row, seed)
+        parent = self.parent_run(table, row, seed)
         if parent is None:
             return template._replace(config=config)
         parent_record = parent.record_path(self.out)
@@ -208,7 +208,7 @@ class SweepOptions:
         if step:
             folder += f"@{step}"
         config = Resolved.unchecked(config, init_folders=(folder,))
-        return template._replace(config=config, source=parent_record)
+        return template._replace(config=config, parent_record=parent_record)
 
     def _start_step(self, row: Row, parent: Resolved) -> int | None:
         """Returns the step of its parent run at which a row starts, or None for the last step.
@@ -242,7 +242,7 @@ class SweepOptions:
         config = self.placed(config, **dict(row.kept))
         branches: list[Row] = []
         for other in table.rows:
-            parent = table.source_of(other)
+            parent = table.parent_of(other)
             if parent is not None and parent.label == row.label:
                 branches.append(other)
         start_steps = {self._start_step(branch, config) for branch in branches}
@@ -252,13 +252,13 @@ class SweepOptions:
         )
         label = escaping.one_line(row.label)
         return PlannedRun(
-            label, table.group, name, config, choice, tuple(old_names), is_source=bool(branches)
+            label, table.group, name, config, choice, tuple(old_names), is_parent=bool(branches)
         )
 
     def folders_of(self, table: Table, row: Row) -> tuple[str, ...]:
         """Returns the folders with the one checkpoint that a row's `init_from` stands for."""
         folders = table.folders_of(row)
-        if not folders or table.source_of(row):
+        if not folders or table.parent_of(row):
             return folders
         key = (folders, self.out / "sources" / table.group)
         if key not in self._held_folders:

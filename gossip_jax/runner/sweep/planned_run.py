@@ -27,8 +27,10 @@ class PlannedRun(NamedTuple):
     config: Resolved
     choice: str = ""  # the values from the grid, for progress messages
     old_names: tuple[str, ...] = ()  # other folders that may hold its record
-    source: Path | None = None  # the record of the run that it starts from, if that is of its table
-    is_source: bool = False  # whether other rows start from it
+    parent_record: Path | None = (
+        None  # the record of the run that it starts from, if that is of its table
+    )
+    is_parent: bool = False  # whether other rows start from it
 
     @property
     def seed(self) -> int:

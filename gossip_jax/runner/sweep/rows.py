@@ -21,7 +21,7 @@ from gossip_jax.runner.config import (
     typed,
 )
 from gossip_jax.runner.config.user_objects import Given, is_own
-from gossip_jax.runner.config.user_protocol import ANY_ARGUMENT, Source
+from gossip_jax.runner.config.user_protocol import ANY_ARGUMENT, ProtocolReference
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.config.values import ARGUMENTS
 from gossip_jax.runner.storage.migrations.settings import (
@@ -524,7 +524,9 @@ def _protocol_args(
     if "protocol_args" not in shared or not is_own(protocol):
         return {}
     info = place.get("protocol_info")
-    names = info.arguments if info else Source(protocol, (), place["task_dir"]).argument_names()
+    names = (
+        info.arguments if info else ProtocolReference(protocol, (), place["task_dir"]).argument_names()
+    )
     if names is None:  # The copy does not name them, so a row's arguments replace the shared ones.
         return {}
     for settings in (shared, row_settings):

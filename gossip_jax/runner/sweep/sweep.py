@@ -45,7 +45,7 @@ from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.xla import is_out_of_memory
 
 
-class Plan(NamedTuple):
+class Agenda(NamedTuple):
     """The runs that a command wants. Its functions are asked again when runs have finished."""
 
     stages: Callable[[], Iterable[Sequence[PlannedRun]]]
@@ -64,10 +64,10 @@ class Plan(NamedTuple):
 
 
 class Sweep:
-    """One process's part in a plan.
+    """One process's part in an agenda.
 
     Args:
-      plan: the runs.
+      agenda: the runs.
       options: the results folder, and what to keep there.
       console: shows each run's progress.
       report: gets the notes, the failures and the other events.
@@ -80,7 +80,7 @@ class Sweep:
 
     def __init__(
         self,
-        plan: Plan,
+        agenda: Agenda,
         options: SweepOptions,
         console: Console,
         report: Report,
@@ -90,7 +90,7 @@ class Sweep:
         skipped: Collection[Path] = (),
         jobs: int = 1,
     ):
-        self._plan = plan
+        self._agenda = agenda
         self._results = options.out
         self._console = console
         self._report = report
@@ -100,7 +100,9 @@ class Sweep:
         self._jobs = jobs
         self._most_that_fit = dict[Hashable, int]()
         self._claims = Claims(command or secrets.token_hex(8))
-        self._backlog = Backlog(options.out, plan.tables, plan.datasets, self._claims, report, skipped)
+        self._backlog = Backlog(
+            options.out, agenda.tables, agenda.datasets, self._claims, report, skipped
+        )
 
     def run(self) -> None:
         """Trains each run that has no record, from its last checkpoint, or waits for its process.
@@ -110,7 +112,7 @@ class Sweep:
         """
         require_writable(self._results)
         backlog = self._backlog
-        backlog.warn(self._plan.warnings)
+        backlog.warn(self._agenda.warnings)
         with contextlib.closing(self._claims), contextlib.closing(backlog):
             while True:
                 before = len(backlog.known), len(backlog.missing)
@@ -133,9 +135,9 @@ class Sweep:
         backlog = self._backlog
         queue = dict[Key, None]()  # an ordered set
         backlog.collect_downloads()
-        backlog.expected = distinct(self._plan.expected())
+        backlog.expected = distinct(self._agenda.expected())
         self._report(Expected(backlog.entries(backlog.expected)))
-        for stage in self._plan.stages():
+        for stage in self._agenda.stages():
             runs = distinct(stage)
             backlog.add(runs)
             for run in runs:
@@ -179,7 +181,7 @@ class Sweep:
 
         for group in self._groups(runs):
             backlog.drop(run for run in group if run.has_record(results))
-            if self._plan.is_by_priority:
+            if self._agenda.is_by_priority:
                 download = backlog.awaited(group[0])
                 if download:
                     awaited.add(download)
@@ -201,7 +203,7 @@ class Sweep:
 
     def _groups(self, runs: Sequence[PlannedRun]) -> Iterator[list[PlannedRun]]:
         """Yields the runs in groups that can train together, in the order of each group's first run."""
-        wanted = 1 if self._plan.callback else self._options.runs_at_once  # a callback may end a run
+        wanted = 1 if self._agenda.callback else self._options.runs_at_once  # a callback may end a run
         alike: dict[tuple[int, Hashable], list[PlannedRun]] = {}
         for run in runs:
             kind, default_size = self._backlog.kinds.get(run.key, (None, 1))
@@ -306,10 +308,10 @@ class Sweep:
             _ClaimedCheckpoints(run.checkpoints(results).path, run_claims[run]) for run in runs
         ]
         callback = None
-        if self._plan.callback:
+        if self._agenda.callback:
             (only,) = runs  # With a callback, runs train alone.
             callback = functools.partial(
-                keywords.call, self._plan.callback, row=only.label, seed=only.seed, config=only.config
+                keywords.call, self._agenda.callback, row=only.label, seed=only.seed, config=only.config
             )
         folders = [run.logs(results) for run in runs] if self._options.log else []
         for folder in folders:
@@ -333,7 +335,7 @@ class Sweep:
             run_claims[run].require_held()
             model = model_path(run.record_path(results))
             ownership.set_aside(model, "is from an earlier run", _rename_over_file)
-            if self._options.keep_models or run.is_source:
+            if self._options.keep_models or run.is_parent:
                 _keep_model(model, record, journal, progress)
                 note(f"the model is in {model}")
             records.write(run.record_path(results), record)

@@ -333,7 +333,7 @@ class Table:
                 return other.label
         return None
 
-    def source_of(self, row: Row) -> Row | None:
+    def parent_of(self, row: Row) -> Row | None:
         """Returns the parent row that a row's `init_from` names, or None if it names none.
 
         An expanded parent is taken at the row's values.
@@ -360,12 +360,12 @@ class Table:
         """Returns a row's `init_from` as paths, which start at the table's file."""
         return tuple(os.path.join(self.directory or "", folder) for folder in row.config["init_from"])
 
-    def with_sources(self, rows: Iterable[Row]) -> tuple[Row, ...]:
-        """Returns some rows with all their ancestors by `source_of`, in the table's order."""
+    def with_parents(self, rows: Iterable[Row]) -> tuple[Row, ...]:
+        """Returns some rows with all their ancestors by `parent_of`, in the table's order."""
         labels = {row.label for row in rows}
         for row in reversed(self.rows):
             if row.label in labels:
-                parent = self.source_of(row)
+                parent = self.parent_of(row)
                 if parent is not None:
                     labels.add(parent.label)
         return tuple(row for row in self.rows if row.label in labels)

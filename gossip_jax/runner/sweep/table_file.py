@@ -56,7 +56,7 @@ _SYNTAX_HINTS = {
 
 def read(path: Path) -> Table:
     """Reads a table and imports its tasks. Raises ValueError, naming the file and the place in it."""
-    return Source.read(path).table()
+    return TableFile.read(path).table()
 
 
 def installed() -> list[str]:
@@ -115,9 +115,9 @@ def save_copy(table: Table, results: Path) -> None:
     ownership.write(copy_path(table, results), text.encode())
 
 
-def _stored_copy(table: Table, results: Path) -> Source | None:
+def _stored_copy(table: Table, results: Path) -> TableFile | None:
     try:
-        return Source.read(copy_path(table, results), _MAX_COPY_BYTES)
+        return TableFile.read(copy_path(table, results), _MAX_COPY_BYTES)
     except ValueError:  # there is no copy
         return None
 
@@ -147,10 +147,10 @@ def copies(results: Path) -> list[Path]:
 
 def read_copy(path: Path) -> Table:
     """Reads what `save_copy` wrote. This executes no code of a task."""
-    return Source.read(path, _MAX_COPY_BYTES).table(import_tasks=False)
+    return TableFile.read(path, _MAX_COPY_BYTES).table(import_tasks=False)
 
 
-class Source:
+class TableFile:
     """A parsed file whose rows are not yet validated, so that no task has been imported."""
 
     def __init__(
@@ -186,7 +186,7 @@ class Source:
         self._expanded = self._expand()
 
     @classmethod
-    def read(cls, path: Path, max_bytes: int = MAX_BYTES) -> Source:
+    def read(cls, path: Path, max_bytes: int = MAX_BYTES) -> TableFile:
         """Reads a file or an installed table, or raises ValueError."""
         file = locate(path)
         with prefixed(f"table {path}"):
@@ -249,7 +249,7 @@ class Source:
             seeds=self.seeds,
         )
         with prefixed(self._where):
-            table.with_sources(table.rows)  # refuses a parent row that does not precede its branch
+            table.with_parents(table.rows)  # refuses a parent row that does not precede its branch
         for row in table_rows:
             baseline = row.baseline or table.baseline
             if baseline not in (None, row.origin) and table.baseline_of(row) is None:

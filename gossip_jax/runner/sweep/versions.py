@@ -22,7 +22,7 @@ from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults, upgrade
-from gossip_jax.runner.storage.recovery.parent_run import Source
+from gossip_jax.runner.storage.recovery.parent_run import ParentCheckpoint
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
@@ -118,7 +118,7 @@ class Matcher:
 
     def _with_parent_compared(self, table: Table, row: Row, run: _StoredRun) -> _StoredRun:
         """Returns a stored run with a note on whether the row now starts from another run or step."""
-        planned_parent = self._options.source_run(table, row, run.config["seed"])
+        planned_parent = self._options.parent_run(table, row, run.config["seed"])
         if planned_parent is not None:
             stored_folder = Path(run.provenance[0]["started_from"]["folder"]).parent.name
             present_folder = planned_parent.record_path(self._options.out).parent.name
@@ -127,7 +127,7 @@ class Matcher:
             return run._replace(has_other_parent=is_comparable and stored_folder != present_folder)
         folders = self._options.folders_of(table, row)
         try:
-            parent = Source(Resolved.unchecked(row.config, init_folders=folders))
+            parent = ParentCheckpoint(Resolved.unchecked(row.config, init_folders=folders))
         except ValueError, OSError:  # The parent may have been deleted since.
             return run
         origin = run.config["origin"]
@@ -218,7 +218,7 @@ class Matcher:
 
         The dataset is read only once. Raises ValueError or OSError.
         """
-        dataset_key = config.source
+        dataset_key = config.data_key
         if dataset_key not in self.datasets:
             if dataset_key in self._absent_datasets:
                 return None

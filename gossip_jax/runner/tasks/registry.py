@@ -50,14 +50,14 @@ def is_published(task: str | None, dataset: str, text_file: object) -> bool:
     return task is None and dataset in TASKS and not text_file
 
 
-def arguments_of(task: str | None) -> Traits:
+def traits_of(task: str | None) -> Traits:
     """Describes a value of `--task`. A user's task has no traits."""
     return _PROVIDED.get(task or "", Traits())
 
 
 def frozen_for_export(task: str | None, frozen: PyTree) -> PyTree:
     """Returns frozen parameters in their true dtypes: fine-tuning holds bfloat16 as uint16 bits."""
-    if not arguments_of(task).packs_frozen:
+    if not traits_of(task).packs_frozen:
         return frozen
     return jax.tree.map(
         lambda leaf: leaf.view(jnp.bfloat16) if leaf.dtype == jnp.uint16 else leaf, frozen
@@ -66,14 +66,14 @@ def frozen_for_export(task: str | None, frozen: PyTree) -> PyTree:
 
 def is_quantised(task: str | None, frozen: PyTree) -> bool:
     """Returns whether frozen parameters are packed, several to a byte."""
-    if not arguments_of(task).packs_frozen:
+    if not traits_of(task).packs_frozen:
         return False
     return any(leaf.dtype == jnp.uint8 for leaf in jax.tree.leaves(frozen))
 
 
 def memory_remedy(task: str | None, frozen: PyTree) -> str:
     """Returns the flags of a task that would make its frozen parameters smaller, or ""."""
-    return "" if is_quantised(task, frozen) else arguments_of(task).quantised_by
+    return "" if is_quantised(task, frozen) else traits_of(task).quantised_by
 
 
 def find(dataset: str) -> TaskSpec:
@@ -85,4 +85,4 @@ def find(dataset: str) -> TaskSpec:
         raise ValueError(
             f"{flag('dataset')} must be {', '.join(TASKS)}, a path or a name; got {dataset!r}"
         )
-    return TASKS.get(dataset) or classification.own_task(dataset, tuple(TASKS))
+    return TASKS.get(dataset) or classification.user_dataset_task(dataset, tuple(TASKS))

@@ -84,7 +84,7 @@ class TaskSpec:
       outputs_first: `params -> booleans`, see `Task`; or None if the task does not say.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
-      own: imports a user's task. Only for `--task`.
+      import_task: imports a user's task. Only for `--task`.
       revision: the version of a built-in task. Increase it when a change alters the task's results.
     """
 
@@ -102,7 +102,7 @@ class TaskSpec:
     outputs_first: Callable[[PyTree], PyTree] = lambda params: None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     frozen: Callable[..., Any] = lambda memory_limit=None: None
-    own: Callable[[], Task] = _built_in
+    import_task: Callable[[], Task] = _built_in
     revision: int = 1
 
     @property

@@ -105,7 +105,7 @@ class Engine(NamedTuple):
     batch: PyTree  # the shapes of one worker's first batch
     is_in_memory: bool  # whether the training set consists of arrays, unlike a source or a stream
     is_streamed: bool
-    own_keys: frozenset[str]  # the paths of the random keys that differ between workers' states
+    per_worker_keys: frozenset[str]  # the paths of the random keys that differ between workers' states
     sums: PyTree  # the shapes of the result of a task's `score`
     host: capacity.Host
     local_bytes: int  # the size of one run's states in this process

@@ -312,6 +312,6 @@ def by_name(rows: Sequence[dict[str, float]]) -> dict[str, np.ndarray]:
 def finished(setup: RunSpec, sums: np.ndarray) -> dict[str, float]:
     """Returns the scores of a whole set, and records what a task's `finish` makes of them."""
     scores = setup.engine.program.scorer.finished(sums, setup.engine.sums)
-    if setup.identity.is_own and setup.config.task.own().finish:
+    if setup.identity.is_own and setup.config.task.import_task().finish:
         setup.log.finish_samples.add(sums, scores)
     return scores

@@ -54,7 +54,7 @@ class _ResidentShards(NamedTuple):
 
 
 class Feed:
-    """Provides the blocks of a group of runs. Call `seek` and `use` first.
+    """Provides the blocks of a group of runs. Call `seek` and `set_layout` first.
 
     Attributes:
       rounds: the runs' rounds in the present epoch.
@@ -173,7 +173,7 @@ class Feed:
             readings_by_run.append(by_worker)
         return readings_by_run
 
-    def use(self, blocks: BlockLayout) -> bool:
+    def set_layout(self, blocks: BlockLayout) -> bool:
         """Sets the layout of the next blocks, and returns whether that layout is possible.
 
         It is impossible if it asks for resident shards, and they cannot stay on the devices.

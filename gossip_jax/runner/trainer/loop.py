@@ -371,7 +371,11 @@ class Loop:
             opt_state = (state.opt_state[0], program.for_steps(replicas.drift))
             carry = carry._replace(state=state._replace(opt_state=opt_state))
         averager = None
-        if settings.share_statistics and program.step.turns and statistics.has_any(state.model_state):
+        if (
+            settings.share_statistics
+            and program.step.turns
+            and statistics.has_shared_arrays(state.model_state)
+        ):
             averager = statistics.Averager(program, program.from_steps(state.model_state))
 
         exchange_memory = None if separate is None else separate.memory
@@ -400,7 +404,7 @@ class Loop:
         engine = self._engine
         feed = self.feed
         for launch in self._compiler.candidates(feed.batch, feed.rounds):
-            if not feed.use(launch.blocks):
+            if not feed.set_layout(launch.blocks):
                 continue
             shapes = jax.tree.map(jax.ShapeDtypeStruct.like, self._arguments(carry))
             steps = self._compiler.compile(launch, feed.batch, shapes, exchange)

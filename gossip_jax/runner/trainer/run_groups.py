@@ -80,7 +80,7 @@ def _shared_traits(setup: RunSpec) -> dict[str, Hashable]:
     fixed = {name: value for name, value in config.settings().items() if name not in free}
     return {
         "settings": (engine.settings, repr(fixed), config.varies("alpha")),
-        "data": (config.source, signature(engine.batch), data.number_of(setup.validation)),
+        "data": (config.data_key, signature(engine.batch), data.number_of(setup.validation)),
         "workers": engine.workers,
         "length": engine.updates_per_epoch,
         "program": (config.with_seed(0).compiled(), engine.program.step.usage._replace(code=())),

@@ -50,12 +50,14 @@ def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None
     examples = max(setup.validation, setup.test, key=data.number_of)
     processes = setup.engine.processes
     share = batch_dependence.share_of(processes.rank, processes.size)
-    local_names = _dependent(config.task.own(), setup.engine.program, model, examples, seed, share)
+    local_names = _dependent(
+        config.task.import_task(), setup.engine.program, model, examples, seed, share
+    )
     of_processes = processes.barrier("the check of the scores", local_names)
     names = list(dict.fromkeys(itertools.chain.from_iterable(of_processes)))
     if not names:
         return
-    text = _explanation(config.task.own(), names)
+    text = _explanation(config.task.import_task(), names)
     if config.data.strict_task:
         accepting = flag("accept_changes", True)
         raise UserCodeError(
@@ -67,7 +69,7 @@ def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None
 
 def require_means_of(config: Resolved, program: Program, model: Model, examples: PyTree) -> None:
     """Like `require_means`, for a stored model of a user's task, outside any run."""
-    task = config.task.own()
+    task = config.task.import_task()
     names = _dependent(task, program, lambda: model, examples, 0, batch_dependence.share_of(0, 1))
     if names and config.data.strict_task:
         raise UserCodeError(_explanation(task, names))

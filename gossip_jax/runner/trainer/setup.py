@@ -19,7 +19,7 @@ from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.user.loading import user_code
 from gossip_jax.runner.trainer.checks import inspection, used_columns
-from gossip_jax.runner.trainer.checks.finish_samples import Totals
+from gossip_jax.runner.trainer.checks.finish_samples import FinishCalls
 from gossip_jax.runner.trainer.checks.identity import Identity
 from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.data.batches import Batches
@@ -53,7 +53,7 @@ class RunLog:
 
     control: Control
     other_bytes: OtherBytes
-    finish_samples: Totals = dataclasses.field(default_factory=Totals)
+    finish_samples: FinishCalls = dataclasses.field(default_factory=FinishCalls)
     speed: SpeedMeter = dataclasses.field(default_factory=SpeedMeter)
 
 
@@ -168,7 +168,7 @@ def set_up(
         examples = _count_examples(batches, num_workers, processes)
 
     warnings = batches.warnings
-    own_keys = frozenset[str]()
+    per_worker_keys = frozenset[str]()
     sums = None
     if config.data.task is not None:  # the program must suit what the user's functions do
         task = inspection.inspect(config, program, batches.batch, batches.validation, dataset.test)
@@ -176,7 +176,7 @@ def set_up(
         usage = optimizer_needs.find(config, batches.updates_per_epoch, task.params, task.loss)
         program = program_for(usage, task.values, task.shared, task.once_a_step)
         warnings = (*warnings, *task.warnings)
-        own_keys = inspection.own_keys(program, task.streams)
+        per_worker_keys = inspection.per_worker_keys(program, task.streams)
         sums = task.sums
     if program.can_hold_one_model(batches.batch):
         step = program.step
@@ -212,7 +212,7 @@ def set_up(
         batch=batches.batch,
         is_in_memory=batches.is_in_memory,
         is_streamed=batches.is_streamed,
-        own_keys=own_keys,
+        per_worker_keys=per_worker_keys,
         sums=sums,
         host=host,
         local_bytes=processes.worker_counts(len(workers))[processes.rank] * state_bytes,
@@ -330,9 +330,9 @@ def initial_progress(setup: RunSpec) -> Progress:
     engine = setup.engine
     num_workers = engine.settings.num_workers
     state = engine.program.init(*init_arguments(setup))
-    if engine.own_keys:
+    if engine.per_worker_keys:
         placement = engine.program.placement
-        common_keys = worker_keys.select(state, engine.own_keys)
+        common_keys = worker_keys.select(state, engine.per_worker_keys)
         workers = placement.scatter(np.array(engine.workers, np.int32))
         distinct_keys = placement.map(worker_keys.initial)(common_keys, workers)
         state = worker_keys.replaced(state, distinct_keys)

@@ -62,11 +62,11 @@ def first_public(hosts: Iterable[str]) -> str | None:
     """
     for host in hosts:
         try:
-            plain_host = plain(host)
+            canonical_host = canonical_ip(host)
         except ValueError:
             return host
-        if not any(ip_address(plain_host) in network for network in _PRIVATE_NETWORKS):
-            return plain_host
+        if not any(ip_address(canonical_host) in network for network in _PRIVATE_NETWORKS):
+            return canonical_host
     return None
 
 
@@ -87,7 +87,7 @@ def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> l
     addresses: list[str] = []
     for *_, socket_address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
         numeric_host, _ = socket.getnameinfo(socket_address[:4], socket.NI_NUMERICHOST)
-        addresses.append(plain(numeric_host))
+        addresses.append(canonical_ip(numeric_host))
     usable = [address for address in addresses if trust_network or not first_public([address])]
     if usable:
         return usable
@@ -152,7 +152,7 @@ def is_local(host: str) -> bool:
     return True
 
 
-def plain(host: str) -> str:
+def canonical_ip(host: str) -> str:
     """Returns an IP address in its canonical form. Raises ValueError if the text is no IP address.
 
     The form ::ffff:a.b.c.d, in which a dual-stack socket shows an IPv4 address, becomes a.b.c.d.
@@ -163,7 +163,7 @@ def plain(host: str) -> str:
     return str(address)
 
 
-def own_address(advertised: str) -> str:
+def advertised_address(advertised: str) -> str:
     """Returns the IP address for --advertise-address, which is an address or the name of an interface.
 
     Raises:
@@ -173,7 +173,7 @@ def own_address(advertised: str) -> str:
     if interfaces.get(advertised):
         return interfaces[advertised][0]
     with contextlib.suppress(ValueError):  # a text that is no IP address gets the error below
-        host = plain(advertised.strip("[]"))
+        host = canonical_ip(advertised.strip("[]"))
         if interface_of(host) or ip_address(host).is_loopback:
             return host
     listed = ", ".join(f"{name} ({', '.join(hosts)})" for name, hosts in interfaces.items() if hosts)

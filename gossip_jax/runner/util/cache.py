@@ -73,12 +73,12 @@ def directory(name: str) -> Path | None:
     return folder if os.access(folder, os.W_OK) else None
 
 
-def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
+def arrays(name: str, key: object, make: Callable[[], Arrays]) -> Arrays:
     """Returns the result of `make`, memory-mapped from the cache if it is there.
 
     Args:
       name: the name of the entry, a valid file name.
-      source: a JSON value that identifies the input. If it changes, the entry is made again.
+      key: a JSON value that identifies the input. If it changes, the entry is made again.
       make: returns the arrays by name. Its exceptions propagate.
     """
     folder = directory("arrays")
@@ -86,10 +86,10 @@ def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
         return make()
     path = folder / name
     with contextlib.suppress(OSError, ValueError, EOFError):
-        return _read(path, source)
+        return _read(path, key)
     result = make()
     with contextlib.suppress(OSError):
-        _write(path, source, result)
+        _write(path, key, result)
     return result
 
 

@@ -20,7 +20,7 @@ from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
-from gossip_jax.runner.tasks.user.loading import Sources, syntax
+from gossip_jax.runner.tasks.user.loading import CodeFiles, syntax
 from gossip_jax.runner.trainer.update import factory_arguments
 from gossip_jax.runner.trainer.update.optimizer import make_parts
 from gossip_jax.spec import Spec
@@ -274,7 +274,7 @@ def test_a_resumed_run_notices_another_partial_function():
 def test_the_digest_of_code_is_the_same_in_all_versions_of_python():
     code = """for a, b in x:\n    print(f"{a['k']:>{b}} {a!r:{b}}", lambda: 0)\ndef f(x=None): ..."""
     Path("mine.py").write_text(code)
-    assert Sources.of(Path("mine.py"), Path()).digest.endswith("-f63ad8d5ff635c17")
+    assert CodeFiles.of(Path("mine.py"), Path()).digest.endswith("-f63ad8d5ff635c17")
     for old, new in ((">", "<"), ("None", "0"), ("!r", ""), ("0", "False"), ("0", "''")):
         assert syntax(ast.parse(code)) != syntax(ast.parse(code.replace(old, new)))
 

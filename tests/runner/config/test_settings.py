@@ -26,7 +26,7 @@ from gossip_jax.runner.config import (
     resolve,
     typed,
 )
-from gossip_jax.runner.config.config import GROUPS
+from gossip_jax.runner.config.config import SECTIONS
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.images import datasets
@@ -132,7 +132,7 @@ def test_every_option_of_a_protocol_is_a_setting_of_the_same_type_and_default(sp
 
 def test_no_two_groups_have_a_setting_of_one_name():
     """A protocol's option becomes a setting by itself, and could hide another."""
-    names = [name for group in GROUPS.values() for name in vars(group())]
+    names = [name for section in SECTIONS.values() for name in vars(section())]
     assert len(names) == len({*names})
 
 

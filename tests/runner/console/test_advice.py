@@ -10,8 +10,7 @@ from scipy.sparse.csgraph import connected_components
 
 import gossip_jax as gj
 from gossip_jax._training import absence, training
-from gossip_jax.runner.config import Config
-from gossip_jax.runner.config.schedules import groups_in_turn, make_graph
+from gossip_jax.runner.config import Config, schedules
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.schedules.rounds import initiated
@@ -45,14 +44,14 @@ def first_warning(setup):
 )
 def test_disconnected_groups_match_the_components_of_the_rounds(graph, period, pace):
     """Over one full common period, after which the contacts repeat."""
-    draw = gj.schedules.round_robin(make_graph(graph, len(pace)), period)
+    draw = gj.schedules.round_robin(schedules.make_graph(graph, len(pace)), period)
     updates = math.lcm(draw.graph.num_turns * period, *pace)
     rounds = training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
     absent = np.arange(1, updates + 1)[:, None] % np.array(pace) != 0
     receives = np.asarray(initiated(absence.mask_workers(rounds, absent))).any(axis=0)
     number, group = connected_components(receives, connection="strong")
     expected = {tuple(np.flatnonzero(group == one).tolist()) for one in range(number)}
-    assert set(groups_in_turn(draw.graph, period, pace)) == expected
+    assert set(schedules.connected_components(draw.graph, period, pace)) == expected
 
 
 @pytest.mark.slow

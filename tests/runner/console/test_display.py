@@ -63,7 +63,7 @@ def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypat
         clock.now += 30
         assert "epoch 1/4" in line()
         shown.step(15, [0.25])
-        assert shown._now().position == 1.5
+        assert shown._current_status().position == 1.5
         assert "step 15, loss 0.25, 0.17 steps/s, left 0:02:30" in line()
 
 
@@ -80,8 +80,8 @@ def test_the_line_of_a_group_gives_ranges_over_its_runs(monkeypatch):
         for score in (1e14, 0.25, 4.0)
     ]
     shown.update([Epoch(progress, metrics) for metrics in validations])
-    assert "loss 0.5 to 2e+14," in shown._now().text
-    assert "optimum 0.25 to 4 (1 diverged)," in shown._now().text
+    assert "loss 0.5 to 2e+14," in shown._current_status().text
+    assert "optimum 0.25 to 4 (1 diverged)," in shown._current_status().text
 
 
 def test_the_remaining_time_excludes_compilation(monkeypatch):

@@ -26,10 +26,10 @@ def errors(*trees):
             meeting.wait()
             return [*values]
 
-        group = ProcessGroup()
-        vars(group).update(size=len(trees), rank=rank, processes=range(len(trees)), barrier=barrier)
+        processes = ProcessGroup()
+        vars(processes).update(size=len(trees), rank=rank, ids=range(len(trees)), barrier=barrier)
         try:
-            return agreement.require_same_arrays(group, {"params": trees[rank]})
+            return agreement.require_same_arrays(processes, {"params": trees[rank]})
         except ValueError as error:
             return str(error)
 

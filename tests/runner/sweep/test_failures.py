@@ -47,10 +47,10 @@ def train(tmp_path):
         flags = {"download": True, "data_dir": tmp_path / "data"} | flags
         options = SweepOptions(out=tmp_path, backend="vmap", **flags)
         runs = options.runs(table, table.rows, range(options.seeds))
-        plan = sweep.Plan(lambda: [runs], lambda: runs, is_by_priority=True)
+        agenda = sweep.Agenda(lambda: [runs], lambda: runs, is_by_priority=True)
         with ThreadPoolExecutor(1) as thread:
             console = Console(file=io.StringIO())
-            outlook = thread.submit(command.train_here, options, plan, console, deadline).result()
+            outlook = thread.submit(command.train_here, options, agenda, console, deadline).result()
         return outlook, [f"{run.label}{run.seed}" for run in runs if run.has_record(tmp_path)]
 
     return train

@@ -56,7 +56,7 @@ def run_missing(runs, results, console, runs_at_once=1, tables=(), **options):
     """Returns the outlook of a sweep in this process."""
     settings = SweepOptions(out=results, runs_at_once=runs_at_once)
     return command.train_here(
-        settings, sweep.Plan(lambda: [runs], lambda: runs, tables), console, **options
+        settings, sweep.Agenda(lambda: [runs], lambda: runs, tables), console, **options
     )
 
 
@@ -638,8 +638,10 @@ def test_finished_runs_are_counted_among_all_while_a_row_is_tuned(tmp_path):
     tiny, shown = table("A = { learning_rate = [0.1, 0.2] }"), io.StringIO()
     write_run(tmp_path, tiny, tiny.rows[0].at((0.1,)), 0.5)
     wanted = functools.partial(SweepOptions(out=tmp_path, backend="vmap").runs, tiny, tiny.rows, [0, 1])
-    plan = sweep.Plan(lambda: [wanted()], lambda: wanted(guess=True))
-    command.train_here(SweepOptions(out=tmp_path), plan, Console(file=shown), should_stop=lambda: True)
+    agenda = sweep.Agenda(lambda: [wanted()], lambda: wanted(guess=True))
+    command.train_here(
+        SweepOptions(out=tmp_path), agenda, Console(file=shown), should_stop=lambda: True
+    )
     assert "1 of 3 runs are there already" in shown.getvalue()
 
 

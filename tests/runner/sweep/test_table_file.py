@@ -494,7 +494,7 @@ def test_expand_makes_a_row_for_each_value_that_takes_effect():
         f"AR, workers = {row.config['workers']}" for row in table.rows
     ]
     assert not any(row.warnings for row in table.rows)
-    assert table_file.Source("t", EXPANDED.replace("[2, 4]", "[2, 16]"), None).max_workers == 16
+    assert table_file.TableFile("t", EXPANDED.replace("[2, 4]", "[2, 16]"), None).max_workers == 16
 
 
 def test_an_expanded_row_shares_its_runs_with_one_that_is_written_out():

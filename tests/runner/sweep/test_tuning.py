@@ -388,5 +388,5 @@ def test_a_row_that_fixes_a_tuned_setting_is_not_on_the_line_of_the_tuned_rows(t
     for row in table.rows:
         write_choices(tmp_path, table, row)
     found = Results(tmp_path, [table]).of_length(table, Length(3, None))
-    first, second, third = (labels.kind(runs.row, ["p"]) for runs in found)
+    first, second, third = (labels.settings_key(runs.row, ["p"]) for runs in found)
     assert first == second != third

@@ -134,7 +134,7 @@ def test_a_missing_test_set_is_held_out_and_a_validation_set_is_used():
 def test_a_test_set_is_found_under_its_other_names_but_not_in_a_run_of_0_8(name):
     others = {"class_names": NAMES, "image_mean": GREY.mean(axis=0), "about": np.array({})}
     save(x_test=None, y_test=None, **{f"x_{name}": GREY[TEST], f"y_{name}": LABELS[TEST]}, **others)
-    assert len(datasets.load_own("a.npz", reader=4).train.label) == 20
+    assert len(datasets.load_user_dataset("a.npz", reader=4).train.label) == 20
     assert_holds(load("a.npz"), GREY)
 
 

@@ -297,14 +297,14 @@ def test_validation_and_test_use_their_own_windows(file):
 
 
 def test_processes_that_read_different_texts_get_an_error():
-    group = SimpleNamespace(broadcast=lambda text, name: text)
+    processes = SimpleNamespace(broadcast=lambda text, name: text)
     setup = SimpleNamespace(
         about={"sha256": "a"},
         batches=SimpleNamespace(is_streamed=False),
-        engine=SimpleNamespace(processes=group),
+        engine=SimpleNamespace(processes=processes),
     )
     frontend.require_same_data(cast(RunSpec, setup))
-    group.broadcast = lambda text, name: text.replace('"a"', '"b"')
+    processes.broadcast = lambda text, name: text.replace('"a"', '"b"')
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
         frontend.require_same_data(cast(RunSpec, setup))
 

@@ -129,8 +129,10 @@ def test_a_dataset_is_decoded_again_only_if_its_files_changed(kept, monkeypatch,
 
     monkeypatch.setattr(prepared, "_decode", counting)
     for _ in range(2):
-        np.testing.assert_array_equal(datasets.load_own("mine", tmp_path / "tfds").train.image, pixels)
+        np.testing.assert_array_equal(
+            datasets.load_user_dataset("mine", tmp_path / "tfds").train.image, pixels
+        )
     assert len(calls) == 1
     os.utime(next(folder.glob("mine-train*")), ns=(1, 1))
-    datasets.load_own("mine", tmp_path / "tfds")
+    datasets.load_user_dataset("mine", tmp_path / "tfds")
     assert len(calls) == 2

@@ -38,7 +38,7 @@ def refuse(processes: ProcessGroup, message: str, culprits: Collection[int]) -> 
     leaving = set(culprits) & set(processes.newcomers)
     if not leaving:
         raise RefusedError(message)
-    while processes.processes[processes.rank] not in leaving:
+    while processes.ids[processes.rank] not in leaving:
         processes.barrier("the refusal of a process")
     raise ValueError(message)
 
@@ -66,12 +66,12 @@ def require_same_arrays(processes: ProcessGroup, trees: Mapping[str, object]) ->
     )
     # The reference is the first process that is not joining a live run.
     reference_rank = next(
-        rank for rank, process in enumerate(processes.processes) if process not in processes.newcomers
+        rank for rank, process in enumerate(processes.ids) if process not in processes.newcomers
     )
-    reference = f"process {processes.processes[reference_rank]}"
+    reference = f"process {processes.ids[reference_rank]}"
     reference_summaries = summaries_by_rank[reference_rank]
     remedy = "give all the same task and weights"
-    for process, summaries in zip(processes.processes, summaries_by_rank, strict=True):
+    for process, summaries in zip(processes.ids, summaries_by_rank, strict=True):
         for name in reference_summaries | summaries:
             expected, _ = reference_summaries.get(name, _MISSING)
             actual, _ = summaries.get(name, _MISSING)
@@ -91,7 +91,7 @@ def require_same_arrays(processes: ProcessGroup, trees: Mapping[str, object]) ->
         local_sketches, list[tuple[float, list[float]]], "the model's values"
     )
     reference_sketches = sketches_by_rank[reference_rank]
-    for process, sketches in zip(processes.processes, sketches_by_rank, strict=True):
+    for process, sketches in zip(processes.ids, sketches_by_rank, strict=True):
         for name, reference_sketch, sketch in zip(unequal, reference_sketches, sketches, strict=True):
             tolerance, reference_projections = reference_sketch
             _, projections = sketch

@@ -20,7 +20,7 @@ from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.leaves import Arrays
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS
 from gossip_jax.runner.storage.recovery import agreement, optimizer_state
-from gossip_jax.runner.storage.recovery.parent_run import Source
+from gossip_jax.runner.storage.recovery.parent_run import ParentCheckpoint
 from gossip_jax.runner.trainer.devices import layout
 from gossip_jax.runner.trainer.engine import Engine
 from gossip_jax.runner.trainer.progress.state import Progress
@@ -67,7 +67,7 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     layout.release(initial.state)
     config = setup.config
     engine = setup.engine
-    parent = Source(config, engine.processes)
+    parent = ParentCheckpoint(config, engine.processes)
     divided = optimizer_state.divided(setup)
     params = leaves.by_name(engine.worker_state.params)
     lasting = [name for name in divided.protocol if not _RESTARTED.search(_fields_of(name, params))]
@@ -105,7 +105,7 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
             arrays[name] = stored[worker][stored_name].astype(arrays[name].dtype)
         state = leaves.to_tree(arrays, engine.worker_state)
         # A random key that does not continue this worker's stream must be made distinct.
-        copied_paths = engine.own_keys
+        copied_paths = engine.per_worker_keys
         if worker in continuing:
             copied_paths = copied_paths.difference(stored_names, _of_model(sample))
         copied_keys = worker_keys.select(state, copied_paths)
@@ -173,7 +173,9 @@ def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str,
     return stored_names
 
 
-def _match_protocol(setup: RunSpec, parent: Source, wanted: Shapes, stored: Arrays) -> dict[str, str]:
+def _match_protocol(
+    setup: RunSpec, parent: ParentCheckpoint, wanted: Shapes, stored: Arrays
+) -> dict[str, str]:
     """Like `_match`, for the state of the protocol."""
     config = setup.config
     is_same = portable(config.select(_OF_THE_PROTOCOL)) == portable(
@@ -209,7 +211,7 @@ def _model_shapes(engine: Engine) -> Shapes:
     return jax.eval_shape(leaves.raw, engine.worker_state._replace(opt_state=()))
 
 
-def _require_same_model(engine: Engine, parent: Source, stored: Arrays) -> None:
+def _require_same_model(engine: Engine, parent: ParentCheckpoint, stored: Arrays) -> None:
     there = _of_model(stored)
     here = _model_shapes(engine)
 
@@ -244,7 +246,7 @@ def _initialised(setup: RunSpec, stored: Mapping[int, Arrays]) -> dict[int, Arra
 
 
 def _collect(
-    setup: RunSpec, parent: Source, continuing: Collection[int], needs_mean: bool
+    setup: RunSpec, parent: ParentCheckpoint, continuing: Collection[int], needs_mean: bool
 ) -> tuple[dict[int, Arrays], Arrays]:
     """Returns the stored states of this process's `continuing` workers, and the mean state if needed.
 
@@ -289,7 +291,7 @@ def _collect(
     return local_states, mean
 
 
-def _is_averaged(parent: Source, name: str, leaf: np.ndarray) -> bool:
+def _is_averaged(parent: ParentCheckpoint, name: str, leaf: np.ndarray) -> bool:
     """Returns whether the mean state has the mean of a leaf, and not the first worker's."""
     is_of_first = name.startswith(MODEL_STATE) and not parent.config.averages_statistics
     return jnp.issubdtype(leaf.dtype, jnp.inexact) and not is_of_first
@@ -302,7 +304,7 @@ def _difference(leaf: np.ndarray, other: np.ndarray) -> np.ndarray:
     return np.subtract(leaf.astype(wide), other.astype(wide), out=zeros, where=leaf != other)
 
 
-def _describe(config: Resolved, parent: Source, note: Mapping[str, Any]) -> list[str]:
+def _describe(config: Resolved, parent: ParentCheckpoint, note: Mapping[str, Any]) -> list[str]:
     """Returns lines on what the run takes from its parent, and on the settings in which they differ."""
     if note["replicas"] == "own":
         replicas = "each worker keeps its replica"

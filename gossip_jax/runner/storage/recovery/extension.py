@@ -57,7 +57,7 @@ def refusal(setup: RunSpec, stored: Mapping[str, Any]) -> str | None:
     after = setup.batches.num_steps
     if after <= before or config["schedule"] != OWN:
         return None
-    schedule = config.task.own().schedule
+    schedule = config.task.import_task().schedule
     if schedule is None:
         return None
     counts = np.linspace(before, min(after, 2**31) - 1, min(after - before, _SAMPLED_STEPS))

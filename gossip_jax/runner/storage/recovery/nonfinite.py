@@ -304,7 +304,9 @@ def _restart_workers(journal: Journal, progress: Progress) -> Progress:
     nonfinite = waiting & set(_nonfinite_workers(setup, progress._replace(isolated={})))
     local_states = states.to_host(setup, progress.state)
     finite_states = {worker: state for worker, state in local_states.items() if worker not in nonfinite}
-    state = states.to_devices(setup, states.restarted(setup, finite_states, waiting, progress.workers))
+    state = states.to_devices(
+        setup, states.restart_workers(setup, finite_states, waiting, progress.workers)
+    )
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
     return corrections.centred(setup, progress._replace(state=state, isolated=isolated))
 

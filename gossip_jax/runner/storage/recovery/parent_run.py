@@ -51,7 +51,7 @@ class _Offer(NamedTuple):
     parts: list[tuple[Part, int]]  # each with its step
 
 
-class Source:
+class ParentCheckpoint:
     """The complete checkpoint of a stored run from which a new run starts.
 
     Args:
@@ -73,7 +73,7 @@ class Source:
 
     def __init__(self, config: Resolved, processes: ProcessGroup = SINGLE_PROCESS):
         self._processes = processes
-        self._process = processes.processes[processes.rank]
+        self._process = processes.ids[processes.rank]
         # The parts that this process can read, each with its run's checkpoints and its notes.
         self._local_parts: dict[Part, tuple[Checkpoints, dict[str, Any]]] = {}
         given = config["init_folders"] or config["init_from"]
@@ -99,7 +99,7 @@ class Source:
         notes = {}
         if first.process == self._process:
             _, notes = self._local_parts[first]
-        holder = processes.processes.index(first.process)
+        holder = processes.ids.index(first.process)
         self.notes = processes.gather(notes, dict[str, Any], "the history of the source")[holder]
         self.config = from_stored(self.notes["settings"])
 
@@ -115,7 +115,7 @@ class Source:
         The state is None in all other processes. The process whose rank `homes` gives for a worker
         reads that worker if it can. Raises like `Checkpoints.open`.
         """
-        process_ids = self._processes.processes
+        process_ids = self._processes.ids
         loaded: dict[int, leaves.Arrays] = {}  # the states in the part that was read last
         for worker in self.active:
             holding = [part for part in self._state.parts if worker in part.workers]
@@ -197,10 +197,10 @@ def _about_held(folder: Path) -> dict[str, Any]:
     return strict_json.read(folder / _HELD) if exists(folder / _HELD) else {}
 
 
-def _hold(config: Resolved, folder: Path, processes: ProcessGroup = SINGLE_PROCESS) -> Source:
-    """Chooses the checkpoint to start from, and holds it in a folder. Raises like `Source`."""
+def _hold(config: Resolved, folder: Path, processes: ProcessGroup = SINGLE_PROCESS) -> ParentCheckpoint:
+    """Chooses the parent's checkpoint, and holds it in a folder. Raises like `ParentCheckpoint`."""
     for _ in range(_ATTEMPTS):
-        parent = Source(config, processes)
+        parent = ParentCheckpoint(config, processes)
         is_held = parent.hold(folder, processes.local_workers(config.training.workers))
         if all(processes.barrier("the copy of the source", is_held)):
             return parent
@@ -239,8 +239,8 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
             sync(partial)
             partial.rename(folder)
         elif step is None:
-            held_step = Source(Resolved.unchecked(config, init_folders=(str(folder),))).step
-            latest = Source(config).step
+            held_step = ParentCheckpoint(Resolved.unchecked(config, init_folders=(str(folder),))).step
+            latest = ParentCheckpoint(config).step
             if latest != held_step:
                 log.warning(
                     f"the table's runs start from step {held_step} of {given[0]}, as they first did. "
@@ -267,7 +267,7 @@ def _held_of_deleted(config: Resolved, given: tuple[str, ...], shelf: Path) -> t
     for note in sorted(notes, key=os.path.getmtime, reverse=True):
         held = (str(note.parent),)
         with contextlib.suppress(ValueError, OSError):  # a damaged one may be of another row
-            parent = Source(Resolved.unchecked(config, init_folders=held))
+            parent = ParentCheckpoint(Resolved.unchecked(config, init_folders=held))
             is_of_step = note.parent.name.startswith(_name_on_shelf([parent.run], step))
             if is_of_step and os.path.realpath(parent.folder) in wanted:
                 return held
@@ -326,7 +326,9 @@ def with_origin(
     begun: Mapping[str, Any] | None = None,
     folder: Path | None = None,
 ) -> Resolved:
-    """Returns the settings with the `origin` of a run that starts from another. Raises like `Source`.
+    """Returns the settings with the `origin` of a run that starts from another.
+
+    It raises like `ParentCheckpoint`.
 
     Args:
       config: the settings. Any one process may give `init_from`.
@@ -353,7 +355,7 @@ def with_origin(
             agreement.refuse(processes, f"{problem}: start all processes again", ())
         return config
     if folder is None:
-        parent = Source(config, processes)
+        parent = ParentCheckpoint(config, processes)
     else:
         parent = _hold(config, folder, processes)
         config = Resolved.unchecked(config, init_folders=(str(folder),))
@@ -373,7 +375,7 @@ def _refuse_other_sources(config: Resolved, processes: ProcessGroup) -> None:
         names, step = _named(config["init_from"])  # a host may have had no part in the parent run
         is_other = origin is None or bool(names - {origin.run}) or step not in (None, origin.step)
     is_other_by_rank = processes.barrier("the sources of the processes", is_other)
-    culprits = list(itertools.compress(processes.processes, is_other_by_rank))
+    culprits = list(itertools.compress(processes.ids, is_other_by_rank))
     if culprits:
         began = f"from step {origin.step} of its source" if origin else "from a new model"
         message = (
@@ -383,7 +385,9 @@ def _refuse_other_sources(config: Resolved, processes: ProcessGroup) -> None:
         agreement.refuse(processes, message, culprits)
 
 
-def _has_same_data(parent: Source, config: Resolved, dataset: Dataset, processes: ProcessGroup) -> bool:
+def _has_same_data(
+    parent: ParentCheckpoint, config: Resolved, dataset: Dataset, processes: ProcessGroup
+) -> bool:
     """Returns whether any process has the training data that the parent's worker had there."""
     first_local_worker = processes.local_workers(config.training.workers)[0]
     worker = min(first_local_worker, parent.config.training.workers - 1)
@@ -393,7 +397,7 @@ def _has_same_data(parent: Source, config: Resolved, dataset: Dataset, processes
     return any(processes.barrier("the data of the source", is_same))
 
 
-def _cursor(parent: Source, config: Resolved, dataset: Dataset) -> Cursor:
+def _cursor(parent: ParentCheckpoint, config: Resolved, dataset: Dataset) -> Cursor:
     """Returns the place in the parent's order of the data at which a run with `config` continues."""
     parent_config = parent.config
     first = parent_config.cursor

@@ -120,7 +120,7 @@ class _Survey:
         self._journal = journal
         self._setup = setup
         self._processes = processes
-        self._process = processes.processes[processes.rank]
+        self._process = processes.ids[processes.rank]
         num_workers = setup.config.training.workers
         saved = history.on_disk(
             journal.checkpoints, self._process, num_workers, setup.engine.local_workers, self._warn
@@ -132,9 +132,7 @@ class _Survey:
         abandoned = [Mark.parse(text) for text in setup.config.output.abandon]
         offers = processes.gather(_Offer(local_parts, name, abandoned), _Offer, "the saved states")
         self.parts = [part for offer in offers for part in offer.parts]
-        self._runs = {
-            process: offer.run for process, offer in zip(processes.processes, offers, strict=True)
-        }
+        self._runs = {process: offer.run for process, offer in zip(processes.ids, offers, strict=True)}
         self._abandoned = {mark for offer in offers for mark in offer.abandoned}
         self._opened: dict[Part, Checkpoint] = {}
 
@@ -145,13 +143,13 @@ class _Survey:
     def choose(self, hint: Hint) -> State:
         """Returns the intact state from which the run continues, or raises ValueError."""
         processes = self._processes
-        outcome = self._decide(processes.processes)
+        outcome = self._decide(processes.ids)
         while isinstance(outcome, State):
             if self._verify(outcome):
                 return outcome
-            outcome = self._decide(processes.processes)  # now without the damaged parts
+            outcome = self._decide(processes.ids)  # now without the damaged parts
         # A newcomer is a culprit if it alone keeps the settled processes from a decision.
-        settled = set(processes.processes) - set(processes.newcomers)
+        settled = set(processes.ids) - set(processes.newcomers)
         culprits = []
         for newcomer in processes.newcomers:
             if not isinstance(self._decide(settled | {newcomer}), State):
@@ -206,7 +204,7 @@ class _Survey:
                 notes = snapshots.read_notes(journal)
             else:
                 notes = journal.checkpoints.notes(chosen.position, part.name)
-        holder = processes.processes.index(part.process)
+        holder = processes.ids.index(part.process)
         notes = processes.gather(notes, dict[str, Any], "the run's history")[holder]
         path = journal.checkpoints.path / folder_name(chosen.position)
         return notes if part.name is None else journal.checked(notes, path)
@@ -219,7 +217,7 @@ class _Survey:
         local_states: states.States = {}
         loaded: states.States = {}  # the states in the part that was read last
         for worker, part in parts_to_read.items():
-            sender = self._processes.processes.index(part.process)
+            sender = self._processes.ids.index(part.process)
             receiver = setup.engine.rank_of(worker)
             state = None
             if part.process == self._process:
@@ -236,7 +234,7 @@ class _Survey:
         healthy = [worker for worker in progress.workers if worker in parts_to_read]
         if not healthy:
             raise ValueError(f"all workers that were left after {chosen.position} are isolated")
-        stacked = states.to_devices(setup, states.restarted(setup, local_states, joined, healthy))
+        stacked = states.to_devices(setup, states.restart_workers(setup, local_states, joined, healthy))
         isolated = {worker: step for worker, step in progress.isolated.items() if worker not in joined}
         progress = progress._replace(state=stacked, isolated=isolated)
         return corrections.centred(setup, progress) if joined else progress
@@ -263,7 +261,7 @@ class _Survey:
         )
         combined = Changes.of_all(differences for differences, _ in answers)
         culprits = [
-            processes.processes[rank]
+            processes.ids[rank]
             for rank, (differences, is_accepted) in enumerate(answers)
             if differences and not is_accepted
         ]
@@ -302,7 +300,7 @@ class _Survey:
         """Returns the part from which each present worker is read: if possible, in its own process."""
         by_worker = {}
         for worker in self._setup.engine.workers:
-            home = self._processes.processes[self._setup.engine.rank_of(worker)]
+            home = self._processes.ids[self._setup.engine.rank_of(worker)]
             holding = [part for part in state.parts if worker in part.workers]
             if holding:
                 at_home = [part for part in holding if part.process == home]

@@ -97,14 +97,14 @@ def classification(
     return Learner(init, loss, score, eval_batch_size=_EVAL_BATCH_SIZE)
 
 
-def own_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
+def user_dataset_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
     """Returns the task of a user's dataset, without touching its files.
 
     Args:
       dataset: an .npz file, a folder of images, or the name of a prepared dataset.
       built_in: the names to suggest if it is not found.
     """
-    load = functools.partial(datasets.load_own, dataset, built_in=built_in)
+    load = functools.partial(datasets.load_user_dataset, dataset, built_in=built_in)
     # The name becomes part of the names of folders.
     name = re.sub(r"[^\w.-]+", "_", PurePath(dataset).name).strip("._")[:50] or "images"
     reads = ("task_dir",) if dataset.lower().endswith(".npz") else ("task_dir", "image_size")

@@ -164,7 +164,7 @@ def may_be_prepared(dataset: str) -> bool:
     return bool(tfds.NAME.fullmatch(dataset)) and not dataset.lower().endswith(".npz")
 
 
-def load_own(
+def load_user_dataset(
     dataset: str,
     data_dir: Path | None = None,
     task_dir: Path | None = None,

@@ -30,7 +30,7 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.tasks.user import checks, indexed
-from gossip_jax.runner.tasks.user.loading import Source, parse_arguments, user_code
+from gossip_jax.runner.tasks.user.loading import TaskReference, parse_arguments, user_code
 from gossip_jax.runner.util import keywords, memory, numerics, retracing
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.flag_names import flag
@@ -88,51 +88,51 @@ class TaskInfo:
             raise ValueError(f"task_info must hold metrics and defaults; got {content!r}") from error
 
 
-def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
+def spec(reference: TaskReference, info: TaskInfo | None) -> TaskSpec:
     """Returns the spec of a user's task. With `info`, the task is imported only when it is used."""
-    described = info or TaskInfo.of(source.load())
+    described = info or TaskInfo.of(reference.load())
     return TaskSpec(
-        name=source.reference.rpartition(":")[2],
+        name=reference.text.rpartition(":")[2],
         metrics=tuple(described.metrics),
         defaults=dict(described.defaults),
         models=(),
         reads=("text_file", "text_encoding", "text_field"),
-        load=functools.partial(_load_data, source),
-        make=lambda dataset, frozen=None: _learner(source.load(), frozen),
-        labels=functools.partial(_labels, source),
-        groups=functools.partial(_groups, source),
-        stacked=functools.partial(_marked_leaves, source, "stacked"),
-        outputs_first=functools.partial(_marked_leaves, source, "outputs_first"),
-        frozen=functools.partial(_load_frozen, source),
-        own=source.load,
+        load=functools.partial(_load_data, reference),
+        make=lambda dataset, frozen=None: _learner(reference.load(), frozen),
+        labels=functools.partial(_labels, reference),
+        groups=functools.partial(_groups, reference),
+        stacked=functools.partial(_marked_leaves, reference, "stacked"),
+        outputs_first=functools.partial(_marked_leaves, reference, "outputs_first"),
+        frozen=functools.partial(_load_frozen, reference),
+        import_task=reference.load,
     )
 
 
 def _load_data(
-    source: Source, data_dir: Path | None, scored: str | None = None, **text_settings: Any
+    reference: TaskReference, data_dir: Path | None, scored: str | None = None, **text_settings: Any
 ) -> Dataset:
     """Calls the data function and checks its splits. See `Resolved.load` for `scored`."""
-    task = source.load()
+    task = reference.load()
     data = task.data
     offered = {"data_dir": data_dir, **text_settings}
     for name, value in offered.items():
         if value is not None and not (callable(data) and keywords.takes(data, name)):
             raise ValueError(
                 f"{flag(name, value)} is not used: the data function of "
-                f"{source.reference} has no argument {name}"
+                f"{reference.text} has no argument {name}"
             )
-    with user_code(f"the data function of {source.reference}"), numerics.precise_products():
+    with user_code(f"the data function of {reference.text}"), numerics.precise_products():
         settings = {name: value for name, value in offered.items() if value is not None}
         dataset = keywords.call(data, **settings) if callable(data) else data
     if not isinstance(dataset, Dataset):
         raise ValueError(
-            f"the data of {source.reference} must be a gossip_jax.runner.Dataset; got "
+            f"the data of {reference.text} must be a gossip_jax.runner.Dataset; got "
             f"{type(dataset).__name__}"
         )
     holds_out = scored == "validation" and dataset.validation is None
     if holds_out and dataset.train is None:
         raise ValueError(
-            f"the data of {source.reference} has neither a validation set, nor a training set from "
+            f"the data of {reference.text} has neither a validation set, nor a training set from "
             f"which to hold one out"
         )
     needs_train = scored is None or holds_out
@@ -148,7 +148,7 @@ def _load_data(
     readers = indexed.Readers(threads)
     arrays: dict[str, PyTree] = {}
     for name, split in splits.items():
-        what = f"the {name} set of {source.reference}"
+        what = f"the {name} set of {reference.text}"
         if indexed.is_source(split):
             arrays[name] = indexed.opened(split, what, readers)
         else:
@@ -159,8 +159,8 @@ def _load_data(
             continue
         arrays[name] = without_strings(arrays[name])
         if task.count is not None and not _has_units(task, arrays[name]):
-            raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
-    rule = f"the about of {source.reference} must be a dict of JSON values"
+            raise ValueError(f"the {name} set of {reference.text} has a count of 0: nothing to score")
+    rule = f"the about of {reference.text} must be a dict of JSON values"
     with prefixed(rule, TypeError, ValueError):
         about = dict(dataset.about)
         json.dumps(about)
@@ -207,9 +207,9 @@ def _as_arrays(examples: PyTree, what: str, may_hold_strings: bool) -> PyTree:
     return arrays
 
 
-def _load_frozen(source: Source, memory_limit: int | None = None) -> PyTree:
-    frozen = source.load().frozen
-    what = f"the frozen function of {source.reference}"
+def _load_frozen(reference: TaskReference, memory_limit: int | None = None) -> PyTree:
+    frozen = reference.load().frozen
+    what = f"the frozen function of {reference.text}"
     if callable(frozen):
         # Checkpoints lack these values, and `export` computes them again without an accelerator.
         with jax.default_device(_cpu()), user_code(what):
@@ -286,10 +286,10 @@ def check_schedule(task: Task) -> None:
             raise ValueError(f"the task's schedule must return a scalar; got shape {rate.shape}")
 
 
-def _labels(source: Source, examples: Any) -> Any:
+def _labels(reference: TaskReference, examples: Any) -> Any:
     """Returns the classes of examples, or None if the task has none."""
-    labels = source.load().labels
-    what = f"the labels function of {source.reference}"
+    labels = reference.load().labels
+    what = f"the labels function of {reference.text}"
     if labels is None:
         return None
     with user_code(what):
@@ -302,10 +302,10 @@ def _labels(source: Source, examples: Any) -> Any:
     return classes
 
 
-def _groups(source: Source, examples: PyTree) -> np.ndarray | None:
+def _groups(reference: TaskReference, examples: PyTree) -> np.ndarray | None:
     """Returns the group IDs of examples, or None if the task has none."""
-    groups = source.load().groups
-    what = f"the groups function of {source.reference}"
+    groups = reference.load().groups
+    what = f"the groups function of {reference.text}"
     if groups is None:
         return None
     with user_code(what):
@@ -322,12 +322,12 @@ def _groups(source: Source, examples: PyTree) -> np.ndarray | None:
     return ids
 
 
-def _marked_leaves(source: Source, name: str, params: PyTree) -> PyTree:
+def _marked_leaves(reference: TaskReference, name: str, params: PyTree) -> PyTree:
     """Calls the task's `stacked` or `outputs_first`, and returns a boolean for each leaf."""
-    function = getattr(source.load(), name)
+    function = getattr(reference.load(), name)
     if function is None:
         return None
-    what = f"the {name} function of {source.reference}"
+    what = f"the {name} function of {reference.text}"
     with user_code(what):
         marks = function(params)
     try:

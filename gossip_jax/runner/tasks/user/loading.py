@@ -27,7 +27,7 @@ from gossip_jax.runner.util import keywords, numerics
 from gossip_jax.runner.util.flag_names import flag
 
 
-class Sources(NamedTuple):
+class CodeFiles(NamedTuple):
     """A file, and the modules that it imports from the folder `root`, directly or not."""
 
     root: Path
@@ -37,7 +37,7 @@ class Sources(NamedTuple):
     all versions of Python. TEXT is compared with runs that stored nothing else."""
 
     @classmethod
-    def of(cls, file: Path, root: Path) -> Sources:
+    def of(cls, file: Path, root: Path) -> CodeFiles:
         """Reads the files without running them."""
         files = [file]
         text_digest = hashlib.sha256()
@@ -61,18 +61,18 @@ class Sources(NamedTuple):
     @property
     def have_changed(self) -> bool:
         """Whether the files now hold other code."""
-        return self != Sources.of(self.files[0], self.root)
+        return self != CodeFiles.of(self.files[0], self.root)
 
 
-_imported: dict[tuple[str, Path], tuple[ModuleType, Sources | None]] = {}  # by location and directory
+_imported: dict[tuple[str, Path], tuple[ModuleType, CodeFiles | None]] = {}  # by location and directory
 _noted_modules: dict[str, ModuleType] = {}  # the modules that `noting_imports` has seen, by name
 
 
 @dataclasses.dataclass(frozen=True)
-class Source:
+class TaskReference:
     """Where a user's task comes from: the settings `task`, `task_args`, `task_dir`, `task_object`."""
 
-    reference: str
+    text: str
     arguments: tuple[str, ...] = ()
     directory: Path | None = None
     given: Task | None = None
@@ -83,26 +83,26 @@ class Source:
         Raises:
           ValueError: it cannot be found, or its code raises; the message names the file and line.
         """
-        return self.given or _load(self.reference, self.arguments, self.directory or Path.cwd())
+        return self.given or _load(self.text, self.arguments, self.directory or Path.cwd())
 
     def is_edited(self, digest: str | None) -> bool:
         """Returns whether the task's files exist here, and their digest differs from `digest`.
 
         `digest` is an earlier result of `digest_of`. The task is imported only if it is a module.
         """
-        location = self.reference.rpartition(":")[0]
+        location = self.text.rpartition(":")[0]
         directory = self.directory or Path.cwd()
         if location.endswith(".py"):
             path = _file_of(location, directory)
-            return path.is_file() and Sources.of(path, path.parent).digest != digest
+            return path.is_file() and CodeFiles.of(path, path.parent).digest != digest
         with contextlib.suppress(ValueError):
-            find(flag("task"), self.reference, directory, Task)
-            return digest_of(self.reference, directory) != digest
+            find(flag("task"), self.text, directory, Task)
+            return digest_of(self.text, directory) != digest
         return False
 
     def is_in(self, directory: Path) -> bool:
         """Returns whether the task is a file or a module of a directory, without importing it."""
-        location = self.reference.rpartition(":")[0]
+        location = self.text.rpartition(":")[0]
         if location.endswith(".py"):
             path = Path(os.path.abspath(directory / Path(location).expanduser()))
             return path.is_relative_to(os.path.abspath(directory))
@@ -134,7 +134,7 @@ def user_code(what: str) -> Iterator[None]:
 
 
 def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
-    """Returns the object that a flag's value names. Raises like `Source.load`.
+    """Returns the object that a flag's value names. Raises like `TaskReference.load`.
 
     If the name is unknown, the message suggests the module's instances of `kind`.
     """
@@ -161,8 +161,8 @@ def digest_of(reference: str, directory: Path | None) -> str | None:
     key = (reference.rpartition(":")[0], directory or Path.cwd())
     if key not in _imported:
         return None
-    _, sources = _imported[key]
-    return sources.digest if sources else None
+    _, code_files = _imported[key]
+    return code_files.digest if code_files else None
 
 
 def forget_edited() -> None:
@@ -172,10 +172,10 @@ def forget_edited() -> None:
     the caller has imported always stay, since the caller may have set their variables.
     """
     _load.cache_clear()
-    for (location, directory), (_, sources) in list(_imported.items()):
-        if sources is not None and (location.endswith(".py") or sources.have_changed):
+    for (location, directory), (_, code_files) in list(_imported.items()):
+        if code_files is not None and (location.endswith(".py") or code_files.have_changed):
             del _imported[location, directory]
-            _forget(sources)
+            _forget(code_files)
 
 
 def forget_tasks() -> None:
@@ -195,9 +195,9 @@ def noting_imports() -> Iterator[None]:
                 _noted_modules[name] = module
 
 
-def _forget(sources: Sources) -> None:
+def _forget(code_files: CodeFiles) -> None:
     """Removes the modules of some files, and their bytecode, so that they are imported again."""
-    files = {str(file) for file in sources.files}
+    files = {str(file) for file in code_files.files}
     for name, module in list(_noted_modules.items()):
         if inspect.getattr_static(module, "__file__", None) in files:
             del _noted_modules[name]
@@ -250,7 +250,7 @@ def _with_local_modules(location: str, directory: Path) -> contextlib.AbstractCo
     return _modules_of(directory)
 
 
-def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, Sources | None]:
+def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, CodeFiles | None]:
     """Imports a FILE.py or a MODULE, and returns it with its source files, unless it is built in."""
     if not location.endswith(".py"):
         with _importing(setting, location):
@@ -261,13 +261,13 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
         depth = location.count(".")
         if hasattr(module, "__path__"):  # a package's file is its __init__.py, one folder deeper
             depth += 1
-        return module, Sources.of(Path(file), Path(file).parents[depth])
+        return module, CodeFiles.of(Path(file), Path(file).parents[depth])
     path = _file_of(location, directory)
     if not path.is_file():
         raise ValueError(
             f"{setting}: there is no file {path}; if it has moved, give {flag('task_dir')}"
         )
-    sources = Sources.of(path, path.parent)
+    code_files = CodeFiles.of(path, path.parent)
     name = f"gossip_jax.runner.tasks._files.{bytes(path).hex()}"  # other processes can import this
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, path)
@@ -277,9 +277,9 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, S
                 sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look it up
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
         except BaseException:  # also Ctrl-C, or the next call would use a module that ran only in part
-            _forget(sources)
+            _forget(code_files)
             raise
-    return sys.modules[name], sources
+    return sys.modules[name], code_files
 
 
 @contextlib.contextmanager

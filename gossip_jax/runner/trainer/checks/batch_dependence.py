@@ -89,7 +89,9 @@ def means_among_sums(
 
 
 def _in_batch(program: Program) -> set[str]:
-    return {metric.name for metric in program.step.config.task.own().metrics if metric.is_in_batch}
+    return {
+        metric.name for metric in program.step.config.task.import_task().metrics if metric.is_in_batch
+    }
 
 
 def _within(rows: range, size: int) -> set[int]:

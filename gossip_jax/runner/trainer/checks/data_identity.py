@@ -188,7 +188,7 @@ class DataIdentity:
             for name, split in zip(IN_MEMORY, splits, strict=True):
                 if isinstance(split, LazyExamples) and split.in_memory:
                     sets[name] = split.in_memory
-        if self._config.task.own().frozen is not None:
+        if self._config.task.import_task().frozen is not None:
             sets[FROZEN] = self._frozen()
         return sets
 
@@ -272,7 +272,7 @@ class DataIdentity:
         return hashing.of_arrays(ranks)
 
     def _once[T](self, name: str, make: Callable[[], T], *key: Hashable) -> T:
-        full_key = (name, self._config.source, *key)
+        full_key = (name, self._config.data_key, *key)
         if full_key not in self._known:
             self._known[full_key] = make()
         return self._known[full_key]

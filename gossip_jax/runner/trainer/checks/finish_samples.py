@@ -25,7 +25,7 @@ _MOST_NUMBERS = 2**16  # in the totals of all recorded calls together
 _RELATIVE_TOLERANCE = 1e-6
 
 
-class Totals:
+class FinishCalls:
     """Holds a run's first call of `finish`, and its latest few.
 
     The first call adds variety, since its totals come from a model that is still poor.
@@ -51,7 +51,7 @@ class Totals:
         return [_as_json(totals, scores) for totals, scores in self._calls]
 
 
-def asked_again(recorded: Recorded, finish: Finish) -> Recorded:
+def replay(recorded: Recorded, finish: Finish) -> Recorded:
     """Calls `finish` with the recorded totals, and returns these new calls. Its errors propagate."""
     calls = []
     for call in recorded:

@@ -157,7 +157,7 @@ class Identity:
 
     @property
     def _task(self) -> Task:
-        return self.config.task.own()
+        return self.config.task.import_task()
 
     def _function(self, name: str) -> str:
         """Digests the user's function that the setting `name` refers to."""
@@ -172,7 +172,7 @@ class Identity:
 
     def _once[T](self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
         """Calls a method once for all runs with the same dataset and `key`."""
-        key = (function.__name__, self.config.source, key)
+        key = (function.__name__, self.config.data_key, key)
         if key not in self._known:
             self._known[key] = function(*arguments)
         return self._known[key]

@@ -52,7 +52,7 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     Raises:
       ValueError: a function fails, or the scores would not be those of the exported model.
     """
-    task = config.task.own()
+    task = config.task.import_task()
     params, model_state = program.initial_model.result
     with user_code("the gradient of the task's loss function"):
         gradient = program.gradient(batch)
@@ -108,7 +108,7 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
 
 def score_shapes(config: Resolved, program: Program, *evaluation_sets: PyTree) -> PyTree:
     """Returns the shapes of the task's score. Raises ValueError if it fails, or they vary by batch."""
-    task = config.task.own()
+    task = config.task.import_task()
     learner = program.learner(program.frozen)
     model = program.initial_model.result
     by_signature = {}
@@ -192,7 +192,7 @@ def is_loss_declared_score(task: Task) -> bool:
     return task.score == task.loss or (isinstance(task.score, LossAsScore) and task.score.is_declared)
 
 
-def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
+def per_worker_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     """Returns the paths of the keys in a worker's state that must differ between workers."""
     state = program.worker_state
     step = program.step
@@ -239,7 +239,7 @@ def _check_loss_as_score(config: Resolved, effects: Effects) -> list[str]:
         behaviour = "changes state that it reads"
     else:
         return []
-    if config.task.own().score is not None:
+    if config.task.import_task().score is not None:
         behaviour += ", even after model.eval()"
     text = (
         f"the task has no score, and its loss {behaviour}: give it score=, a function that runs the "

@@ -57,7 +57,7 @@ def choose(
     """Returns the fastest plan, and then those to fall back on if it does not fit in memory."""
     wanted = settings.steps_per_launch
     placement = program.cohorts.placement
-    updates = list(program.step.kinds_of_update(rounds, is_group))
+    updates = list(program.step.update_variants(rounds, is_group))
     can_fuse = program.can_fuse
     # Only the host can skip a step on behalf of all workers of a device.
     can_loop = can_fuse and not settings.balance

@@ -154,7 +154,9 @@ class ReadAhead:
             try:
                 examples = batches.read_piece(key.worker, key.piece)
                 sketch = (
-                    read_digests.sampled(batches, key.piece, examples) if self._is_digested else None
+                    read_digests.sketch_if_sampled(batches, key.piece, examples)
+                    if self._is_digested
+                    else None
                 )
                 piece = _Piece(examples, sketch)
             except ValueError as error:

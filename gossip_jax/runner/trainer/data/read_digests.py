@@ -41,7 +41,9 @@ class Reading(NamedTuple):
     """Each level, and the sum of the sketches of its pieces, encoded by `sketches.to_text`."""
 
     def with_piece(self, batches: Batches, piece: int, sketch: Sketch | None) -> Reading:
-        """Returns the digest with one more piece. `sketch` is what `sampled` returned for that piece.
+        """Returns the digest with one more piece.
+
+        `sketch` is what `sketch_if_sampled` returned for that piece.
 
         Pieces must be added in ascending order. A piece may come again, as after a pause in the middle
         of its steps, and is then ignored.
@@ -81,7 +83,7 @@ Readings = Mapping[int, Reading]
 """The digest of each worker, by its ID."""
 
 
-def sampled(batches: Batches, piece: int, examples: PyTree) -> Sketch | None:
+def sketch_if_sampled(batches: Batches, piece: int, examples: PyTree) -> Sketch | None:
     """Returns the sketch of a piece that has just been read, or None if no sample will hold it."""
     is_sampled = _level_of(piece) >= _lowest_level(batches, piece)
     return batches.sketch(piece, examples) if is_sampled else None

@@ -68,32 +68,32 @@ class Exchange(NamedTuple):
 UNSHARED = Host()
 
 
-def host_share(group: ProcessGroup, num_workers: int) -> float:
+def host_share(processes: ProcessGroup, num_workers: int) -> float:
     """Divides a machine's limits among its processes, by their workers. All processes must call it."""
-    if group.size == 1:
+    if processes.size == 1:
         return math.inf
     limits = {"": memory.physical()} | memory.cgroup_limits()
-    address = group.hosts[group.processes[group.rank]]
-    counts = group.worker_counts(num_workers)
+    address = processes.hosts[processes.ids[processes.rank]]
+    counts = processes.worker_counts(num_workers)
     # Processes have a limit in common if its machine and its name agree. A checksum stands for both.
     by_key = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
-    keys_by_rank = group.barrier("the limits of memory", list(by_key))
+    keys_by_rank = processes.barrier("the limits of memory", list(by_key))
     shares = []
     for key, limit in by_key.items():
         workers_under_limit = sum(
             count for keys, count in zip(keys_by_rank, counts, strict=True) if key in keys
         )
-        shares.append(limit * counts[group.rank] / workers_under_limit)
+        shares.append(limit * counts[processes.rank] / workers_under_limit)
     return min(shares)
 
 
-def states_on_host(config: Resolved, group: ProcessGroup) -> int:
+def states_on_host(config: Resolved, processes: ProcessGroup) -> int:
     """Returns how many workers' states this process copies, for its snapshot and its checkpoints."""
-    if group.snapshots is None and config.output.checkpoint_every == 0:
+    if processes.snapshots is None and config.output.checkpoint_every == 0:
         return 0
-    if group.is_first and config.output.checkpoints == "gathered":
+    if processes.is_first and config.output.checkpoints == "gathered":
         return config.training.workers
-    return group.worker_counts(config.training.workers)[group.rank]
+    return processes.worker_counts(config.training.workers)[processes.rank]
 
 
 @contextlib.contextmanager

@@ -24,9 +24,9 @@ from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS, Proc
 from gossip_jax.runner.util.flag_names import flag
 
 
-def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:
+def devices_by_rank(processes: ProcessGroup, platform: str | None = None) -> list[list[Any]]:
     """Returns the devices of each process."""
-    devices = group.sort_devices(jax.devices(platform))
+    devices = processes.sort_devices(jax.devices(platform))
     by_process = itertools.groupby(devices, lambda device: device.process_index)
     return [list(local_devices) for _, local_devices in by_process]
 
@@ -59,7 +59,7 @@ def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> l
     )
 
 
-def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> str:
+def describe(placement: gj.Placement, processes: ProcessGroup = SINGLE_PROCESS) -> str:
     """Returns a line such as "devices: 4 x NVIDIA L4; 8 workers, 2 on each device"."""
     devices = jax.devices()
     num_device_sets = len(placement.devices)
@@ -71,8 +71,8 @@ def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> s
         workers += f", {placement.workers_per_device} on each device"
     else:
         workers += f", each sharded over {num_used // num_device_sets} devices"
-    line = f"devices: {name_devices(devices, group)}; {workers}"
-    counts = group.worker_counts(placement.num_workers)
+    line = f"devices: {name_devices(devices, processes)}; {workers}"
+    counts = processes.worker_counts(placement.num_workers)
     if len(set(counts)) > 1:
         line += f" ({' + '.join(str(count) for count in counts)} by process)"
     if num_used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
@@ -80,10 +80,10 @@ def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> s
     return line
 
 
-def name_devices(devices: Sequence[Any], group: ProcessGroup) -> str:
+def name_devices(devices: Sequence[Any], processes: ProcessGroup) -> str:
     """Returns the number of devices of each kind, and of their processes if there are several."""
     kinds = collections.Counter(
-        group.device_kinds[device.id] if group.device_kinds else device.device_kind
+        processes.device_kinds[device.id] if processes.device_kinds else device.device_kind
         for device in devices
     )
     num_processes = len({device.process_index for device in devices})
@@ -190,16 +190,16 @@ def over_devices(
     return jax.jit(on_mesh, donate_argnums=donate_argnums, out_shardings=NamedSharding(mesh, rows))
 
 
-def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
+def placement_for_exchanges(placement: gj.Placement, processes: ProcessGroup) -> gj.Placement:
     """Returns where exchanges can run during the steps: on the fewest CPU devices of each process.
 
     An accelerator runs its programs in order, and so do several CPU devices, so an exchange on the
     devices of the steps would not overlap with them.
     """
-    if group.size == 1:
+    if processes.size == 1:
         return placement
-    counts = group.worker_counts(placement.num_workers)
-    cpus = devices_by_rank(group, "cpu")
+    counts = processes.worker_counts(placement.num_workers)
+    cpus = devices_by_rank(processes, "cpu")
     fewest = [count // math.gcd(*counts) for count in counts]
     devices = []
     for local_cpus, count in zip(cpus, fewest, strict=True):
@@ -308,12 +308,14 @@ class ShardedPlacement(gj.Placement):
 
 
 def place_sharded(
-    num_workers: int, devices_per_worker: int, group: ProcessGroup = SINGLE_PROCESS
+    num_workers: int, devices_per_worker: int, processes: ProcessGroup = SINGLE_PROCESS
 ) -> ShardedPlacement:
     """Gives each worker devices of one process; raises ValueError if there are too few."""
-    counts = group.worker_counts(num_workers)
+    counts = processes.worker_counts(num_workers)
     devices = []
-    for process, local, count in zip(group.hosts or [0], devices_by_rank(group), counts, strict=True):
+    for process, local, count in zip(
+        processes.hosts or [0], devices_by_rank(processes), counts, strict=True
+    ):
         needed = count * devices_per_worker
         if len(local) < needed:
             remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" if local[0].platform == "cpu" else ""

@@ -36,7 +36,7 @@ class ProcessGroup:
     Attributes:
       num_processes: the number of processes, including those that are lost or have not joined yet.
       size: the number of present processes.
-      processes: their IDs, in ascending order.
+      ids: their IDs, in ascending order.
       rank: the position of this one among them, in the order of their IDs.
       hosts: the address of each process, by its ID; empty without a coordinator.
       device_kinds: the model of each device, by its `id`; JAX gives remote GPUs the local one's name.
@@ -53,7 +53,7 @@ class ProcessGroup:
 
     num_processes: int = 1
     size: int = 1
-    processes: Sequence[int] = (0,)
+    ids: Sequence[int] = (0,)
     rank: int = 0
     hosts: Mapping[int, str] = {}
     device_kinds: Mapping[int, str] = {}
@@ -142,7 +142,7 @@ class ProcessGroup:
         """Returns the workers of some processes; by default, of all that have not been lost."""
         counts = self.division or [num_workers // self.num_processes] * self.num_processes
         if processes is None:
-            processes = self.processes
+            processes = self.ids
         workers: list[int] = []
         for process in processes:
             first = sum(counts[:process])
@@ -151,7 +151,7 @@ class ProcessGroup:
 
     def local_workers(self, num_workers: int) -> list[int]:
         """Returns the workers of this process."""
-        return self.workers(num_workers, [self.processes[self.rank]])
+        return self.workers(num_workers, [self.ids[self.rank]])
 
     def worker_counts(self, num_present: int) -> list[int]:
         """Returns how many of the present workers each process has, by rank."""
@@ -216,8 +216,8 @@ class Polls:
       seconds: the time that the votes have covered.
     """
 
-    def __init__(self, group: ProcessGroup, pause_request: Callable[[], PauseRequest]):
-        self._group = group
+    def __init__(self, processes: ProcessGroup, pause_request: Callable[[], PauseRequest]):
+        self._processes = processes
         self._pause_request = pause_request
         self.next = math.inf
         self.timings: list[Timing] = []
@@ -234,7 +234,7 @@ class Polls:
         self._step = step
         self._waited = 0.0
         self._busy_steps = 0
-        if self._group.size > 1:
+        if self._processes.size > 1:
             step_seconds = max(
                 (timing.seconds / timing.steps for timing in self.timings), default=math.inf
             )
@@ -256,7 +256,7 @@ class Polls:
 
     def poll(self, step: int) -> PauseRequest:
         """Returns what all processes do after a number of steps."""
-        if self._group.size == 1:
+        if self._processes.size == 1:
             return self._pause_request()
         if step < self.next:
             return PauseRequest.NONE
@@ -271,7 +271,7 @@ class Polls:
             seconds = awake_clock.seconds() - self._since
             timing = Timing(seconds, step - self._step, seconds - self._waited, self._busy_steps)
             self.read()
-            self._collect_votes = self._group.post(
+            self._collect_votes = self._processes.post(
                 [int(self._pause_request()), *timing], f"step {step}"
             )
             self.begin(step)

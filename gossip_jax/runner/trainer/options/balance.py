@@ -44,7 +44,7 @@ class Balancer:
         has_remedy = setup.engine.processes.size > 1 and setup.config.spec.can_overlap
         self.may_advise = has_remedy and not (is_replay or is_sampled)
 
-    def follow(
+    def update_shares(
         self, shares: Shares | None, step: int, active: np.ndarray, polls: Polls
     ) -> Shares | None:
         """Adapts the shares to the latest timings. If they stay, it may log the warning instead.
@@ -97,7 +97,7 @@ class Balancing(Wrapper):
         if self._next_poll != self._polls.next:  # each poll sets the step of the next one
             self._next_poll = self._polls.next
             active = self._feed.rounds.only.active
-            shares = self._balancer.follow(carry.shares, carry.step, active, self._polls)
+            shares = self._balancer.update_shares(carry.shares, carry.step, active, self._polls)
             if shares:
                 carry = carry._replace(shares=shares)
                 block = self._feed.next(carry)  # other shares need other batches

@@ -65,7 +65,11 @@ class Exchanges:
         self._rounds = rounds
         self._delay = setup.config.communication.overlap
         placement = self._program.placement
-        self._place = layout.beside(placement, setup.engine.processes) if self._delay else placement
+        self._place = (
+            layout.placement_for_exchanges(placement, setup.engine.processes)
+            if self._delay
+            else placement
+        )
         held = capacity.on_device(separate)
         self._state = layout.move(separate.state, placement, self._place)
         self._correction = separate.correction

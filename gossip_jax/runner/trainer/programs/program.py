@@ -54,9 +54,9 @@ _SMALL_MODEL = 2**18  # bytes, which even unoptimised code initialises in millis
 class Programs:
     """Builds and caches the programs of one dataset."""
 
-    def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
+    def __init__(self, dataset: Dataset, processes: ProcessGroup = SINGLE_PROCESS):
         self._dataset = dataset
-        self._group = group
+        self._processes = processes
         self.digests: dict[Hashable, Any] = {}  # the cached traces, and `Identity`'s digests
         self._programs: dict[tuple[Hashable, ...], Program] = {}  # Each key begins with the settings.
         # The frozen parameters, by task and devices, since several programs share them.
@@ -81,10 +81,10 @@ class Programs:
         without_code = usage._replace(code=bool(usage.code))
         key = compiled, updates_per_epoch, without_code, values, shared, once_a_step, holds_one_model
         if key not in self._programs:
-            placement = _place(config.training, self._group)
-            frozen_key = config.source, placement.devices, placement.mesh
+            placement = _place(config.training, self._processes)
+            frozen_key = config.data_key, placement.devices, placement.mesh
             if frozen_key not in self._frozen:
-                host = capacity.Host(share=capacity.host_share(self._group, placement.num_workers))
+                host = capacity.Host(share=capacity.host_share(self._processes, placement.num_workers))
                 frozen = config.task.frozen(memory_limit=int(host.available))
                 with capacity.with_task_remedy(config.data.task, frozen):
                     capacity.require_frozen_fit(frozen, placement, host)
@@ -245,7 +245,11 @@ class Program:
         return self._code, self.step.orders_products, *codes
 
     def matches_peers(
-        self, group: ProcessGroup, compiled: jax.stages.Compiled, platform: str, is_fused: bool = False
+        self,
+        processes: ProcessGroup,
+        compiled: jax.stages.Compiled,
+        platform: str,
+        is_fused: bool = False,
     ) -> bool:
         """Returns whether a new program can communicate with those of the other processes.
 
@@ -253,7 +257,7 @@ class Program:
         kernels of matrix products. The caller must compile again. All processes must call it.
 
         Args:
-          group: the processes.
+          processes: the processes.
           compiled: the program with the collectives.
           platform: the platform of the program's devices.
           is_fused: whether the program also holds the gradient.
@@ -262,7 +266,7 @@ class Program:
           DisagreementError: the programs differ even so.
         """
         local_digest = collectives.digest(compiled, platform)
-        answers = group.barrier("the compiled programs", [local_digest, is_fused])
+        answers = processes.barrier("the compiled programs", [local_digest, is_fused])
         digests, are_fused = zip(*answers, strict=True)
         if len(set(digests)) == 1:
             return True
@@ -277,7 +281,7 @@ class Program:
             other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])
             differing = "loss, optimizer" if any(are_fused) else "optimizer"
             raise DisagreementError(
-                f"processes {group.processes[0]} and {group.processes[other]} compile different "
+                f"processes {processes.ids[0]} and {processes.ids[other]} compile different "
                 f"programs for their exchange, and would wait for each other for ever: give all the "
                 f"same {differing}, shapes of examples and XLA_FLAGS"
             )
@@ -415,7 +419,7 @@ class Program:
 
 def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) -> Traces:
     """Returns the traces of a run's task, and caches them in `known`, which belongs to its dataset."""
-    key = ("traces", config.source, *config.select(config.task.options).values())
+    key = ("traces", config.data_key, *config.select(config.task.options).values())
     if key not in known:
         if config.data.task is None:
             # Such a task has no frozen parameters, and its traces must not refer to the dataset.
@@ -435,15 +439,17 @@ def make_learner(config: Resolved, dataset: Dataset | None, frozen: PyTree = Non
     return config.task.make(dataset, **options, frozen=frozen)
 
 
-def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
+def _place(settings: TrainingConfig, processes: ProcessGroup) -> gj.Placement:
     """Places the workers on devices, without a warning about idle ones: the commands report those."""
     num_workers = settings.workers
     backend = settings.backend
     if settings.devices_per_worker > 1:
-        return layout.place_sharded(num_workers, settings.devices_per_worker, group)
+        return layout.place_sharded(num_workers, settings.devices_per_worker, processes)
     devices = None
     if jax.process_count() == 1:
         devices = jax.devices()[:num_workers]
-    elif group.size > 1:
-        devices = layout.choose_devices(layout.devices_by_rank(group), group.worker_counts(num_workers))
+    elif processes.size > 1:
+        devices = layout.choose_devices(
+            layout.devices_by_rank(processes), processes.worker_counts(num_workers)
+        )
     return gj.place(num_workers, backend, devices=devices)

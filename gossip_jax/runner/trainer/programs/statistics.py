@@ -69,7 +69,7 @@ class Averager:
         return shared_state.replaced(stacked, means)
 
 
-def has_any(model_state: PyTree) -> bool:
+def has_shared_arrays(model_state: PyTree) -> bool:
     """Returns whether a model state holds anything that would be shared."""
     return bool(_shared(model_state))
 

@@ -105,7 +105,7 @@ class Timesheet(Stopwatch):
             seconds = of_workers + of_processes * np.isin(ACTIVITIES, ("scoring", "saving"))
         else:
             seconds = np.full((self._processes.num_processes, len(ACTIVITIES)), np.nan)
-            seconds[list(self._processes.processes)] = of_processes
+            seconds[list(self._processes.ids)] = of_processes
         speed: Speed = {"wall_seconds_per_update": float(of_processes.sum(axis=1).max()) / work.steps}
         if work.seconds > 0:
             speed["examples_per_second"] = work.examples / work.seconds

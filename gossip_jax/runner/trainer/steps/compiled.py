@@ -280,7 +280,7 @@ class Split(Compiled):
     @override
     def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
         total = self._compile_gradient(state, inputs)
-        variants = self._step.kinds_of_update(inputs.shared.rounds, self._is_group)
+        variants = self._step.update_variants(inputs.shared.rounds, self._is_group)
         for name, counts in variants.items():
             self._compile(name, self._update(counts), (state, tally, total), inputs.shared, 1)
 

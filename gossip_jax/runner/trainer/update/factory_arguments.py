@@ -66,7 +66,7 @@ def warnings(config: Resolved) -> Iterator[str]:
     spec = config.spec
     if not isinstance(spec, OwnSpec):
         return
-    user_spec = spec.source.load()[0]
+    user_spec = spec.reference.load()[0]
     name = config.communication.protocol
     may_drop_out = config.skips_steps or config.faults.on_nan in ("isolate", "restart")
     if may_drop_out and not states_dropout(user_spec):

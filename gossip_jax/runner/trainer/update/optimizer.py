@@ -186,7 +186,7 @@ def learning_rate(
     settings = config.optimization
     training = config.training
     if settings.schedule == OWN:
-        task_schedule = config.task.own().schedule  # None if the task's optimizer sets the rate
+        task_schedule = config.task.import_task().schedule  # None if the task's optimizer sets the rate
         return (lambda step: task_schedule(jnp.asarray(step))) if task_schedule else peak
     factors: dict[int, float] = {}
     for factor, epochs in ((0.5, settings.halve_after), (0.1, settings.tenth_after)):
@@ -226,7 +226,7 @@ def local_optimizer(
 
     def with_rate(rate: Any) -> Optimizer:
         if name == OWN:
-            of_task = adapter.optimizer(config.task.own(), rate, config.own_optimizer_args)
+            of_task = adapter.optimizer(config.task.import_task(), rate, config.own_optimizer_args)
             return _called(optimizers.clipped(of_task, clip), usage.accepted, inputs)
         stacked = config.task.stacked if settings.layerwise and name in optimizers.LAYERWISE else None
         built_in = optimizers.make(
@@ -281,7 +281,7 @@ def wrapped(
         def update(updates: PyTree, state: PyTree, params: PyTree = None, **from_wrapper: Any) -> Any:
             return inner({**inputs, **from_wrapper}).update(updates, state, params, **extra)
 
-        whole = adapter.wrapped(config.task.own(), Optimizer(inner(inputs).init, update), rate)
+        whole = adapter.wrapped(config.task.import_task(), Optimizer(inner(inputs).init, update), rate)
         return _called(whole, accepted, inputs)
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
@@ -326,7 +326,7 @@ def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -
     """Returns the parameters that are scored and exported, given those that are trained."""
     if not usage.is_around:
         state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
-    task = config.task.own()
+    task = config.task.import_task()
     if task.eval_params is not None:
         evaluated = adapter.eval_params(task, params, state)
     else:

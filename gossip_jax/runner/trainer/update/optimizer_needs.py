@@ -53,7 +53,7 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     Raises:
       ValueError: the optimizer, the wrapper or the schedule fails, or does not work with the settings.
     """
-    task = config.task.own()
+    task = config.task.import_task()
     adapter.check_schedule(task)
     schedule_code = None
     if task.schedule is not None:
@@ -280,7 +280,9 @@ def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTre
         return optax.EmptyState()
 
     spy = optax.with_extra_args_support(optax.identity()._replace(init=init))
-    jax.eval_shape(lambda params: adapter.wrapped(config.task.own(), spy, rate).init(params), params)
+    jax.eval_shape(
+        lambda params: adapter.wrapped(config.task.import_task(), spy, rate).init(params), params
+    )
     if not seen:
         raise ValueError("the task's wrapper must use the optimizer that it gets")
     return seen[0]

@@ -234,7 +234,7 @@ class Step:
             lengths = jax.vmap(multi_steps._every_k_schedule)(np.arange(count, dtype=np.int32))
         return np.cumsum(np.asarray(lengths, np.int64))
 
-    def kinds_of_update(self, rounds: gj.Round, is_group: bool) -> dict[str, range | None]:
+    def update_variants(self, rounds: gj.Round, is_group: bool) -> dict[str, range | None]:
         """Returns the variants of `update` to compile for these rounds, with the `counts` of each."""
         counts = rounds.num_routes
         if self.config.exchanges_apart:

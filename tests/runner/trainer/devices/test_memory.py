@@ -61,9 +61,9 @@ def test_processes_divide_the_limits_that_they_have_in_common(in_common, share, 
     """The other process is on another machine, in another job, or in the same."""
     monkeypatch.setattr(memory, "physical", lambda: 1000)
     monkeypatch.setattr(memory, "cgroup_limits", lambda: {"job": 600})
-    group = SimpleNamespace(size=2, rank=0, processes=[0, 1], hosts={0: "here"})
-    group.worker_counts, group.barrier = lambda _: [1, 3], lambda _, own: [own, own[:in_common]]
-    assert capacity.host_share(group, 4) == share
+    processes = SimpleNamespace(size=2, rank=0, ids=[0, 1], hosts={0: "here"})
+    processes.worker_counts, processes.barrier = lambda _: [1, 3], lambda _, own: [own, own[:in_common]]
+    assert capacity.host_share(processes, 4) == share
 
 
 @pytest.mark.parametrize(

@@ -133,8 +133,8 @@ def test_a_delay_that_is_too_long_for_the_outer_momentum_is_warned_of():
 
 def two_machines(**settings):
     config = resolve(configured(workers=2, protocol="local_sgd", period=20, **settings))
-    group = SimpleNamespace(size=2, hosts={0: "a", 1: "b"})
-    engine = SimpleNamespace(workers=(0, 1), processes=group, rank_of=lambda worker: worker)
+    processes = SimpleNamespace(size=2, hosts={0: "a", 1: "b"})
+    engine = SimpleNamespace(workers=(0, 1), processes=processes, rank_of=lambda worker: worker)
     return SimpleNamespace(config=config, engine=engine)
 
 
@@ -149,7 +149,7 @@ class Balance:
     def adapt(self, step, timings, active=(0, 1)):
         said, polls = [], SimpleNamespace(seconds=1, timings=timings)
         with redirected(log, said.append):
-            changed = Balancer(self.setup).follow(self.shares, step, np.array(active), polls)
+            changed = Balancer(self.setup).update_shares(self.shares, step, np.array(active), polls)
         self.shares = changed or self.shares
         return said[0] if said else None
 

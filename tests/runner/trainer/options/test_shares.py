@@ -127,10 +127,10 @@ def test_workers_in_intervals_of_different_shapes_name_the_stream():
 def test_a_replay_follows_the_shares_that_were_measured(monkeypatch, tmp_path, capsys):
     changes = {8: (1, 4)}  # measured only once
 
-    def follow(self, shares, step, active, polls):
+    def update_shares(self, shares, step, active, polls):
         return shares.changed(step, changes.pop(step)) if step in changes else None
 
-    monkeypatch.setattr(Balancer, "follow", follow)
+    monkeypatch.setattr(Balancer, "update_shares", update_shares)
     task = streaming(lambda worker, step: np.nan if (worker, step) == (0, 17) else 1)
     settings = TWO | {"steps": 48, "balance": True, "on_nan": "isolate", "checkpoint_every": 0}
     runner.train(task, configured(**settings, out=tmp_path / "run"))

@@ -147,11 +147,11 @@ def test_all_reading_of_a_source_is_training_time(clock):
 
 
 def test_a_wait_at_a_barrier_is_for_peers_and_an_absent_process_has_no_seconds(clock):
-    group = SimpleNamespace(seconds_waited=0.0, num_processes=3, processes=(0, 2))
-    timesheet = Timesheet(group)
-    clock.now, group.seconds_waited = 60, 50  # while the others compile
+    processes = SimpleNamespace(seconds_waited=0.0, num_processes=3, ids=(0, 2))
+    timesheet = Timesheet(processes)
+    clock.now, processes.seconds_waited = 60, 50  # while the others compile
     timesheet.enter("scoring")
-    clock.now, group.seconds_waited = 70, 54
+    clock.now, processes.seconds_waited = 70, 54
     assert timesheet.totals() == pytest.approx([0, 0, 4, 6, 0])
     meter = SpeedMeter()
     for scored in (10, 30):

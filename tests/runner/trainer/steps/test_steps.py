@@ -305,8 +305,8 @@ def test_steps_are_reported_with_their_loss():
     ],
 )
 def test_processes_pause_one_poll_after_any_must_stop_or_all_want_to_save(own, other, agreed):
-    group = SimpleNamespace(size=2, post=lambda vote, name: lambda: [vote, [other, *vote[1:]]])
-    polls = Polls(group, lambda: own)
+    processes = SimpleNamespace(size=2, post=lambda vote, name: lambda: [vote, [other, *vote[1:]]])
+    polls = Polls(processes, lambda: own)
     assert [polls.poll(polls.next), polls.poll(polls.next)] == [PauseRequest.NONE, agreed]
 
 

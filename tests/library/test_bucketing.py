@@ -1,4 +1,4 @@
-"""Grouping a replica's arrays changes no result, and keeps the code of an exchange from growing."""
+"""Bucketing a replica's arrays changes no result, and keeps the code of an exchange from growing."""
 
 import dataclasses
 import functools
@@ -14,7 +14,7 @@ import gossip_jax as gj
 from gossip_jax import exchange
 from gossip_jax._base import _buckets, axis
 from gossip_jax.compression import Compressor, _bucketed, quantise, quantise_std, top_k
-from gossip_jax.compression._bucketed import grouped
+from gossip_jax.compression._bucketed import bucketed
 from gossip_jax.protocols._outer import equal_starts
 
 W = 2
@@ -141,16 +141,18 @@ def test_a_compressed_mean_is_that_of_each_decoded_message(compressor, rng):
 @pytest.mark.slow
 def test_top_k_joins_different_shapes_and_keeps_their_scales_and_bytes(compressor, rng):
     leaves = [leaf[0] for leaf in leaves_of(rng, [(15, 8), (8, 8), (2, 4, 16), (15, 8)])]
-    groups, (joined,) = grouped(compressor, leaves)
+    buckets, (joined,) = bucketed(compressor, leaves)
 
     def received(compressor, array):
         arguments = compressor.encode(array, KEY), array.shape, array.dtype, KEY
         return compressor.decode(*arguments) + compressor.mask(*arguments).astype("f")
 
-    found = jax.jit(lambda leaves: groups.split([received(joined, *groups.join(leaves))]))(leaves)
+    found = jax.jit(lambda leaves: buckets.split([received(joined, *buckets.join(leaves))]))(leaves)
     expected = jax.jit(lambda leaves: [received(compressor, leaf) for leaf in leaves])(leaves)
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), found, expected)
-    assert joined.message(*groups.join(leaves)).size == gj.traffic.num_bytes(compressor.message(leaves))
+    assert joined.message(*buckets.join(leaves)).size == gj.traffic.num_bytes(
+        compressor.message(leaves)
+    )
 
 
 def test_a_users_combine_sees_one_leaf_at_a_time(rng):

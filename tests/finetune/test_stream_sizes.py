@@ -6,7 +6,9 @@ import pytest
 from gossip_jax.finetune.data import stream_sizes
 from gossip_jax.finetune.data.splits import TokenStream
 
-TEXTS = {name: stream_sizes.Text(name, size) for name, size in zip("abc", (101, 37, 60), strict=True)}
+TEXTS = {
+    name: stream_sizes.WorkerText(name, size) for name, size in zip("abc", (101, 37, 60), strict=True)
+}
 
 
 @pytest.mark.parametrize(
@@ -22,7 +24,7 @@ TEXTS = {name: stream_sizes.Text(name, size) for name, size in zip("abc", (101, 
     ],
 )
 def test_the_default_is_three_passes_over_the_longest_text_and_at_most_ten_over_any(sizes, expected):
-    texts = [stream_sizes.Text(str(size), size) for size in sizes]
+    texts = [stream_sizes.WorkerText(str(size), size) for size in sizes]
     assert stream_sizes.default_steps(texts, batch_size=8, most=1000) == expected
 
 

@@ -37,8 +37,8 @@ def enter_epoch(schedule: Any, theirs: Any = None) -> Any:
 
     start = SimpleNamespace(processes=[0, 1], names=NAMES, joining=[], generation=1, has_trained=False)
     start.hosts, start.is_branch = ["127.0.0.1"] * 2, False
-    group = DistributedGroup(start, ProcessOptions("a:1", 2, 0), SimpleNamespace(post=post), None)
-    with group.synchronised_epoch("program", schedule, "epoch 3"):
+    processes = DistributedGroup(start, ProcessOptions("a:1", 2, 0), SimpleNamespace(post=post), None)
+    with processes.synchronised_epoch("program", schedule, "epoch 3"):
         return contributed[0]
 
 
@@ -69,8 +69,14 @@ def test_processes_with_different_schedules_do_not_train(other):
 
 
 def test_without_a_coordinator_supervise_is_a_plain_call():
-    def train(group: ProcessGroup, proposal: str) -> Any:
-        return os.getpid(), group.is_first, group.workers(2), group.all_gather(7, "it"), proposal
+    def train(processes: ProcessGroup, proposal: str) -> Any:
+        return (
+            os.getpid(),
+            processes.is_first,
+            processes.workers(2),
+            processes.all_gather(7, "it"),
+            proposal,
+        )
 
     assert supervise(train, ProcessOptions(), {}, "out") == (os.getpid(), True, [0, 1], [7], "out")
 
@@ -85,18 +91,18 @@ def run_pair(fork, train: Any, devices: tuple[int, int] = (1, 1)) -> list[Any]:
     return [fork(in_group, process, port, train, devices) for process in range(2)]
 
 
-def broadcast(group: ProcessGroup, _: str) -> None:
+def broadcast(processes: ProcessGroup, _: str) -> None:
     text = np.random.default_rng(0).bytes(100_000).decode(errors="surrogateescape")
-    assert group.broadcast(text if group.is_first else "", "a long text") == text
+    assert processes.broadcast(text if processes.is_first else "", "a long text") == text
     arrays = {
         "mask": np.array([[True, False]]),
         "ids": np.array([2**40, -1]),
         "x": np.array(-0.5, "f2"),
     }
     arrays["large"] = np.arange(2**22 + 3, dtype=np.int32)  # three messages
-    received, size = group.send(arrays if group.rank == 1 else None, source=1, target=0)
+    received, size = processes.send(arrays if processes.rank == 1 else None, source=1, target=0)
     assert size == sum(array.nbytes for array in arrays.values())
-    expected = arrays if group.is_first else None
+    expected = arrays if processes.is_first else None
     jax.tree.map(lambda *pair: np.testing.assert_array_equal(*pair, strict=True), received, expected)
 
 
@@ -106,7 +112,7 @@ def test_broadcasts_work_if_hosts_have_different_numbers_of_devices(fork):
         assert process.wait() == 0, process.output
 
 
-def print_gpus(group: ProcessGroup, _: str) -> None:
+def print_gpus(processes: ProcessGroup, _: str) -> None:
     print(f"GPUs {jax.config.read('jax_cuda_visible_devices')}.")
 
 
@@ -141,9 +147,9 @@ NCCL = (
 )
 
 
-def raise_once(group: ProcessGroup, _: str) -> None:
+def raise_once(processes: ProcessGroup, _: str) -> None:
     with runtime.reported(ValueError):  # as in the command
-        if not group.has_restarted and not group.is_first:
+        if not processes.has_restarted and not processes.is_first:
             raise ValueError(os.environ["ERROR"])
 
 

@@ -11,7 +11,7 @@ from gossip_jax.runner.util import awake_clock, children
 
 @pytest.fixture
 def wall(monkeypatch) -> SimpleNamespace:
-    """The time as this thread's clocks see it. That of `awake.seconds` keeps running."""
+    """The time as this thread's clocks see it. That of `awake_clock.seconds` keeps running."""
     real, here = awake_clock.time, threading.current_thread()
     wall = SimpleNamespace(now=100.0, process_time=real.process_time)
     wall.monotonic = lambda: wall.now if threading.current_thread() is here else real.monotonic()

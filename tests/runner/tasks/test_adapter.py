@@ -15,7 +15,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.tasks.user.loading import Source
+from gossip_jax.runner.tasks.user.loading import TaskReference
 from tests.runner.test_own_task import LINE, SMALL, X, Y, trained_params
 from tests.support.trainer import set_up as set_up_run
 
@@ -139,7 +139,7 @@ def looping(weight, batch):
             "finish function must return a dict",
         ),
         ({"optimizer": optax.sgd(1.0), "schedule": by_step}, "schedule would have no effect"),
-        ({"schedule": lambda step: 1 if step < 5 else 0.1}, r"schedule raised .*test_custom.py"),
+        ({"schedule": lambda step: 1 if step < 5 else 0.1}, r"schedule raised .*test_adapter.py"),
         ({"data": Dataset(X, X, about={"mean": X[0]})}, "JSON values"),
     ],
 )
@@ -167,8 +167,8 @@ def test_each_task_gets_the_module_beside_it(module, tmp_path, monkeypatch):
         (tmp_path / folder / f"{module}.py").write_text(f"ORIGIN = {folder!r}")
         (tmp_path / folder / f"uses_{module}.py").write_text(NAMED_AFTER.format(module))
     monkeypatch.syspath_prepend(tmp_path / "installed")
-    assert Source(f"first/uses_{module}.py:task", directory=tmp_path).load().name == "first"
-    assert Source(f"uses_{module}:task", directory=tmp_path / "second").load().name == "second"
+    assert TaskReference(f"first/uses_{module}.py:task", directory=tmp_path).load().name == "first"
+    assert TaskReference(f"uses_{module}:task", directory=tmp_path / "second").load().name == "second"
     assert sys.modules["statistics"] is statistics
 
 
@@ -176,4 +176,4 @@ def test_a_task_file_that_exits_is_a_mistake(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     (tmp_path / "script.py").write_text("raise SystemExit(1)")
     with pytest.raises(ValueError, match=r"called sys.exit\(1\)"):
-        Source("script.py:task", directory=tmp_path).load()
+        TaskReference("script.py:task", directory=tmp_path).load()
