@@ -1,4 +1,8 @@
-"""A round as a list of directed edges, so that work on it grows with its contacts and not with W²."""
+"""A round as a list of directed edges, so that work on it grows with its contacts and not with W².
+
+W is the number of workers, and E the number of routes. A peer round says which peer each worker
+picked; a route round says which routes are in use. An edge's source is the worker that sends on it.
+"""
 
 import dataclasses
 from collections.abc import Callable
@@ -72,8 +76,8 @@ def candidates(round: Round) -> Edges:
     max_routes = max(round.num_routes)
     if max_routes * graph.num_workers < graph.receives.sum():
         # It is shorter to list the edges of the routes in use, which the sort puts first.
-        in_use = jnp.argsort(~round.routes, stable=True)[:max_routes]
-        return Edges(*(jnp.ravel(indices) for indices in on_route(graph, in_use)))
+        used_routes = jnp.argsort(~round.routes, stable=True)[:max_routes]
+        return Edges(*(jnp.ravel(indices) for indices in on_route(graph, used_routes)))
     return Edges(*(indices[graph.receives] for indices in on_route(graph)))
 
 

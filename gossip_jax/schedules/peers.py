@@ -1,4 +1,8 @@
-"""Schedules in which workers choose random peers, independently or in pairs."""
+"""Schedules in which workers choose random peers, independently or in pairs.
+
+In shapes, W is the number of workers, and E the number of routes. A 1-factorisation divides all pairs
+of workers into perfect matchings.
+"""
 
 import dataclasses
 import functools
@@ -246,8 +250,8 @@ class _FactorisedPairing(_Pairing):
         return 1  # the whole matching is one route
 
     def probability_of_any(self, edges: Bool[np.ndarray, "E W"]) -> Float64[np.ndarray, " E"]:
-        silent = (1 - constant_p(self.p)) ** edges.sum(axis=1)
-        return (1 - silent) / max(len(matchings(self.num_workers)), 1)
+        silent_probability = (1 - constant_p(self.p)) ** edges.sum(axis=1)
+        return (1 - silent_probability) / max(len(matchings(self.num_workers)), 1)
 
 
 def remote_route_probability(
@@ -261,8 +265,8 @@ def remote_route_probability(
 
 def _num_matchings(num_workers: int) -> int:
     """The number of perfect matchings; with an odd number of workers, one is left out."""
-    odd = num_workers - 1 + num_workers % 2
-    return math.prod(range(odd, 0, -2))
+    largest_odd_factor = num_workers - 1 + num_workers % 2
+    return math.prod(range(largest_odd_factor, 0, -2))
 
 
 def _uniform(num_workers: int) -> np.ndarray:
@@ -288,7 +292,7 @@ def _normalised_weights(weights: np.ndarray, num_workers: int) -> np.ndarray:
     if not (np.isfinite(weights).all() and (weights >= 0).all()):
         raise ValueError("uniform_peers: weights must be finite and not negative; got " + str(weights))
     weights = weights * (1 - np.eye(num_workers))
-    # Scaled so that the sum cannot overflow; by a power of two, which changes no ratio.
+    # Scale each row so that its sum cannot overflow. A power of two changes no ratio.
     weights = np.ldexp(weights, -np.frexp(weights.max(axis=1, keepdims=True))[1])
     total = weights.sum(axis=1, keepdims=True)
     if num_workers > 1 and (total == 0).any():

@@ -1,4 +1,8 @@
-"""A round says which workers communicate at one step, and a communication schedule draws it."""
+"""A round says which workers communicate at one step, and a communication schedule draws it.
+
+In shapes, W is the number of workers, and E the number of routes. A route is a permutation of the
+workers, on which each worker receives from one other, its source.
+"""
 
 import dataclasses
 import functools
@@ -32,7 +36,7 @@ class Round:
 
     A protocol takes its round as `optimizer.update(..., round=round)`. Because the round is an
     argument, workers need no messages to agree on peers, and a run can be replayed from its rounds.
-    Under `jax.vmap`, pass it with `in_axes=None`; otherwise all workers follow that of worker 0.
+    Under `jax.vmap`, pass it with `in_axes=None`; otherwise all workers follow worker 0's round.
 
     There are two kinds. A *peer round*, `Round(peer)`, says who initiated contact with whom, which
     determines the routes in use. A *route round*, `Round.of_routes(graph, routes)`, says directly which
@@ -43,7 +47,7 @@ class Round:
         rounds, as `jax.lax.scan` takes them, have leading axes: [..., W].
       step: the round's step, counted from 1: an integer, or [...] for stacked rounds. Protocols with a
         period depend on it, so pass the right one at every step.
-      graph: the graph whose routes carry the contacts. Static. Default: that of `uniform_peers`.
+      graph: the graph whose routes carry the contacts. Static. Default: as in `uniform_peers`.
 
     Raises:
       TypeError: `peer` or `step` does not hold integers.
@@ -336,6 +340,8 @@ def drawn_by(
     owner: str, draw: Callable[[Array, Array], object], key: Array, step: Array, num_workers: int
 ) -> Round:
     """Calls a schedule. Its round gets this step, which a user's function may have left at 1.
+
+    `owner` is the public name with which error messages begin.
 
     Raises:
       TypeError: the schedule does not return a single `Round`.

@@ -1,4 +1,8 @@
-"""Schedules on a graph (topology): all its routes at once, in round-robin order, or at random."""
+"""Schedules on a graph (topology): all its routes at once, in round-robin order, or at random.
+
+A turn is a set of routes that are used together. τ is the communication period, W the number of
+workers, and E the number of routes.
+"""
 
 import dataclasses
 from typing import Any
@@ -53,13 +57,15 @@ class _RouteSchedule:
 
     def _round(self, routes: Array, step: Array, may_be_silent: bool = False) -> Round:
         """The round with these routes, with static bounds on how many it can use."""
-        least = min(self._route_counts, default=0)
-        most = max(self._route_counts, default=0)
+        min_routes = min(self._route_counts, default=0)
+        max_routes = max(self._route_counts, default=0)
         if may_be_silent or self.period > 1:
-            stride = least if 0 < least == most else 1  # with equal turns, a round uses one or none
-            bounds = range(0, most + 1, stride)
+            stride = (
+                min_routes if 0 < min_routes == max_routes else 1
+            )  # with equal turns, a round uses one or none
+            bounds = range(0, max_routes + 1, stride)
         else:
-            bounds = range(least, most + 1)
+            bounds = range(min_routes, max_routes + 1)
         return Round.of_routes(self.graph, routes & (step % self.period == 0), step, bounds)
 
 

@@ -90,11 +90,15 @@ def point_to_point(
     device = _devices(rounds.num_workers, num_devices)
     replica_bytes = float(num_bytes(params, wire_dtype))
     if rounds.peer is None:
-        route_uses, contacts, needed = _count_routes(rounds, device)
+        route_uses, contacts, needed_messages = _count_routes(rounds, device)
     else:
-        route_uses, contacts, needed = _count_peers(rounds, device, direction)
-    sent = _count_sent(rounds.graph, route_uses, device)
-    return Traffic(float(contacts), sent * replica_bytes, (sent - needed) * replica_bytes)
+        route_uses, contacts, needed_messages = _count_peers(rounds, device, direction)
+    sent_messages = _count_sent(rounds.graph, route_uses, device)
+    return Traffic(
+        float(contacts),
+        sent_messages * replica_bytes,
+        (sent_messages - needed_messages) * replica_bytes,
+    )
 
 
 def unknown(rounds: Round, params: PyTree) -> Traffic:
@@ -105,7 +109,12 @@ def unknown(rounds: Round, params: PyTree) -> Traffic:
 def _count_peers(
     rounds: Round, device: np.ndarray, direction: Direction
 ) -> tuple[np.ndarray, int, np.ndarray]:
-    """Returns the uses of each route, the pairs in contact, and each worker's needed messages."""
+    """Counts the communication of peer rounds, given the device of each worker, int [W].
+
+    Returns:
+      The uses of each of the E routes, the number of pairs in contact, and the messages that each of
+      the W workers needs to send.
+    """
     graph = rounds.graph
     peers = np.asarray(rounds.peer).reshape(-1, rounds.num_workers)
     # There is one entry for each contact that a worker initiated.
@@ -128,7 +137,10 @@ def _count_peers(
 
 
 def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, np.ndarray]:
-    """Like `_count_peers`, for route rounds. Equal rounds are counted together."""
+    """Returns the uses of each route, the pairs in contact, and each worker's needed messages.
+
+    The rounds are route rounds. Equal ones are counted together.
+    """
     graph = rounds.graph
     num_workers = rounds.num_workers
     in_use = np.asarray(rounds.routes).reshape(np.size(rounds.step), graph.num_routes)
@@ -151,6 +163,7 @@ def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, n
 
 
 def _active(rounds: Round) -> Bool[np.ndarray, "T W"]:
+    """Returns whether each worker is active in each of the T rounds."""
     shape = np.size(rounds.step), rounds.num_workers
     if rounds.inactive is None:
         return np.ones(shape, bool)

@@ -244,17 +244,17 @@ class Spec:
         if unknown:
             hint = f"it has {', '.join(defaults)}" if defaults else "it has none"
             raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {hint}")
-        needed = [name for name in defaults if name in traffic_parameters]
-        for name in needed:
+        traffic_options = [name for name in defaults if name in traffic_parameters]
+        for name in traffic_options:
             # A caller could mean the factory's default or the command line's, so these must agree.
             parameter = factory_parameters.get(name)
             has_one_default = parameter is None or parameter.default == defaults[name]
             if name not in options and not has_one_default:
                 raise ValueError(f"{self.name}: what it sends depends on {name}, which must be given")
         if _takes_any_keyword(traffic_parameters):
-            needed = list(defaults)
+            traffic_options = list(defaults)
         values = defaults | options
-        return self.traffic(rounds, params, **{name: values[name] for name in needed})
+        return self.traffic(rounds, params, **{name: values[name] for name in traffic_options})
 
     @functools.cached_property
     def _parameters(self) -> tuple[Mapping[str, inspect.Parameter], Mapping[str, inspect.Parameter]]:

@@ -1,4 +1,8 @@
-"""Support for gradient accumulation with `optax.MultiSteps` inside a protocol."""
+"""Support for gradient accumulation with `optax.MultiSteps` inside a protocol.
+
+A micro-step is one call of `update`. `MultiSteps` accumulates the gradients of several, and emits an
+update at the last. Together they are one optimizer step.
+"""
 
 import copy
 from collections.abc import Callable

@@ -1,4 +1,7 @@
-"""Checks of the arguments of a protocol's `update`."""
+"""Checks of the arguments of a protocol's `update`.
+
+`owner` is the public name of the protocol, with which error messages begin.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -30,10 +30,12 @@ def delayed(protocol: optax.GradientTransformation) -> Protocol:
     the state, and thus of a checkpoint.
 
     With `push_sum` and `gosgd`, a sender reduces its own share at once, and the rest is in flight with
-    its weight; `Σ w` and `Σ w z` are preserved if that is included. This is one step staler than the
-    overlap SGP in the authors' code, which equals `dpsgd("awc")`. With `elastic_gossip`,
-    `gossiping_sgd` and `dpsgd("awc")`, a worker moves towards its peers' parameters of the previous
-    step: `u_i + Σ_k w_ik (θ'_k - θ_i)`.
+    its weight; the sums of the weights and of the weighted replicas are preserved if that is included.
+    This is one step staler than the overlap SGP in the authors' code, which equals `dpsgd("awc")`.
+
+    With `elastic_gossip`, `gossiping_sgd` and `dpsgd("awc")`, a worker moves towards its peers'
+    parameters of the previous step, θ'_k. The update of worker i is `u_i + Σ_k w_ik (θ'_k - θ_i)`,
+    where u_i is its local update, θ_i its parameters, and w_ik its weight for peer k.
 
     With these three and `gosgd`, the delay cancels part of the last update: workers that exchange at
     every step with weight ½ advance only two thirds as far as without a delay. The less they

@@ -66,7 +66,7 @@ def apply_gradients(
       grads: this worker's gradients.
       state: the optimizer's state.
       params: this worker's parameters.
-      extra_args: further arguments of `optimizer.update`, such as `round=` or `value=`.
+      extra_args: other arguments of `optimizer.update`, such as `round=` or `value=`.
 
     Returns:
       `(params, state)` after the step.
@@ -89,7 +89,10 @@ def apply_gradients(
 
 
 def then(first: Any, synchronise: Synchronise) -> Apply:
-    """Returns the `apply` of `optax.chain(first, protocol)`, if the protocol needs only `θ + u`."""
+    """Returns the `apply` of `optax.chain(first, protocol)`, which updates the parameters in place.
+
+    That suits a protocol that needs only the parameters after the step of `first`, not its updates.
+    """
 
     def apply(grads: PyTree, state: PyTree, params: PyTree, **extra_args: Any) -> tuple[PyTree, PyTree]:
         _arguments.check_all_trained(grads, params)
@@ -165,7 +168,8 @@ def either(
         # run in place.
         if types_after != types_before:
             _, state, params = jax.lax.cond(is_active, active_step, silent_step, carry)
-        elif axis.is_on_gpu():  # each conditional and loop waits for the host: a silent step gets one
+        elif axis.is_on_gpu():
+            # Each conditional and loop waits for the host, so a silent step gets only one.
             _, state, params = when_in_stages(is_active, [active_step], carry, axis_name, silent_step)
         elif not loops:
             varying = functools.partial(exchange.varying, axis_name=axis_name)

@@ -31,7 +31,7 @@ class Correcting(NamedTuple):
     """The parts of a protocol that corrects every step, so that its exchanges can run separately."""
 
     gossip: optax.GradientTransformationExtraArgs
-    """The stateless exchange, which adds the pull to an update."""
+    """The stateless exchange. It adds the pull, a worker's move towards its peers, to an update."""
     learn: Callable[[Any, PyTree, Array, Array], PyTree]
     """(state, pull, step, this worker's weight in the exchange) -> state"""
     correct: Callable[[PyTree, Any, Array], PyTree]

@@ -1,4 +1,8 @@
-"""Refuses a task whose scores depend on how its examples are grouped into batches."""
+"""Refuses a task whose scores depend on how its examples are grouped into batches.
+
+The score of a set is the mean of its batches' scores. That is right for an accuracy, but not for a
+score such as F1, which is therefore "no mean".
+"""
 
 import itertools
 from collections.abc import Callable
@@ -49,19 +53,19 @@ def require_means(setup: RunSpec, model: Callable[[], Model], seed: int) -> None
         return
     examples = max(setup.validation, setup.test, key=data.number_of)
     processes = setup.engine.processes
-    share = batch_dependence.share_of(processes.rank, processes.size)
+    local_rows = batch_dependence.share_of(processes.rank, processes.size)
     local_names = _dependent(
-        config.task.import_task(), setup.engine.program, model, examples, seed, share
+        config.task.import_task(), setup.engine.program, model, examples, seed, local_rows
     )
-    of_processes = processes.barrier("the check of the scores", local_names)
-    names = list(dict.fromkeys(itertools.chain.from_iterable(of_processes)))
+    names_by_process = processes.barrier("the check of the scores", local_names)
+    names = list(dict.fromkeys(itertools.chain.from_iterable(names_by_process)))
     if not names:
         return
     text = _explanation(config.task.import_task(), names)
     if config.data.strict_task:
-        accepting = flag("accept_changes", True)
+        accept_flag = flag("accept_changes", True)
         raise UserCodeError(
-            f"{text}. After that edit, {accepting} lets the run resume from its checkpoint"
+            f"{text}. After that edit, {accept_flag} lets the run resume from its checkpoint"
         )
     if seed == 0:
         log.warning(text)
@@ -80,7 +84,10 @@ def require_means_of(config: Resolved, program: Program, model: Model, examples:
 def _dependent(
     task: Task, program: Program, model: Callable[[], Model], examples: PyTree, seed: int, share: range
 ) -> list[str]:
-    """Returns the names of the scores that depend on how the examples are grouped into batches."""
+    """Returns the names of the scores that depend on how the examples are grouped into batches.
+
+    The processes divide the check among them, and `share` holds the rows that this one checks.
+    """
     is_batched = data.number_of(examples) > task.eval_batch_size > 1
     if not is_batched or inspection.is_loss_declared_score(task):
         return []

@@ -70,11 +70,11 @@ class RunSpec(NamedTuple):
     draw: gj.CommunicationSchedule
     turns: Turns | None  # the steps at which a periodic protocol synchronises
     batches: Batches
-    examples: np.ndarray | None  # float32 [W], of each worker; with --worker-weights examples
+    examples: np.ndarray | None  # float32 [W]: each worker's examples, with --worker-weights examples
     validation: PyTree
     has_validation: bool  # if not, the test set is scored in its place, and selects nothing
     test: PyTree
-    scores_initial: bool  # see `Dataset`
+    scores_initial: bool  # whether the model is also scored before the first step
     about: dict[str, Any]  # identifies the data in records
     identity: Identity
     preprocessing: dict[str, Any] | None  # of inputs, for the user of an exported model
@@ -91,7 +91,10 @@ class RunSpec(NamedTuple):
 
     @property
     def step_key(self) -> Array:
-        """The key from which the steps draw. A run that continues another's order repeats no noise."""
+        """The key from which the steps draw their random numbers.
+
+        A run that continues another run's order of examples gets a new key, and so repeats no noise.
+        """
         cursor = self.config.cursor
         if not cursor:
             return self.key
@@ -110,7 +113,7 @@ class RunSpec(NamedTuple):
         return self.examples
 
     def participant_weights(self, shares: Shares | None, step: int) -> np.ndarray:
-        """Returns float32 [W]: the `weights` after a step, with 0 for the workers that rest in it."""
+        """Returns float32 [W]: the `weights` after a step, with 0 for workers that do not take part."""
         weights = self.weights(shares, step)
         if weights is None:
             weights = np.ones(self.config.training.workers, np.float32)
@@ -168,7 +171,7 @@ def set_up(
         examples = _count_examples(batches, num_workers, processes)
 
     warnings = batches.warnings
-    per_worker_keys = frozenset[str]()
+    per_worker_keys: frozenset[str] = frozenset()
     sums = None
     if config.data.task is not None:  # the program must suit what the user's functions do
         task = inspection.inspect(config, program, batches.batch, batches.validation, dataset.test)
@@ -220,7 +223,8 @@ def set_up(
         timesheet=Timesheet(processes),
     )
     turns = None
-    if program.step.turns:  # those have a placeholder for the period
+    if program.step.turns:
+        # The step's turns have a placeholder for the period, so build the protocol with the real one.
         _, protocol = program.step.parts(config.traced)
         turns = protocol.turns
     scores_initial = batches.is_streamed if dataset.scores_initial is None else dataset.scores_initial
@@ -251,8 +255,8 @@ def with_derived(config: Resolved, num_steps: int, processes: ProcessGroup) -> R
     if not names:
         return config
     # A process that joins a run takes the run's values, since the run may have been extended.
-    of_processes = processes.barrier("the outer optimizer's defaults", config.select(names))
-    stored = [values for values in of_processes if None not in values.values()]
+    values_by_process = processes.barrier("the outer optimizer's defaults", config.select(names))
+    stored = [values for values in values_by_process if None not in values.values()]
     values = stored[0] if stored else outer.derive(config, num_steps)
     return Resolved.unchecked(config, **values, derived_defaults=names)
 
@@ -264,15 +268,15 @@ def _count_examples(batches: Batches, num_workers: int, processes: ProcessGroup)
     """
     if batches.shards is not None:
         return sizes_of(batches.shards).astype(np.float32)
-    count = getattr(batches.train, "num_examples", None)
-    if count is None:
+    num_examples = getattr(batches.train, "num_examples", None)
+    if num_examples is None:
         raise ValueError(
             f"the task streams its training data, so {flag('worker_weights', 'examples')} needs its "
             "method num_examples(worker, num_workers)"
         )
     with user_code("the num_examples of the task's stream"):
         local_workers = processes.local_workers(num_workers)
-        local_sizes = [(worker, float(count(worker, num_workers))) for worker in local_workers]
+        local_sizes = [(worker, float(num_examples(worker, num_workers))) for worker in local_workers]
     sizes = np.zeros(num_workers, np.float32)
     for worker, size in itertools.chain(*processes.all_gather(local_sizes, "the sizes of the data")):
         if not 0 < size < 2**63:
@@ -306,7 +310,10 @@ def _with_data_by_worker(
 
 
 def _require_same_code(identity: Identity, processes: ProcessGroup) -> None:
-    """Raises ValueError unless all processes communicate alike. Their tasks may name other paths."""
+    """Raises ValueError unless all processes have the same code for communicating.
+
+    The paths by which their tasks are named may differ.
+    """
     for name, digest in identity.of_communication().items():
         if len(set(processes.all_gather(str(digest), f"the code of the {name}"))) > 1:
             raise ValueError(
@@ -348,11 +355,13 @@ def traffic_of(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
     state = setup.engine.worker_state
     step = setup.engine.program.step
     steps = np.asarray(rounds.step)
-    sending = rounds
+    sending_rounds = rounds
     averages_gradients = steps <= step.sums_until
     if averages_gradients.any():
-        sending = traffic.select_rounds(rounds, ~averages_gradients | step.completes_gradient(steps))
-    total = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
+        sending_rounds = traffic.select_rounds(
+            rounds, ~averages_gradients | step.completes_gradient(steps)
+        )
+    total = config.spec.count(sending_rounds, step.exchanged(state.params), **config.protocol_options)
     if config.communication.share_statistics and setup.turns:
         total += statistics.count_traffic(setup.turns, rounds, state.model_state)
     if step.shared:
@@ -363,9 +372,9 @@ def traffic_of(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
 
 def count_traffic(setup: RunSpec, rounds: gj.Round) -> traffic.Traffic:
     """Counts the traffic of all W workers in stacked rounds of the present ones."""
-    of_present = traffic_of(setup, rounds)
+    present_traffic = traffic_of(setup, rounds)
     present = list(setup.engine.workers)
     sent, unneeded = np.zeros((2, setup.config.training.workers))  # a lost worker sends nothing
-    sent[present] = of_present.bytes_sent
-    unneeded[present] = of_present.bytes_unneeded
-    return traffic.Traffic(of_present.exchanges, sent, unneeded)
+    sent[present] = present_traffic.bytes_sent
+    unneeded[present] = present_traffic.bytes_unneeded
+    return traffic.Traffic(present_traffic.exchanges, sent, unneeded)

@@ -36,9 +36,9 @@ class Clock:
             since the last update counts as a suspension.
           busy: seconds of that gap in which the process is known to have run.
         """
-        updated = time.monotonic()
-        elapsed = updated - self._updated
-        self._updated = updated
+        monotonic_now = time.monotonic()
+        elapsed = monotonic_now - self._updated
+        self._updated = monotonic_now
         if elapsed - busy > max(timeout / 2, _SHORTEST_SUSPENSION):
             self.resumed_at = self.now
             elapsed = busy
@@ -86,7 +86,7 @@ class Stopwatch:
     """
 
     def __init__(self, phase: str):
-        self.spent = defaultdict[str, float](float)
+        self.spent: defaultdict[str, float] = defaultdict(float)
         self.phase = phase
         self._since = seconds()
 

@@ -54,7 +54,7 @@ def use() -> None:
     if jax.config.values["jax_compilation_cache_dir"] is not None:
         return
     jax.config.update("jax_compilation_cache_dir", str(programs))
-    # Off, because compilation fails if XLA's GPU autotuning cache cannot be written.
+    # XLA's caches are off, because compilation fails if its GPU autotuning cache cannot be written.
     jax.config.update("jax_persistent_cache_enable_xla_caches", "")
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
     jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
@@ -116,5 +116,5 @@ def _write(path: Path, key: object, named_arrays: Arrays) -> None:
         (new_entry / "source.json").write_text(json.dumps(content), encoding="utf-8")
         sync(new_entry)
         if path.exists():
-            path.rename(Path(staging, "old"))  # where it is deleted with the staging folder
+            path.rename(Path(staging, "old"))  # The old entry is deleted with the staging folder.
         new_entry.rename(path)

@@ -63,7 +63,10 @@ def ask[T](function: Callable[[], T], what: str, on_cpu: bool = False) -> T:
 
 
 def ask_in_stages[T](function: Callable[[OnStage], T], stage: str, timeout: float | None) -> T:
-    """Like `ask`, for a function that announces the stages of its work. `stage` names the first.
+    """Returns a function's result from a forked process, and limits the time of each of its stages.
+
+    The function gets a callback, by which it announces each new stage. `stage` names the first. The
+    errors are those of `ask`, and the following.
 
     Raises:
       TimeoutError: a stage took more than `timeout` seconds, and the child was killed.
@@ -90,7 +93,8 @@ def ask_in_stages[T](function: Callable[[OnStage], T], stage: str, timeout: floa
                     answer = message
     except BaseException:
         os.kill(child_pid, signal.SIGKILL)
-        if timeout is None:  # otherwise the child may be stuck in a driver, and never end
+        # A child that is run with a timeout may be stuck in a driver, and never end.
+        if timeout is None:
             os.waitpid(child_pid, 0)
         raise
     _, status = os.waitpid(child_pid, 0)
@@ -105,7 +109,7 @@ def _run_in_child(function: Callable[[OnStage], object], parent: Connection) -> 
     """Calls the function and exits. It sends each stage's name, and then `[result]` or a ValueError."""
     code = 1
     try:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent reports it
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # The parent reports an interrupt.
         try:
             answer = [function(parent.send)]
         except (ValueError, OSError) as error:

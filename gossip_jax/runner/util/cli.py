@@ -44,7 +44,7 @@ def make_console(quiet: bool = False) -> Console:
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # `cli.main` set that for the imports
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for name in ("stdout", "stderr"):
-        if getattr(sys, name) is None:  # closed, as by >&-
+        if getattr(sys, name) is None:  # The stream was closed, as by >&- in a shell.
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
         stream = getattr(sys, name)
         if isinstance(stream, io.TextIOWrapper):
@@ -89,7 +89,7 @@ def new_path(name: str) -> Path:
 
 
 def make_cpu_devices(number: int, exactly: bool = False) -> None:
-    """Asks for so many CPU devices, unless the environment has a number or JAX has its devices.
+    """Asks for `number` CPU devices, unless the environment sets a number or JAX has its devices.
 
     A caller's earlier request for more stands, unless the number is needed `exactly`.
     """

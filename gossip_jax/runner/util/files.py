@@ -82,7 +82,7 @@ def lock_directory(directory: Path, patience: float | None = None) -> Iterator[b
 
 @contextlib.contextmanager
 def locked(file: Path, patience: float = -1) -> Iterator[bool]:
-    """Locks a file, waiting for so many seconds or, by default, as long as it takes.
+    """Locks a file, waiting for `patience` seconds or, by default, as long as it takes.
 
     Yields:
       False if another process still holds the lock. True also if the file system has no locks.
@@ -146,7 +146,7 @@ def write_atomically(path: Path, content: str | bytes) -> None:
         raise OSError(f"{path} cannot be written: {error.strerror}") from error
     with contextlib.suppress(OSError):
         for name in os.listdir(path.parent):
-            if is_partial(name, path.name):  # left by a kill
+            if is_partial(name, path.name):  # A killed process left it behind.
                 (path.parent / name).unlink()
 
 
@@ -272,7 +272,7 @@ def copy_contents(source: Path, copy: Path) -> None:
 
 
 def checksum(file: Path, kind: Callable[[], Any] = hashlib.sha256) -> str:
-    """Returns the checksum of a file, or raises an OSError that names it."""
+    """Returns a file's checksum by the hash function `kind`, or raises an OSError naming the file."""
     try:
         with file.open("rb") as opened:
             return hashlib.file_digest(opened, kind).hexdigest()

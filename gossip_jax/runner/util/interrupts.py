@@ -177,7 +177,8 @@ class Interrupts:
             raise KeyboardInterrupt(str(error or "interrupted after the last step")) from None
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if not self._is_call:  # the thread does all the work
+        """Handles a signal in the main thread, where a second one interrupts a Python call."""
+        if not self._is_call:  # In a command, the watching thread does all the work.
             return
         must_exit = self._seen_by_handler.add(number)
         if must_exit and self._is_active:
@@ -202,5 +203,6 @@ class Interrupts:
         try:
             self._console.show_cursor(True)
             print(f"error: {self._lost_message}", file=sys.stderr, flush=True)
-        finally:  # the main thread may be waiting for the compiled program
+        finally:
+            # An exception would not end the main thread, which may be waiting for a compiled program.
             os._exit(128 + number)

@@ -18,7 +18,8 @@ _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 
-LARGEST_KEPT = 2**30  # bytes of a block: the temporary memory of the thesis's ResNet fits
+# The bytes of the largest freed block that glibc keeps. The thesis's ResNet needs no larger one.
+LARGEST_KEPT = 2**30
 _LARGEST_KEPT_BEFORE_GLIBC_2_35 = 2**25
 _CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
@@ -72,13 +73,13 @@ def cgroup_folders(controller: str) -> list[Path]:
     Args:
       controller: its name in version 1 of cgroups, or "" for version 2.
     """
-    cgroup_of: dict[str, str] = {}  # the path of this process's cgroup, by controller
+    cgroup_paths: dict[str, str] = {}  # the path of this process's cgroup, by controller
     with contextlib.suppress(OSError):
         for line in _OWN_CGROUPS.read_text(errors="surrogateescape").splitlines():
             _, controllers, path = line.split(":", 2)
             for name in controllers.split(","):
-                cgroup_of[name] = path.lstrip("/")
-    innermost = Path(cgroup_of.get(controller, ""))
+                cgroup_paths[name] = path.lstrip("/")
+    innermost = Path(cgroup_paths.get(controller, ""))
     return [_CGROUPS / controller / cgroup for cgroup in (innermost, *innermost.parents)]
 
 

@@ -17,7 +17,7 @@ Show = Callable[[str], object]
 WARNING = "warning: "
 """Begins the line of each warning."""
 
-# Two progress lines are at least so many seconds apart, or this share of the time since the start if
+# Two progress lines are at least this many seconds apart, or this share of the time since the start if
 # that is longer. The share keeps the logs of long jobs short.
 _INTERVAL = 5.0
 _SHARE_OF_TIME = 0.1

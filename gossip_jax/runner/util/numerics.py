@@ -54,7 +54,7 @@ def require_same(kept: dict[str, Any], where: str) -> None:
 
 
 def precise_products() -> AbstractContextManager[object]:
-    """Returns the context in which a user's code makes data, so that all devices get nearly the same.
+    """Returns the context in which a user's code makes data, so that it hardly differs by device.
 
     By default, a GPU or TPU rounds the factors of a float32 product. A precision that the user has set
     stays in effect.

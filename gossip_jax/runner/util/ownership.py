@@ -51,7 +51,7 @@ def write(path: Path, content: bytes) -> None:
 
 
 def remove(path: Path) -> None:
-    """Deletes a file if it is ours, and sets it aside if it only `is_marked`."""
+    """Deletes a file if it is ours, and sets it aside if it was generated and then edited."""
     if is_ours(path):
         path.unlink(missing_ok=True)
     elif is_marked(path):
@@ -102,7 +102,8 @@ def set_aside(
             with contextlib.suppress(OSError):
                 if target.lstat().st_size == 0:  # only the reservation
                     target.unlink()
-            if not isinstance(error, FileNotFoundError):  # else another process has just moved it
+            # If the file is missing, another process has just moved it.
+            if not isinstance(error, FileNotFoundError):
                 raise OSError(f"{path} {why}, and cannot be set aside: {reason(error)}") from error
         else:
             progress.warning(f"{path} {why}, so it was kept as {target.name}")
@@ -133,6 +134,7 @@ def _comment(path: Path, text: bytes) -> bytes:
 
 
 def _mark(path: Path, content: bytes) -> bytes:
+    """Returns the text that names a generated file and gives the checksum of its content."""
     return _heading(path) + f", sha256 {hashlib.sha256(content).hexdigest()}".encode()
 
 

@@ -14,7 +14,7 @@ Layout = dict[str, tuple[str, list[int]]]
 
 
 def layout(arrays: Mapping[str, np.ndarray]) -> Layout:
-    """Describes arrays."""
+    """Returns the dtype and the shape of each array, which `split` needs to read their bytes."""
     return {name: (array.dtype.name, list(array.shape)) for name, array in arrays.items()}
 
 
@@ -26,17 +26,17 @@ def size(layout: Layout) -> int:
 def pieces(arrays: Mapping[str, np.ndarray], length: int) -> Iterator[np.ndarray]:
     """Yields the bytes of all arrays, in order, in pieces of this length and a shorter last one."""
     parts: list[np.ndarray] = []  # the beginning of the next piece
-    room = length  # the bytes that this piece still lacks
+    missing_bytes = length  # the bytes that this piece still lacks
     for array in arrays.values():
         rest = as_bytes(array)
-        while len(rest) >= room:
-            yield np.concatenate([*parts, rest[:room]])
-            rest = rest[room:]
+        while len(rest) >= missing_bytes:
+            yield np.concatenate([*parts, rest[:missing_bytes]])
+            rest = rest[missing_bytes:]
             parts = []
-            room = length
+            missing_bytes = length
         parts.append(rest)
-        room -= len(rest)
-    if room < length:
+        missing_bytes -= len(rest)
+    if missing_bytes < length:
         yield np.concatenate(parts)
 
 

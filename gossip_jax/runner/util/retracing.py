@@ -1,8 +1,10 @@
-"""Makes each Python call trace the user's code anew, so that an edit since the last call takes effect.
+"""Makes each Python call trace the user's code again, so that an edit since the last one takes effect.
 
 JAX caches the trace of a function under `jit`, `scan`, `cond`, `checkpoint` or `eval_shape`, and does
 not notice if a value that the function reads has changed. The cache keys include a context, to which
 each call gives a new value. Outside `anew`, the caller's functions keep their traces and programs.
+
+A call here is one call of the runner's Python API, such as `runner.train`.
 """
 
 import contextlib

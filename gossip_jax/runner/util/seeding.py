@@ -43,6 +43,7 @@ def _states(seed: int, worker: int, block: int) -> np.ndarray:
     entropy[1] = worker
     entropy[2] = block * _BLOCK + np.arange(_BLOCK)
 
+    # The constants and the shifts are those of `SeedSequence`.
     hash_entropy = _hasher(0x43B0D7E5, 0x931E8875)
     pool = [hash_entropy(word) for word in entropy]
     for source, target in itertools.permutations(range(len(pool)), 2):

@@ -16,14 +16,19 @@ from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.util import xla
 
-_FEW = 2**15  # even unoptimised code draws so many random numbers in a few milliseconds
+_FEW = 2**15  # even unoptimised code draws this many random numbers in a few milliseconds
 
 
 def permutations(key: Array, purpose: Purpose, indices: np.ndarray, size: int) -> np.ndarray:
-    """Returns int [n, size]: the permutation of the key that is derived from each row of `indices`."""
-    count = 1 << (len(indices) - 1).bit_length()  # the next power of two, so that few shapes compile
-    padded_indices = np.resize(indices.astype(np.int32), (count, indices.shape[1]))
-    sort_keys = jax.device_get(_sort_keys(purpose, size, count)(key, padded_indices))
+    """Returns int [n, size]: the permutation of the key that is derived from each row of `indices`.
+
+    `indices` is int [n, m]. The m integers of a row are folded into `key`, with the `purpose`.
+    """
+    padded_count = (
+        1 << (len(indices) - 1).bit_length()
+    )  # the next power of two, so that few shapes compile
+    padded_indices = np.resize(indices.astype(np.int32), (padded_count, indices.shape[1]))
+    sort_keys = jax.device_get(_sort_keys(purpose, size, padded_count)(key, padded_indices))
     orders = np.tile(np.arange(size), (len(indices), 1))
     positions = np.arange(size, dtype=np.uint64)
     for keys_of_sort in sort_keys:
@@ -39,17 +44,18 @@ def permutations(key: Array, purpose: Purpose, indices: np.ndarray, size: int) -
 def _sort_keys(purpose: Purpose, size: int, count: int) -> Callable[[Array, np.ndarray], Array]:
     """Returns the program that draws the random numbers to sort by, as uint32 [sorts, count, size]."""
 
-    def of_sort(key: Array, _: None) -> tuple[Array, Array]:
+    def draw_for_sort(key: Array, _: None) -> tuple[Array, Array]:
         key, subkey = jax.random.split(key)
         return key, jax.random.bits(subkey, (size,), np.uint32)
 
     def of_one(key: Array, indices: Array) -> Array:
+        """Returns uint32 [sorts, size]: the random numbers of one permutation."""
         # As many sorts as `jax.random.permutation` takes.
-        sorts = math.ceil(3 * math.log(max(size, 1)) / math.log(2**32 - 1))
-        _, numbers = jax.lax.scan(of_sort, keys.derive(key, purpose, *indices), length=sorts)
+        num_sorts = math.ceil(3 * math.log(max(size, 1)) / math.log(2**32 - 1))
+        _, numbers = jax.lax.scan(draw_for_sort, keys.derive(key, purpose, *indices), length=num_sorts)
         return numbers
 
     # Without optimisation, the program runs fifteen times as long.
     options = xla.quick_to_compile(1) if size * count > _FEW else xla.for_small_program()
-    of_all = jax.vmap(of_one, in_axes=(None, 0), out_axes=1, axis_size=count)
-    return jax.jit(of_all, compiler_options=options)
+    draw_for_all = jax.vmap(of_one, in_axes=(None, 0), out_axes=1, axis_size=count)
+    return jax.jit(draw_for_all, compiler_options=options)

@@ -2,6 +2,8 @@
 
 A process has one snapshot, and overwrites it after `BARRIER`, at which all trainers hold the new state.
 A supervisor lets its trainer finish that copy, so after a loss all survivors have the same position.
+
+The trainer is the child process that trains; its supervisor is the parent, which can fork it again.
 """
 
 import contextlib

@@ -22,7 +22,7 @@ def dumps(content: Any, indent: int | None = None) -> str:
 
 
 def read(path: Path) -> Any:
-    """Parses a JSON file. Raises OSError, or ValueError if it is too large, or as `loads` does."""
+    """Parses a JSON file. Raises OSError, or ValueError if it is not JSON or exceeds a limit."""
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size > MAX_BYTES:

@@ -136,14 +136,14 @@ class Grid:
             return [[0]]
         label_width = min(self._full_width(0), width // 4)
         pages: list[list[int]] = []
-        free = 0
+        free_width = 0
         for column in range(1, len(self.header)):
-            needed = self._min_width(column) + _GAP
-            if not pages or free < needed:
+            needed_width = self._min_width(column) + _GAP
+            if not pages or free_width < needed_width:
                 pages.append([0])
-                free = width - label_width
+                free_width = width - label_width
             pages[-1].append(column)
-            free -= needed
+            free_width -= needed_width
         return pages
 
     def _full_width(self, column: int) -> int:
@@ -204,7 +204,7 @@ def percent(share: float) -> str:
     """Formats a share with two significant digits, three from 10%, and no decimals from 100%."""
     if math.isnan(share):
         return UNKNOWN
-    if share >= 0.9995:
+    if share >= 0.9995:  # From here on, three digits round to 100%.
         return f"{100 * share:,.0f}%"
     digits = 3 if share >= 0.1 else 2
     return f"{100 * share:.{digits}g}%"
@@ -215,6 +215,7 @@ def megabytes(count: float) -> str:
     if math.isnan(count):
         return UNKNOWN
     mega = count / 1e6
+    # From 9.95 on, two digits round to 10.
     return f"{mega:,.0f}" if mega >= 9.95 else f"{mega:.2g}"
 
 

@@ -50,7 +50,7 @@ def cpu_threads(spare: int) -> int:
     pjrt_nproc = os.environ.get("PJRT_NPROC", "")
     if pjrt_nproc.isdecimal():
         return max(int(pjrt_nproc), num_devices)
-    nproc = os.environ.get("NPROC", "")  # which XLA would read next
+    nproc = os.environ.get("NPROC", "")  # XLA reads this variable if PJRT_NPROC is not set.
     num_cores = int(nproc) if nproc.isdecimal() else (cores() or 1)
     return max(num_cores, num_devices) + spare
 
@@ -96,7 +96,7 @@ def quick_to_compile(level: int = 0) -> Options:
 
 
 def for_small_program() -> Options:
-    """Like `quick_to_compile`. It also saves splitting the program among threads."""
+    """Returns the options that compile a tiny program fastest: unoptimised, and in one thread."""
     return quick_to_compile() | _option("xla_cpu_parallel_codegen_split_count", 1)
 
 

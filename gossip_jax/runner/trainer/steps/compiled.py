@@ -1,6 +1,9 @@
 """The implementations of `Steps` that launch programs, exactly one of which holds the gradient.
 
 `Single` and `Looped` fuse the gradient, the update and the exchange. `Split` launches them in turn.
+
+A block holds the inputs of several steps, and an index selects one of these steps. The tally holds the
+measurements that each worker accumulates. A silent step is one in which no worker communicates.
 """
 
 import abc
@@ -74,31 +77,32 @@ class Compiled(abc.ABC):
     ) -> tuple[WorkerState, Tally, int]:
         """Launches one or more steps, and returns the state, the tally and the number of steps.
 
-        `state` is donated.
+        `indices` are the block's steps that may be taken, and `communicates` says whether the first of
+        them does. `state` is donated.
         """
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Starts the next step of a block, or several up to the step `limit`."""
         assert block.inputs is not None
         first = block.steps.start
         indices = range(carry.step - first, min(limit, block.steps.stop) - first)
         try:
-            state, tally, count = self._launch(
+            state, tally, num_steps = self._launch(
                 carry.state, carry.tally, block.inputs, indices, block.communicates[indices.start]
             )
         except Exception as error:
-            if type(error).__name__ != "InternalFloatingPointError":  # of jax.debug_nans
+            if type(error).__name__ != "InternalFloatingPointError":  # `jax.debug_nans` raises it.
                 raise
             raise FloatingPointError(f"NaN or infinity in training, after step {carry.step}") from error
         # Wait for the previous launch: a long queue would delay a pause, and can hang CPU devices.
         jax.block_until_ready(carry.tally)
-        return carry._replace(state=state, tally=tally, step=carry.step + count)
+        return carry._replace(state=state, tally=tally, step=carry.step + num_steps)
 
     def wait(self, carry: Carry) -> None:  # noqa: B027
-        """See `Steps`. A single step is launched while the one before it runs."""
+        """Returns at once, since a single step is launched while the one before it runs."""
 
     def close(self, carry: Carry) -> Carry:
-        """See `Steps`."""
+        """Waits for all steps that have been started."""
         jax.block_until_ready(carry.state)
         return carry
 
@@ -121,7 +125,8 @@ class Compiled(abc.ABC):
     ) -> PyTree:
         """Compiles `function(*stacked, shared, *indices)`, and returns the shapes of its results.
 
-        The first argument is donated.
+        `function` is written for one worker of one run, and is mapped here over runs and workers. It
+        takes `num_indices` int32 scalars last. The first argument is donated.
         """
         placement = self._placement
         stacked_axes = [0] * len(stacked)
@@ -153,23 +158,23 @@ class Compiled(abc.ABC):
         return jax.tree.map(self._placed, results) if self._has_empty_leaves else results
 
     def _placed(self, leaf: jax.Array) -> jax.Array:
-        """Stacks an empty result as the next program takes it, since JAX replicates those."""
+        """Shards an empty result over the workers for the next program, since JAX replicates it."""
         return leaf if leaf.size else self._placement.scatter(np.empty(leaf.shape, leaf.dtype))
 
     def _memory(self, state: WorkerState, inputs: Inputs) -> Memory | None:
         """Returns the memory of the arguments, and the most temporary memory of any program."""
-        most_temporary = 0
+        most_temporary_bytes = 0
         for name, program in self.programs.items():
             sizes = program.memory_analysis()
             if sizes is None:
                 return None
-            temporary = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
+            temporary_bytes = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
             if name != "gradient":  # All other programs are given buffers to overwrite.
-                temporary -= sizes.alias_size_in_bytes
+                temporary_bytes -= sizes.alias_size_in_bytes
             if self._runs_beside_gradient(name):
-                temporary += on_device(self._grads_like(state.params))
-            most_temporary = max(most_temporary, temporary)
-        return Memory(on_device((state, inputs)), most_temporary)
+                temporary_bytes += on_device(self._grads_like(state.params))
+            most_temporary_bytes = max(most_temporary_bytes, temporary_bytes)
+        return Memory(on_device((state, inputs)), most_temporary_bytes)
 
     def _grads_like(self, params: PyTree) -> PyTree:
         """Returns arrays or shapes like those of a step's stacked gradient."""
@@ -297,6 +302,7 @@ class Split(Compiled):
         return state, tally, 1
 
     def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
+        """Returns the update for these possible numbers of routes, or for a silent step if None."""
         return functools.partial(self._step.update, counts=counts)
 
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
@@ -333,7 +339,7 @@ class Split(Compiled):
         )
 
     def _run_first(self, name: str, state: WorkerState, *arguments: PyTree) -> Gradient:
-        """Runs a program of `_compile_first`."""
+        """Runs the program that allocates a step's gradient."""
         return self._run(name, None, state, *arguments)
 
     @override

@@ -1,4 +1,8 @@
-"""The variants of split steps that save memory and time on CPUs."""
+"""The variants of split steps that save memory and time on CPUs.
+
+A split step launches one program for the gradient and another for the update. A row is one worker's
+entry in a stacked array.
+"""
 
 import functools
 from collections.abc import Callable
@@ -90,7 +94,7 @@ class InPlace(Split):
     @override
     def _run(self, name: str, *arguments: PyTree) -> PyTree:
         total = arguments[0]
-        if isinstance(total, Gradient):  # of the micro-batches so far
+        if isinstance(total, Gradient):  # It is the sum over the micro-batches so far.
             jax.block_until_ready(total.loss)
         return super()._run(name, *arguments)
 
@@ -132,17 +136,17 @@ class ByRow(InPlace):
             backward = jax.vmap(backward, (0, 0, 0, None, OVER_RUNS, None, None))
 
         def of_row(stacked: PyTree, row: Array, *rest: PyTree) -> Gradient:
-            of_worker = jax.tree.map(lambda leaf: leaf[row], stacked)
-            return layout.as_row(backward(*of_worker, *rest))
+            worker_arguments = jax.tree.map(lambda leaf: leaf[row], stacked)
+            return layout.as_row(backward(*worker_arguments, *rest))
 
-        def of_all(row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+        def stacked_shape(row: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
             shape = placement.num_workers, *row.shape[1:]
             return jax.ShapeDtypeStruct(shape, row.dtype, sharding=row.sharding)
 
         stacked = trained_params(state), state.model_state, inputs.batches, self._positions
         shared = zero, inputs.shared, zero, zero  # The zeros are the row, the step and the micro-batch.
         gradient = self._compile_for_rows("gradient", of_row, (stacked,), shared)
-        self._shapes = jax.tree.map(of_all, gradient.out_info)
+        self._shapes = jax.tree.map(stacked_shape, gradient.out_info)
         put = functools.partial(_put, adds=self._step.config.training.accumulate > 1)
         self._compile_for_rows("stack", put, (self._shapes, gradient.out_info), (zero, zero), 0)
         self._bytes_each = _LEAST_BYTES
@@ -175,11 +179,11 @@ class ByRow(InPlace):
             micro_batch = self._number(number)
             for row_number in range(self._placement.workers_per_device):
                 row = self._number(row_number)
-                of_row = self.programs["gradient"](stacked, row, inputs.shared, index, micro_batch)
+                gradient = self.programs["gradient"](stacked, row, inputs.shared, index, micro_batch)
                 if self._bytes_each >= _LEAST_BYTES:
-                    jax.block_until_ready(of_row)
-                total = self.programs["stack"](total, of_row, row, micro_batch)
-                del of_row  # This frees it before the next one is allocated.
+                    jax.block_until_ready(gradient)
+                total = self.programs["stack"](total, gradient, row, micro_batch)
+                del gradient  # This frees it before the next one is allocated.
         self._spare = total
         return total
 
@@ -188,14 +192,19 @@ class ByRow(InPlace):
         return True
 
 
-def _put(total: Gradient, of_row: Gradient, row: Array, micro_batch: Array, adds: bool) -> Gradient:
-    """Writes a row in place. Later micro-batches add to all but the model state."""
+def _put(
+    total: Gradient, row_gradient: Gradient, row: Array, micro_batch: Array, adds: bool
+) -> Gradient:
+    """Writes one worker's gradient [1, ...] into a `row` of a device's gradients [workers, ...].
+
+    With `adds`, each micro-batch after the first is added to the row, except for its model state.
+    """
 
     def added(stacked: Array, new: Array) -> Array:
         return jnp.where(micro_batch > 0, stacked[row][None] + new, new)
 
     if adds:
-        of_row = total.plus(of_row, added)
+        row_gradient = total.plus(row_gradient, added)
     return jax.tree.map(
-        lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, of_row
+        lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, row_gradient
     )

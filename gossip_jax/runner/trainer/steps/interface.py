@@ -1,4 +1,8 @@
-"""`Steps`: all that the loop knows about how steps are launched."""
+"""`Steps`: all that the loop knows about how steps are launched.
+
+A launch is one call of a compiled program. A block is a range of steps whose inputs are put on the
+devices together. In shapes, W counts workers, K the steps of a block, and B the examples of a batch.
+"""
 
 from typing import NamedTuple, Protocol
 
@@ -21,8 +25,8 @@ class Carry(NamedTuple):
     state: WorkerState
     tally: Tally
     step: int  # the number of steps that have been started
-    shares: Shares | None = None  # see `Progress`
-    exchange: exchange_state.ExchangeState = None  # likewise
+    shares: Shares | None = None  # with --balance, how many steps each worker takes
+    exchange: exchange_state.ExchangeState = None  # of exchanges that run outside the steps
     exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran separately
 
 
@@ -47,7 +51,8 @@ class Block(NamedTuple):
     steps: range  # for each, the number of steps before it
     communicates: np.ndarray  # bool [steps]
     trains: np.ndarray  # bool [steps, workers of this process]
-    inputs: Inputs | None  # None with --participation, where each cohort has separate inputs
+    # This is None with --participation, where each cohort (the sampled workers) has separate inputs.
+    inputs: Inputs | None
 
     def has_work(self, start: int, stop: int) -> np.ndarray:
         """Returns whether this process trains or communicates in each step from `start` to `stop`."""
@@ -78,9 +83,9 @@ class Wrapper:
         self._inner = inner
 
     def wait(self, carry: Carry) -> None:
-        """See `Steps`."""
+        """Waits until the devices need the next launch."""
         self._inner.wait(carry)
 
     def close(self, carry: Carry) -> Carry:
-        """See `Steps`."""
+        """Waits for all that has been started, and frees what a pause does not need."""
         return self._inner.close(carry)

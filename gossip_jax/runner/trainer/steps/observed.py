@@ -39,47 +39,49 @@ class Observed(Wrapper):
         self._waited = 0.0
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Starts steps as the inner `Steps` does, and lets the thread time their launch."""
         compiled = self._compiled
-        first = carry.step - block.steps.start
+        first_index = carry.step - block.steps.start
         if isinstance(compiled, Split):
-            if not block.communicates[first]:
+            if not block.communicates[first_index]:
                 return compiled.take(carry, block, limit)
             with compiled.observed(lambda loss: self._thread.submit(self._begin, loss)):
-                after = compiled.take(carry, block, limit)
+                new_carry = compiled.take(carry, block, limit)
         else:
             self._thread.submit(self._begin, carry.tally.totals)
-            after = compiled.take(carry, block, limit)
-        steps = after.step - carry.step
-        communicates = bool(block.communicates[first : first + steps].any())
-        self._thread.submit(self._end, after.tally.totals, steps, communicates)
-        return after
+            new_carry = compiled.take(carry, block, limit)
+        num_steps = new_carry.step - carry.step
+        communicates = bool(block.communicates[first_index : first_index + num_steps].any())
+        self._thread.submit(self._end, new_carry.tally.totals, num_steps, communicates)
+        return new_carry
 
     @override
     def close(self, carry: Carry) -> Carry:
         carry = super().close(carry)
         self._thread.shutdown()
         # The devices may also have waited while the host was waiting for data.
-        computed = self._timesheet.spent[COMPUTING] - self._computed_before
-        self._timesheet.move_to_peers(COMPUTING, min(self._waited, computed))
+        computing_seconds = self._timesheet.spent[COMPUTING] - self._computed_before
+        self._timesheet.move_to_peers(COMPUTING, min(self._waited, computing_seconds))
         return carry
 
     def _begin(self, result_before: Array) -> None:
+        """Starts the timing when the result of the preceding program is ready."""
         self._began = _clocks_after(result_before)
 
-    def _end(self, result: Array, steps: int, communicates: bool) -> None:
+    def _end(self, result: Array, num_steps: int, communicates: bool) -> None:
+        """Ends the timing when a launch's result is ready, and adds up the seconds spent waiting."""
         end_time, end_cpu_time = _clocks_after(result)
         start_time, start_cpu_time = self._began
         seconds = end_time - start_time
         compiled = self._compiled
-        computed = 0.0
+        computing_seconds = 0.0
         if not isinstance(compiled, Split):
-            compiled.fastest_step = min(compiled.fastest_step, seconds / steps)
-            computed = steps * compiled.fastest_step
+            compiled.fastest_step = min(compiled.fastest_step, seconds / num_steps)
+            computing_seconds = num_steps * compiled.fastest_step
             if self._is_on_cpu:
-                computed = min(computed, end_cpu_time - start_cpu_time)
+                computing_seconds = min(computing_seconds, end_cpu_time - start_cpu_time)
         if communicates:
-            self._waited += seconds - computed
+            self._waited += seconds - computing_seconds
 
 
 def _clocks_after(result: Array) -> tuple[float, float]:

@@ -10,7 +10,7 @@ from gossip_jax.runner.trainer.tracing.traces import equations
 _LIGHT_OPERATIONS = 2**24  # of one worker's forward pass: its step takes about a millisecond on a core
 _LIGHT_STATE = 2**22  # bytes that a conditional can copy in negligible time
 _LARGE_OPERATIONS = 2**38  # fifteen times those of ResNet-18 for 32 images of CIFAR-10
-_LARGE_STATE = 2**30
+_LARGE_STATE = 2**30  # bytes
 
 
 class Workload(NamedTuple):
@@ -43,12 +43,12 @@ def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
 
 def _operations(equation: JaxprEqn) -> int:
     """Estimates the operations of an equation: the size of its results, times the length of any sum."""
-    size = sum(math.prod(getattr(result.aval, "shape", ())) for result in equation.outvars)
+    num_entries = sum(math.prod(getattr(result.aval, "shape", ())) for result in equation.outvars)
     if equation.primitive.name == "dot_general":
         (_, summed_axes), _ = equation.params["dimension_numbers"]
     elif equation.primitive.name == "conv_general_dilated":
         summed_axes = equation.params["dimension_numbers"].rhs_spec[1:]  # all but the output features
     else:
-        return size
+        return num_entries
     right_shape = list(getattr(equation.invars[1].aval, "shape", ()))
-    return size * math.prod(right_shape[axis] for axis in summed_axes)
+    return num_entries * math.prod(right_shape[axis] for axis in summed_axes)

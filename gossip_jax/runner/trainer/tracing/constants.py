@@ -15,7 +15,7 @@ from gossip_jax.runner.tasks.fingerprints import hashing
 
 _DENSE = re.compile(r"(?<=constant dense<)([^>]+)(?=> : tensor<(?:\d+x)*f(32|64)>)")
 _NUMBER = re.compile(r"[^\[\], ]+")
-# An array counts as written by the user if it has at most so many values, of so many digits each.
+# An array counts as written by the user if it has at most this many values and significant digits.
 _MOST_WRITTEN = 16
 _WRITTEN_DIGITS = 6
 
@@ -66,11 +66,13 @@ def _parsed(literal: str, dtype: np.dtype) -> np.ndarray:
 
 
 def _may_be_computed(array: np.ndarray) -> bool:
+    """Returns whether an array holds more floats, or more digits, than a user would have written."""
     if not jnp.issubdtype(array.dtype, jnp.inexact):
         return False
     if array.size > _MOST_WRITTEN or np.iscomplexobj(array):
         return True
-    if array.size == 1 and abs(array.item() - 1) < 0.01:  # a decay rate acts by its distance from 1
+    # A scalar near 1 may be a decay rate. That acts by its distance from 1, so its last digits matter.
+    if array.size == 1 and abs(array.item() - 1) < 0.01:
         return False
     rounded = [float(f"{value:.{_WRITTEN_DIGITS}g}") for value in array.ravel().tolist()]
     return not np.array_equal(np.array(rounded, array.dtype), array.ravel(), equal_nan=True)

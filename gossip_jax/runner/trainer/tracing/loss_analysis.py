@@ -77,15 +77,18 @@ class TracedLoss:
         self._changed = {index for index, origin in enumerate(origins) if origin != first + index}
 
     def effects(self, scored: Container[str]) -> Effects:
-        """Returns the effects. The further values named in `scored` count as part of the value."""
+        """Returns what the loss does beside computing its value.
+
+        A loss may return additional values. Those named in `scored` count as part of its value.
+        """
         code, is_read = self._part(loss=True, values={name: name in scored for name in self._values})
-        used = {equation.primitive.name for equation, _ in equations(code)}
+        primitives = {equation.primitive.name for equation, _ in equations(code)}
         dtypes = [leaf.dtype for _, leaf in self._leaves]
         # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.
         has_counter = any(jnp.issubdtype(dtypes[index], jnp.integer) for index in self._changed)
         streams: set[str] = set()
         for index, (path, leaf) in enumerate(self._leaves):
-            is_raw_key = worker_keys.may_be_key(leaf) and "random_wrap" in used
+            is_raw_key = worker_keys.may_be_key(leaf) and "random_wrap" in primitives
             advances = index in self._changed or has_counter
             if advances and (is_raw_key or worker_keys.is_typed_key(leaf)):
                 streams.add(jax.tree_util.keystr(path))
@@ -94,7 +97,7 @@ class TracedLoss:
         return Effects(
             changes_state=any(is_read[index] for index in self._changed),
             collects_statistics=any(jnp.issubdtype(dtypes[index], jnp.floating) for index in unread),
-            is_random=reads_key or bool(used & _DRAWS),
+            is_random=reads_key or bool(primitives & _DRAWS),
             streams=frozenset(streams),
         )
 
@@ -154,7 +157,10 @@ class TracedLoss:
     def _part(
         self, loss: bool = False, state: PyTree = False, values: PyTree = False, grads: bool = False
     ) -> tuple[Jaxpr, list[bool]]:
-        """Returns the code for some results, and which arguments it reads, from the state on."""
+        """Returns the code for the results that are marked True, and which arguments it reads.
+
+        The list has a flag for each leaf of the state, then for each of the batch, and last the key.
+        """
         code, is_read = self._trace.part(((loss, (state, values)), grads))
         return code, is_read[self._first :]
 
@@ -184,11 +190,15 @@ def _repeated(equation: JaxprEqn) -> list[int | None]:
     if equation.primitive.name in _COPIES:
         return [0]
     params = equation.params
-    by_body = []
+    origins_of_bodies = []
     bodies = params.get("branches") or [params[name] for name in _BODIES if name in params]
     for body in bodies:
         jaxpr = getattr(body, "jaxpr", body)
-        skipped = len(equation.invars) - len(jaxpr.invars)  # such as the index of a branch
-        by_body.append([None if origin is None else skipped + origin for origin in _origins(jaxpr)])
+        num_skipped = len(equation.invars) - len(jaxpr.invars)  # No body gets a branch's index.
+        origins_of_bodies.append(
+            [None if origin is None else num_skipped + origin for origin in _origins(jaxpr)]
+        )
     # A result repeats an operand only if it does so in all branches.
-    return [places[0] if len(set(places)) == 1 else None for places in zip(*by_body, strict=True)]
+    return [
+        places[0] if len(set(places)) == 1 else None for places in zip(*origins_of_bodies, strict=True)
+    ]

@@ -64,17 +64,17 @@ def _digest(traced: Trace) -> str:
     inner_constants = lowered._lowering.const_args if "jax.const" in text else ()
     constants = traced.constants, inner_constants
 
-    program = hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
+    program = hashing.of_text([_digest_main(text), hashing.of_arrays(constants)])
     choices = [equation.params["platforms"] for equation in live if _chooses_platform(equation)]
     digest = hashing.of_text([program, choices or ""])  # Stored runs hold digests of this form.
     # A library's primitive may become a callback only when it is lowered.
     if any(_is_callback(equation) for equation in live) or _CALLBACK.search(text):
         digest = INCOMPLETE + digest
 
-    form, other_digests, computed = separate(text, jax.tree.leaves(constants))
+    text_without_floats, other_digests, computed = separate(text, jax.tree.leaves(constants))
     if not computed:
         return digest
-    floats = Floats.of(computed, [_of_main(form), other_digests, choices])
+    floats = Floats.of(computed, [_digest_main(text_without_floats), other_digests, choices])
     return Digest(digest, lambda: floats)
 
 
@@ -88,7 +88,7 @@ def _chooses_platform(equation: JaxprEqn) -> bool:
 
 
 def _names_devices(branches: Sequence[Sequence[str] | None]) -> bool:
-    """Returns whether a branch is for a type of device. That of `jnp.diagonal` is only for kernels."""
+    """Returns whether a branch is for a type of device, and not for kernels as in `jnp.diagonal`."""
     return any(_PLATFORMS.intersection(platforms or ()) for platforms in branches)
 
 
@@ -126,9 +126,9 @@ def rewritten(
     A nested jaxpr that changes loses its dead code. An unchanged jaxpr is returned itself.
     """
 
-    def of_parameter(value: Any) -> Any:
+    def rewrite_parameter(value: Any) -> Any:
         if type(value) is tuple:
-            entries = tuple(of_parameter(entry) for entry in value)
+            entries = tuple(rewrite_parameter(entry) for entry in value)
             return value if _are_same(entries, value) else entries
         if not isinstance(value, Jaxpr):
             return value
@@ -138,15 +138,15 @@ def rewritten(
         live, constants = without_dead_code(inner, value.consts)
         return live.with_consts(constants)
 
-    def of_equation(equation: JaxprEqn) -> JaxprEqn:
+    def rewrite_equation(equation: JaxprEqn) -> JaxprEqn:
         old = tuple(equation.params.values())
-        new = of_parameter(old)
+        new = rewrite_parameter(old)
         if new is not old or equation.effects & dropped:
             params = dict(zip(equation.params, new, strict=True))
             equation = equation.replace(params=params, effects=equation.effects - dropped)
         return rewrite(equation)
 
-    changed = [of_equation(equation) for equation in jaxpr.eqns]
+    changed = [rewrite_equation(equation) for equation in jaxpr.eqns]
     if _are_same(changed, jaxpr.eqns):
         return jaxpr
     return jaxpr.replace(eqns=changed, effects=jaxpr.effects - dropped)
@@ -156,7 +156,7 @@ def _are_same(first: Sequence[object], second: Sequence[object]) -> bool:
     return all(left is right for left, right in zip(first, second, strict=True))
 
 
-def _of_main(text: str) -> str:
+def _digest_main(text: str) -> str:
     """Digests the main function, with the digest of each callee in place of the callee's name."""
     bodies: dict[str, str] = {}
     for function in _FUNCTION.split(text)[1:]:

@@ -2,7 +2,7 @@
 
 A result's own size does not tell that: a difference of two means is as inexact as those means. So the
 errors are carried through sums, products and quotients, as in a running error analysis (Higham,
-Accuracy and Stability of Numerical Algorithms). Any other operation starts them anew.
+Accuracy and Stability of Numerical Algorithms). Any other operation drops its operands' errors.
 """
 
 from collections.abc import Sequence
@@ -73,22 +73,24 @@ def _error(equation: JaxprEqn, operands: list[_Inexact], result: Array) -> Array
     if not jnp.issubdtype(dtype, jnp.floating):
         return _exact(result).error
     name = equation.primitive.name
-    passed = [operand.error for operand in operands]
+    operand_errors = [operand.error for operand in operands]
     error = max(float(jnp.finfo(dtype).eps) / 2, _LEAST_ERROR) * _magnitude(result)
     if name in _ADDING:
-        return error + sum(passed)
+        return error + sum(operand_errors)
     if name in _LINEAR:
-        return jnp.maximum(error, *_apply(equation, *passed))
+        return jnp.maximum(error, *_apply(equation, *operand_errors))
     if name == "select_n":
-        return _apply(equation, operands[0].value, *passed[1:])[0]
+        return _apply(equation, operands[0].value, *operand_errors[1:])[0]
     if name == "mul":
         return (
             error
-            + passed[0] * _magnitude(operands[1].value)
-            + passed[1] * _magnitude(operands[0].value)
+            + operand_errors[0] * _magnitude(operands[1].value)
+            + operand_errors[1] * _magnitude(operands[0].value)
         )
     if name == "div":
-        return error + (passed[0] + passed[1] * _magnitude(result)) / _magnitude(operands[1].value)
+        return error + (operand_errors[0] + operand_errors[1] * _magnitude(result)) / _magnitude(
+            operands[1].value
+        )
     return error
 
 

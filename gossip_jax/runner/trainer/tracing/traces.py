@@ -64,8 +64,10 @@ class Trace:
             closed = traced.lojax.jaxpr
         self.is_lowered: bool = traced.jaxpr.is_high
         self.result = self._structure.unflatten(shape_of(info) for info in traced.out_info)
-        self.jaxpr, used = without_dead_code(closed.jaxpr, closed.consts)
-        self.constants = [np.array(constant) if _is_copied(constant) else constant for constant in used]
+        self.jaxpr, live_constants = without_dead_code(closed.jaxpr, closed.consts)
+        self.constants = [
+            np.array(constant) if _is_copied(constant) else constant for constant in live_constants
+        ]
 
     def with_jaxpr(self, jaxpr: Jaxpr) -> Self:
         """Returns a copy with another jaxpr, which takes the same constants and arguments."""
@@ -138,10 +140,10 @@ class Traces:
         """
 
         def function(steps_done: jax.Array | None, frozen: PyTree, *arguments: PyTree) -> PyTree:
-            of_learner = getattr(self._make(frozen).at(steps_done), name)
-            if of_learner is None:  # A task need not have a `count`.
+            task_function = getattr(self._make(frozen).at(steps_done), name)
+            if task_function is None:  # A task need not have a `count`.
                 return None
-            return of_learner(*arguments)
+            return task_function(*arguments)
 
         key = (name, signature(jax.tree.map(shape_of, (frozen, arguments))))
         if key not in self._by_signature:
@@ -287,7 +289,7 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
     jaxpr = value
     numbers: dict[Any, int] = {}  # Variables are numbered in the order in which they appear.
 
-    def of_variables(variables: list[Any]) -> Hashable:
+    def describe_variables(variables: list[Any]) -> Hashable:
         described: list[Hashable] = []
         for variable in variables:
             if isinstance(variable, Literal):
@@ -297,16 +299,16 @@ def _described(value: Any, known: dict[int, Hashable], constants: list[Any]) -> 
         return tuple(described)
 
     first_constant = len(constants) if jaxpr.constvars else None
-    parts: list[Hashable] = [first_constant, of_variables([*jaxpr.constvars, *jaxpr.invars])]
+    parts: list[Hashable] = [first_constant, describe_variables([*jaxpr.constvars, *jaxpr.invars])]
     constants.extend(jaxpr.consts)
     for equation in jaxpr.eqns:
         # The rules of a custom derivative are new in each trace, and have been applied by now.
         has_rules = equation.primitive.name in ("custom_jvp_call", "custom_vjp_call")
         params = equation.params["call_jaxpr"] if has_rules else tuple(equation.params.items())
-        variables = of_variables([*equation.invars, *equation.outvars])
+        variables = describe_variables([*equation.invars, *equation.outvars])
         parts.append(
             (equation.primitive, equation.ctx, variables, _described(params, known, constants))
         )
-    parts.append(of_variables(jaxpr.outvars))
+    parts.append(describe_variables(jaxpr.outvars))
     known[id(jaxpr)] = tuple(parts)
     return known[id(jaxpr)]

@@ -18,7 +18,7 @@ def is_typed_key(leaf: Array | jax.ShapeDtypeStruct) -> bool:
 
 
 def may_be_key(leaf: Array | jax.ShapeDtypeStruct) -> bool:
-    """Returns whether an array holds such keys, or looks like those of `jax.random.PRNGKey`."""
+    """Returns whether an array holds typed keys, or looks like the raw keys of `jax.random.PRNGKey`."""
     return is_typed_key(leaf) or (leaf.dtype == jnp.uint32 and leaf.shape[-1:] == (2,))
 
 
@@ -44,13 +44,13 @@ def replaced(tree: PyTree, by_path: dict[str, Array]) -> PyTree:
 def derived(tree: PyTree, worker: ArrayLike) -> PyTree:
     """Derives a worker's key from each key in a tree. The keys keep their shapes and formats."""
 
-    def of_worker(leaf: Array) -> Array:
+    def derive_leaf(leaf: Array) -> Array:
         typed = leaf if is_typed_key(leaf) else jax.random.wrap_key_data(leaf)
         new_keys = jax.vmap(lambda key: keys.derive(key, Purpose.MODEL, worker))(typed.reshape(-1))
         new_keys = new_keys.reshape(typed.shape)
         return new_keys if is_typed_key(leaf) else jax.random.key_data(new_keys)
 
-    return jax.tree.map(of_worker, tree)
+    return jax.tree.map(derive_leaf, tree)
 
 
 def initial(tree: PyTree, worker: Array) -> PyTree:

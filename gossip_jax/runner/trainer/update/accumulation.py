@@ -1,4 +1,7 @@
-"""Computes a worker's gradient of one step, summed over micro-batches."""
+"""Computes a worker's gradient of one step, summed over micro-batches.
+
+A batch's units are what its loss is a mean over, such as tokens. A task's `count` gives their number.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -19,7 +22,7 @@ class Gradient(NamedTuple):
     loss: Array  # float32, or float64 if that is enabled
     grads: PyTree  # in float32 or wider if there are several micro-batches
     units: Array | None  # float32: the task's `count`, if it has one
-    values: Array | None  # float32 [n]: the loss's further values, in the order of their names
+    values: Array | None  # float32 [n]: the loss's additional values, in the order of their names
     model_state: PyTree
 
     @classmethod
@@ -60,7 +63,7 @@ def of_batch(
     """Returns the gradient of a batch. Only one micro-batch's activations exist at a time.
 
     Args:
-      of_part: maps the model's state and the index of a micro-batch to `of_micro_batch`.
+      of_part: maps the model's state and the index of a micro-batch to that micro-batch's gradient.
       micro_batches: the number of micro-batches.
       params: the parameters, for their shapes.
       model_state: the state before the first micro-batch.
@@ -127,7 +130,7 @@ def _key_of_part(key: Array, num_later: Array | int) -> Array:
 
 
 def ratio(part: PyTree, whole: Array) -> PyTree:
-    """Divides by a count. If that is 0, so are the parts."""
+    """Divides each leaf of `part` by a count. A count of 0, whose parts are all 0, gives 0."""
     return jax.tree.map(lambda leaf: leaf / jnp.where(whole > 0, whole, 1).astype(leaf.dtype), part)
 
 

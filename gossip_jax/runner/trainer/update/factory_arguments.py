@@ -57,10 +57,10 @@ def warnings(config: Resolved) -> Iterator[str]:
     """Yields a warning wherever a user's factory may not get what the user means."""
     if config.has_own_compressor:
         size_settings, _ = config.sizes
-        named: set[str] = set()
+        argument_names: set[str] = set()
         for arguments in of(config).values():
-            named.update(arguments)
-        ignored = ", ".join(flag(name) for name in size_settings if name not in named)
+            argument_names.update(arguments)
+        ignored = ", ".join(flag(name) for name in size_settings if name not in argument_names)
         if ignored:
             yield f"without an effect, since {config['compressor']} has no such argument: {ignored}"
     spec = config.spec
@@ -80,7 +80,8 @@ def warnings(config: Resolved) -> Iterator[str]:
 def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> None:
     """Raises ValueError if a user's factories got other arguments in a stored run with these settings.
 
-    This compares what `Resolved.left_to_factories` leaves open.
+    Only the settings in `Resolved.left_to_factories` are taken from the stored run. They may differ as
+    long as the factories get the same arguments.
     """
     stored = {name: typed(name, settings[name]) for name in config.left_to_factories}
     if stored == config.select(stored):
@@ -89,11 +90,11 @@ def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> N
     current_arguments = of(config)
     for setting in current_arguments:
         if stored_arguments.get(setting) != current_arguments[setting]:
-            there = _listed(stored_arguments.get(setting, {}))
-            here = _listed(current_arguments[setting])
+            stored_text = _listed(stored_arguments.get(setting, {}))
+            current_text = _listed(current_arguments[setting])
             raise ValueError(
                 f"{path} belongs to a run in which {config[setting]} got other arguments: "
-                f"({there}) there, ({here}) here. Use "
+                f"({stored_text}) there, ({current_text}) here. Use "
                 f"another directory, or move it elsewhere to have it run again"
             )
 

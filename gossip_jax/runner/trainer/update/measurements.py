@@ -1,4 +1,7 @@
-"""Measures a worker's health, the norms of its layers, and the values that its protocol reports."""
+"""Measures a worker's health, the norms of its layers, and the values that its protocol reports.
+
+A state is healthy if it has no NaN, and infinities only where its initial value allows them.
+"""
 
 import functools
 from collections.abc import Mapping
@@ -30,7 +33,8 @@ class Infinite(frozenset[str]):
     def of(cls, has_infinity: WorkerState) -> Infinite:
         """Returns the paths, given the result of `infinities` for the initial state."""
         names = {name for name, flags in _leaves(has_infinity) if np.any(flags)}
-        if any(name.startswith(".params") for name in names):  # protocols keep copies of them
+        # Protocols keep copies of the parameters in the optimizer's state.
+        if any(name.startswith(".params") for name in names):
             names |= {name for name, _ in _leaves(has_infinity) if name.startswith(".opt_state")}
         return cls(names)
 
@@ -51,11 +55,11 @@ def healthy_workers(
 ) -> np.ndarray:
     """Returns `is_healthy` for each of this process's workers."""
     if not axis.is_on_cpu():
-        by_leaf = jax.device_get(on_own_mesh(jit(_healthy_rows))(stacked, infinite))
+        healthy_rows = jax.device_get(on_own_mesh(jit(_healthy_rows))(stacked, infinite))
     else:  # NumPy reads the same memory, and compiles nothing
         floats = _float_leaves(stacked)
-        by_leaf = [_healthy_on_host(local.gather(leaf), name in infinite) for name, leaf in floats]
-    return np.all([layout.for_each_worker(rows, local.num_workers) for rows in by_leaf], axis=0)
+        healthy_rows = [_healthy_on_host(local.gather(leaf), name in infinite) for name, leaf in floats]
+    return np.all([layout.for_each_worker(rows, local.num_workers) for rows in healthy_rows], axis=0)
 
 
 def _healthy_rows(stacked: WorkerState, infinite: Infinite) -> list[Array]:
@@ -94,7 +98,10 @@ def _leaves(tree: PyTree) -> list[tuple[str, Array]]:
 
 
 def layers_by_name(tree: PyTree, stacked: PyTree, axis: int = 0) -> dict[str, Array]:
-    """Returns each array by its path, as in "Dense_0/kernel". A `stacked` one is cut on `axis`."""
+    """Returns each array by its path, as in "Dense_0/kernel".
+
+    `stacked` is a tree of flags. An array that it marks holds several layers, and is split on `axis`.
+    """
     leaves = jax.tree.leaves_with_path(tree)
     marks = jax.tree.leaves(stacked) or [False] * len(leaves)
     layers: dict[str, Array] = {}
@@ -148,19 +155,19 @@ def reported(opt_state: PyTree) -> dict[str, Array]:
 
 def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
     """Returns [workers, 2]: the exchanges and bytes so far, by the method `sent` of stacked states."""
-    by_part = []
+    part_counts = []
     for part in parts:
         method = f"{type(part).__name__}.sent"
-        by_worker = []
+        worker_counts = []
         with user_code(method):
             num_workers = len(jax.tree.leaves(part)[0])
             for row in range(num_workers):
-                of_worker = jax.tree.map(functools.partial(_wide_row, row), part)
-                by_worker.append(of_worker.sent())
-        if not all(np.shape(sent) == (2,) for sent in by_worker):
+                worker_part = jax.tree.map(functools.partial(_wide_row, row), part)
+                worker_counts.append(worker_part.sent())
+        if not all(np.shape(sent) == (2,) for sent in worker_counts):
             raise ValueError(f"{method} must return two numbers: the exchanges and the bytes so far")
-        by_part.append(by_worker)
-    return np.array(by_part, float).sum(axis=0)
+        part_counts.append(worker_counts)
+    return np.array(part_counts, float).sum(axis=0)
 
 
 def _wide_row(row: int, leaf: Array) -> object:

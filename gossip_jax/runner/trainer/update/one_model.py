@@ -3,6 +3,8 @@
 Under All-reduce, all workers have the same parameters and the same optimizer state. So these arrays
 have one row for each device, and the device differentiates the mean of its workers' losses. Batches,
 keys, losses and the model's state keep a row for each worker.
+
+A batch's units are what its loss is a mean over, such as tokens. A task's `count` gives their number.
 """
 
 import functools
@@ -92,13 +94,14 @@ def of_micro_batch(
     *,
     weighs_workers: bool,
 ) -> Gradient:
-    """Like `accumulation.of_micro_batch`, but `grads` is the mean over the workers of this device.
+    """Returns a worker's result for a micro-batch, with `grads` averaged over the device's workers.
 
-    With `weighs_workers`, each worker counts by the task's `count` of its batch.
+    The arguments are those of `accumulation.of_micro_batch`. With `weighs_workers`, each worker is
+    weighted by the units of its batch.
     """
     forward = learner._replace(backward=functools.partial(_without_gradient, learner))
 
-    def of_worker(
+    def worker_loss(
         params: PyTree, model_state: PyTree, batch: PyTree, key: Array
     ) -> tuple[Array, Gradient]:
         result = accumulation.of_micro_batch(
@@ -116,7 +119,7 @@ def of_micro_batch(
     inputs = jax.tree.map(lambda leaf: axis.stack_replicas(leaf, workers), (model_state, batch, key))
 
     def mean_loss(params: PyTree) -> tuple[Array, Gradient]:
-        losses, results = jax.vmap(functools.partial(of_worker, params), axis_name=_REPLICAS)(*inputs)
+        losses, results = jax.vmap(functools.partial(worker_loss, params), axis_name=_REPLICAS)(*inputs)
         return losses.mean(), results
 
     with jax.named_scope("gradient"):

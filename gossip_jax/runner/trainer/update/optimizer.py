@@ -1,4 +1,8 @@
-"""Builds a run's optimizer: the local optimizer, its learning rate, the protocol, and any wrapper."""
+"""Builds a run's optimizer: the local optimizer, its learning rate, the protocol, and any wrapper.
+
+A task's wrapper is a transformation such as `optax.contrib.schedule_free`, which takes an optimizer.
+`OWN` is the value of a setting for which the task supplies the optimizer or the schedule.
+"""
 
 import functools
 from collections.abc import Callable, Hashable, Mapping, Set
@@ -37,7 +41,7 @@ class Usage(NamedTuple):
     by its count. "held": as a constant function with the value at the run's step. "value": as that
     number."""
     has_own_pace: bool = False
-    """Whether the optimizer or the wrapper counts otherwise than the run, as in `optax.MultiSteps`.
+    """Whether the optimizer or the wrapper does not count the run's steps, as in `optax.MultiSteps`.
     Both then get a schedule that has the value at the run's step for every count."""
     injected: frozenset[str] = frozenset()
     """The paths of the hyperparameters that the optimizer computes from the rate when it initialises
@@ -59,7 +63,7 @@ class Usage(NamedTuple):
 
 GRADIENTS_ONLY = Usage()
 _COUNTS = ("period", "warmup")  # the traced settings that are whole numbers
-_LOCAL = ("learning_rate", "warmup", "clip", "momentum", "weight_decay")  # the local optimizer's
+_LOCAL = ("learning_rate", "warmup", "clip", "momentum", "weight_decay")  # not for the protocol
 
 
 def make_optimizer(
@@ -175,7 +179,7 @@ def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -
         is_known = config.optimization.schedule != OWN  # Otherwise the task's optimizer holds it.
         options["learning_rate"] = (lambda step: rate) if is_known else None
     elif info is None and spec.follows_learning_rate:
-        options["learning_rate"] = 1.0  # a constant cancels
+        options["learning_rate"] = 1.0  # A constant rate cancels out, whatever its value.
     return options
 
 
@@ -226,8 +230,10 @@ def local_optimizer(
 
     def with_rate(rate: Any) -> Optimizer:
         if name == OWN:
-            of_task = adapter.optimizer(config.task.import_task(), rate, config.own_optimizer_args)
-            return _called(optimizers.clipped(of_task, clip), usage.accepted, inputs)
+            task_optimizer = adapter.optimizer(
+                config.task.import_task(), rate, config.own_optimizer_args
+            )
+            return _called(optimizers.clipped(task_optimizer, clip), usage.accepted, inputs)
         stacked = config.task.stacked if settings.layerwise and name in optimizers.LAYERWISE else None
         built_in = optimizers.make(
             name,
@@ -242,17 +248,17 @@ def local_optimizer(
         return _called(built_in, frozenset(), inputs)
 
     if name == OWN:  # See `Usage.schedule` for these values.
-        passing = usage.schedule
+        schedule_form = usage.schedule
     elif name in optimizers.SCALAR_RATE_ONLY:
-        passing = "value"
+        schedule_form = "value"
     else:
-        passing = "held"
-    if not callable(rate) or passing == "itself":
+        schedule_form = "held"
+    if not callable(rate) or schedule_form == "itself":
         return with_rate(rate)
 
     def at_count(count: Any) -> Optimizer:
         value = rate(count)
-        if passing == "held":
+        if schedule_form == "held":
             return with_rate(lambda _: value)
         return with_rate(like_a_number(value))
 

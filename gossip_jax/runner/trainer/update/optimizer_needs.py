@@ -1,4 +1,7 @@
-"""Traces a task's optimizer and wrapper, to find out what they need and whether the run can give it."""
+"""Traces a task's optimizer and wrapper, to find out what they need and whether the run can give it.
+
+The wrapper is a transformation such as `optax.contrib.schedule_free`, which takes an optimizer.
+"""
 
 import contextlib
 import functools
@@ -107,10 +110,10 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
         _require_wrapper_fits(config, task_state, local_state, protocol.turns is not None)
 
     # Runs can share a program if the rate can be an argument, and the trace covers all of the code.
-    of_any_rate = _with_traced_rate(usage, trace, traced)
-    if of_any_rate is not None:
+    rate_as_argument = _with_traced_rate(usage, trace, traced)
+    if rate_as_argument is not None:
         usage = usage._replace(rate=None)
-        traced = of_any_rate
+        traced = rate_as_argument
     is_fully_traced = task.eval_params is None and not usage.calls
     return usage._replace(code=(usage.code, traced.code) if is_fully_traced else Unique())
 
@@ -193,7 +196,7 @@ def _with_traced_rate(
     """Returns the trace that takes the rate as an argument, or None if that changes the step."""
     try:
         with_argument = trace(usage._replace(rate=None))
-    except Exception:  # whatever the user's code does with a number, and cannot do with a tracer
+    except Exception:  # The user's code may need a number, and fail in any way on a tracer.
         return None
     if with_argument._replace(code=with_number.code) != with_number:  # Only the code may differ.
         return None
@@ -273,19 +276,19 @@ def _reworded(what: str, remedy: str) -> Iterator[None]:
 @retracing.anew()
 def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
     """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
-    seen: list[PyTree] = []
+    inner_shapes: list[PyTree] = []
 
     def init(params: PyTree) -> optax.EmptyState:
-        seen.append(jax.eval_shape(lambda: params))
+        inner_shapes.append(jax.eval_shape(lambda: params))
         return optax.EmptyState()
 
     spy = optax.with_extra_args_support(optax.identity()._replace(init=init))
     jax.eval_shape(
         lambda params: adapter.wrapped(config.task.import_task(), spy, rate).init(params), params
     )
-    if not seen:
+    if not inner_shapes:
         raise ValueError("the task's wrapper must use the optimizer that it gets")
-    return seen[0]
+    return inner_shapes[0]
 
 
 def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_periodic: bool) -> None:

@@ -31,7 +31,7 @@ def with_injected(config: Resolved, usage: Usage, params: PyTree, inputs: Inputs
       config: the settings.
       usage: what is known so far of the task's optimizer.
       params: the shapes of the parameters that it gets.
-      inputs: stand-ins for those of a step.
+      inputs: stand-ins for the loss and the functions that a step offers to the optimizer.
 
     Raises:
       ValueError: the rate of the first step reaches later steps through another part of the state.

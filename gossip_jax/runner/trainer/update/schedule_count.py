@@ -21,7 +21,7 @@ from gossip_jax.runner.trainer.update import optimizer
 from gossip_jax.runner.trainer.update.optimizer import Inputs, Optimizer, Usage
 from gossip_jax.schedules.rounds import silent_round
 
-_TRIED_COUNTS = 2**16
+_TRIED_COUNTS = 2**16  # `_grows_by_one` tries all values of a counter below this
 
 
 def may_skip(config: Resolved) -> bool:
@@ -44,7 +44,7 @@ def differs_from_steps(
       updates_per_epoch: converts the milestones of the learning rate to steps.
       usage: how the task's optimizer and wrapper are called.
       params: the shapes of the parameters.
-      inputs: stand-ins for those of a step.
+      inputs: stand-ins for the loss and the functions that a step offers to the optimizer.
     """
     rate = optimizer.learning_rate(config, config.optimization.learning_rate, updates_per_epoch)
     if not callable(rate):
@@ -83,5 +83,5 @@ def _grows_by_one(step: Trace, index: int) -> bool:
     if not is_number or sum(is_read) != 1 or not is_read[index]:
         return False
     counts = np.arange(_TRIED_COUNTS).astype(leaf.dtype)
-    (following,) = jax.vmap(functools.partial(eval_jaxpr, code, step.constants))(counts)
-    return np.array_equal(following, counts + 1)
+    (next_counts,) = jax.vmap(functools.partial(eval_jaxpr, code, step.constants))(counts)
+    return np.array_equal(next_counts, counts + 1)

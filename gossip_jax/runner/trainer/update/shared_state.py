@@ -44,9 +44,11 @@ def combined(leaves: Leaves, takes_part: Array, mean: Callable[[Leaves], Leaves]
         leaf = axis.stack_replicas(leaf, workers).max(axis=0)
         return lax.pmax(leaf, workers.devices) if workers.num_devices > 1 else leaf
 
-    counters = {i: leaf for i, leaf in sent.items() if jnp.issubdtype(leaf.dtype, jnp.integer)}
-    values = {i: jnp.where(takes_part, leaf, 0) for i, leaf in sent.items() if i not in counters}
-    results = mean(values) | jax.tree.map(largest, counters)
+    integer_leaves = {i: leaf for i, leaf in sent.items() if jnp.issubdtype(leaf.dtype, jnp.integer)}
+    float_leaves = {
+        i: jnp.where(takes_part, leaf, 0) for i, leaf in sent.items() if i not in integer_leaves
+    }
+    results = mean(float_leaves) | jax.tree.map(largest, integer_leaves)
     return {index: results[index].astype(leaf.dtype) for index, leaf in leaves.items()}
 
 

@@ -1,6 +1,10 @@
 """Defines one worker's training step and its parts, as pure functions.
 
 `steps/` compiles them, so they run only while JAX traces. `Step.on_batch` is the place to start.
+
+A batch's units are what its loss is a mean over, such as tokens. A task's `count` gives their number.
+A `correcting` protocol, such as corrected gossip, learns a correction of every step from its exchanges.
+The pull is the change by which such an exchange moves a worker towards its peers.
 """
 
 import dataclasses
@@ -49,7 +53,7 @@ from gossip_jax.spec import Protocol, _accumulation
 from gossip_jax.spec._protocol import Correcting, Turns
 
 # The argument `traced` of a program holds the traced settings, and also these two keys.
-WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all
+WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if some are missing
 FROZEN = "frozen"  # the task's frozen parameters, if it has any
 
 Traced = dict[str, PyTree]
@@ -68,7 +72,7 @@ class Column(enum.IntEnum):
 class Tally(NamedTuple):
     """The measurements that a worker accumulates while it trains."""
 
-    totals: Array  # float32: the sum of each `Column` and of each further measurement over its steps
+    totals: Array  # float32: the sum of each `Column` and of each other measurement over the steps
     first_nonfinite: Array | np.ndarray | None = None  # int32: the step, or 0; None unless checked
     infinite: Infinite | None = None  # the arrays that may hold infinities, if the state is checked
 
@@ -123,7 +127,7 @@ class Step:
       learner: maps the frozen parameters, and the step if it matters, to the task's functions.
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
       usage: how the task's optimizer and wrapper are called.
-      values: the names of the further values that the loss returns, sorted.
+      values: the names of the additional values that the loss returns, sorted.
       shared: the indices of the leaves of the model state that are averaged with the gradients.
       once_a_step: the leaves of the model state that micro-batches do not advance.
       holds_one_model: whether the workers of a device share their parameters. See `one_model`.
@@ -166,7 +170,10 @@ class Step:
 
     @property
     def sums_until(self) -> float:
-        """Like `averages_until`, but also recognises a built-in protocol from a user's factory."""
+        """The last step at which gradients are all-reduced, for counting the traffic.
+
+        Unlike `averages_until`, it also recognises a built-in protocol from a user's factory.
+        """
         _, protocol = self._parts
         name, arguments = protocol.origin or ("", {})
         if name == "all_reduce":
@@ -186,7 +193,7 @@ class Step:
         return self._multi_steps_updates(1) is None
 
     def portable(self, function: Callable[..., PyTree]) -> Callable[..., PyTree]:
-        """Returns a function with collectives in the form that all processes compile alike."""
+        """Returns a function with collectives in a form that compiles equally in all processes."""
         return products.in_fixed_order(function) if self.orders_products else function
 
     def exchanged(self, params: PyTree) -> PyTree:
@@ -235,7 +242,10 @@ class Step:
         return np.cumsum(np.asarray(lengths, np.int64))
 
     def update_variants(self, rounds: gj.Round, is_group: bool) -> dict[str, range | None]:
-        """Returns the variants of `update` to compile for these rounds, with the `counts` of each."""
+        """Returns the variants of `update` to compile for these rounds, by name.
+
+        The value is the possible numbers of routes in the variant's rounds, or None if it is silent.
+        """
         counts = rounds.num_routes
         if self.config.exchanges_apart:
             return {"silent": None}
@@ -404,7 +414,7 @@ class Step:
         """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
         round = _at_step(shared.rounds, index)
         if counts is None and not isinstance(self.config.spec, OwnSpec):
-            round = silent_round(round.num_workers, round.step)  # one program for all graphs
+            round = silent_round(round.num_workers, round.step)  # All graphs then share a program.
         else:
             round = round.replace(num_routes=counts or range(1))
 
@@ -469,7 +479,10 @@ class Step:
         is_silent: bool,
         gradient_at: Callable[[PyTree], Gradient] | None = None,
     ) -> tuple[WorkerState, Array]:
-        """Applies the optimizer and the protocol. An optimizer may call the loss by `gradient_at`."""
+        """Applies the optimizer and the protocol, and returns the state and the step's `Column`s.
+
+        `gradient_at` evaluates the batch at other parameters, for an optimizer that calls the loss.
+        """
         params = trained_params(state)
         norms = self.gradient_norms(gradient.grads).values()
         pooled = gradient
@@ -527,13 +540,8 @@ class Step:
             new_state = WorkerState(new_params, opt_state, pooled.model_state)
 
         units = 0 if gradient.units is None else gradient.units
-        columns: list[Array | int] = [
-            pooled.loss,
-            units,
-            gradient.loss,
-            1,
-            gradient.loss,
-        ]  # see `Column`
+        # The first entries are in the order of `Column`.
+        columns: list[Array | int] = [pooled.loss, units, gradient.loss, 1, gradient.loss]
         if pooled.values is not None:
             columns.append(pooled.values)
         columns.extend(norms)
