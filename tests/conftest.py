@@ -41,6 +41,10 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Programs are lowered faster without the source line of each operation.
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
+# The processes that start from here, xdist's workers among them, keep their heaps in huge pages.
+# Tracing is then about a tenth faster in a virtual machine.
+os.environ.setdefault("PYTHONMALLOC", "malloc")
+os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
 if "PYTEST_XDIST_WORKER" not in os.environ:
     program_cache.use()  # before the user's cache is hidden
     os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
@@ -50,10 +54,13 @@ if "PYTEST_XDIST_WORKER" not in os.environ:
 import jax
 import numpy as np
 import pytest
+from jaxlib import _jax
 
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
+# Recording the call stack of each traced operation is slow, and no test reads it.
+_jax.set_tracebacks_enabled(False)
 # Mixing float32 and bfloat16 must raise, not widen a parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # Accidental rank promotion must raise, too.
@@ -61,7 +68,7 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 # Syncing is slow, so only test_file_systems.py looks at it.
 os.fsync = lambda fd: None
 # Tracing allocates many objects, and at the default threshold the collector takes 7% of the time.
-gc.set_threshold(50_000)
+gc.set_threshold(500_000)
 
 # These have no tests. The first computes on import, and the second needs Ray.
 collect_ignore = ["support/users_file.py", "asynchronous/ray_scenario.py"]

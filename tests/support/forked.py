@@ -84,7 +84,7 @@ def forking(directory: Path) -> Iterator[Callable[..., Forked]]:
 
 def _run(log: Path, environment: dict[str, str], function: Callable[..., Any], arguments: Any) -> None:
     gc.freeze()  # scanning the server's objects would copy all their pages
-    gc.set_threshold(50_000)  # as in conftest.py
+    gc.set_threshold(500_000)  # as in conftest.py
     file = os.open(log, os.O_WRONLY | os.O_APPEND)
     for stream in (sys.stdout, sys.stderr):
         os.dup2(file, stream.fileno())
