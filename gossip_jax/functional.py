@@ -128,7 +128,11 @@ def elastic_exchange(
 def corrected_update(
     params: PyTree, correction: PyTree, pull: PyTree, gain: ArrayLike
 ) -> tuple[PyTree, PyTree]:
-    """Applies a pull d: returns `θ + d + c'` and `c' = c + gain d`. It needs no worker axis."""
+    """Applies one step of corrected gossip, given the pull. It needs no worker axis.
+
+    The *pull* d is the move that an exchange asks for, and c is the correction for the worker's drift.
+    Returns the new parameters `θ + d + c'`, and the new correction `c' = c + gain d`.
+    """
     _check_fraction("gain", gain)
     params = _checked("params", params)
     pull = _widen(_checked("pull", pull, like=params))
@@ -157,8 +161,8 @@ def corrected_exchange(
     Args:
       params: this worker's parameters.
       correction: this worker's c, shaped like the parameters, in float32 or wider. Start it at zero.
-      partner: as in `elastic_exchange`.
-      active: as in `elastic_exchange`.
+      partner: int [W], whom each worker selected. Equal on all workers.
+      active: bool [W], whether each worker contacts its partner. Equal on all workers.
       alpha: the moving rate α.
       gain: from 0 to 1. `gj.corrected_gossip` says how to choose it.
       axis_name: the worker axis.
@@ -277,7 +281,7 @@ def _move_towards(params: PyTree, peers: Array, rate: ArrayLike, axis_name: Axis
 
 
 def _move_by_ppermute(params: PyTree, peers: Array, rate: Array, axes: tuple[str, ...]) -> PyTree:
-    """Implements `_move_towards` for one worker on each device.
+    """Implements `_move_towards` for one worker on each device. `peers` is bool [W, W].
 
     `lax.ppermute` needs its permutation at compile time, but the pairs are random. So W matchings are
     compiled: matching m swaps worker i with worker (m - i) mod W, which puts every pair into exactly
@@ -287,8 +291,8 @@ def _move_by_ppermute(params: PyTree, peers: Array, rate: Array, axes: tuple[str
     num_workers = len(peers)
     workers = jnp.arange(num_workers)
 
-    # `ppermute` numbers the workers in the order of the mesh's axes, which may differ from that of
-    # `axes`. This function numbers them as `ppermute` does; `index_in_peers` converts back.
+    # `ppermute` numbers the workers in the order of the mesh's axes, which may differ from the order
+    # in `axes`. This function numbers them as `ppermute` does; `index_in_peers` converts back.
     mesh_axes = _mesh_axes()
     ordered_axes = tuple(name for name in mesh_axes if name in axes)
     me = lax.axis_index(ordered_axes)
@@ -363,8 +367,9 @@ def _move_by_gather_jvp(primals: PyTree, tangents: PyTree) -> tuple[PyTree, PyTr
 
     def move(params: PyTree, replicas: PyTree, peers: Array, rate: Array, me: Array) -> PyTree:
         num_workers = len(peers)
-        # Each worker initiates at most one contact, which moves at most two workers. The unused
-        # entries are out of range, so `segment_sum` drops them.
+        # Worker i[n] moves towards worker k[n]. There are at most 2 W such moves, since each worker
+        # initiates at most one contact, which moves at most two workers. The unused entries are out of
+        # range, so `segment_sum` drops them.
         i, k = jnp.nonzero(peers, size=2 * num_workers, fill_value=num_workers)
 
         def sum_gaps(rows: Array) -> Array:
@@ -427,7 +432,8 @@ def _stack(value: Array, axis_name: Axis) -> Array:
     stack = value[None]
     _, vmap_axes = _split_axes(axis_name)
     for name in reversed(vmap_axes):
-        # A constant is known to be replicated only inside `jax.shard_map` with check_vma=True.
+        # This detects `jax.shard_map` with check_vma=True: only there is a constant known to be
+        # replicated.
         if _replicated_axes(0, _mesh_axes()):
             raise ValueError("workers under jax.vmap inside jax.shard_map need its check_vma=False")
         stack = lax.all_gather(stack, name, tiled=True)
@@ -435,7 +441,7 @@ def _stack(value: Array, axis_name: Axis) -> Array:
 
 
 def _stack_for_indexing(value: Array, axis_name: Axis) -> Array:
-    """Like `_stack`, but raises ValueError if the rows are sharded, and so cannot be read singly."""
+    """Stacks the workers' values. Raises ValueError if the rows are sharded, and cannot be indexed."""
     stack = _stack(value, axis_name)
     if jax.typeof(stack).sharding.spec[0]:
         raise ValueError("the workers of jax.vmap are sharded over devices: map them by jax.shard_map")

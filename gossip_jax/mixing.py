@@ -1,4 +1,8 @@
-"""Mixing weights: the weight that each worker gives to the replicas it receives in a round."""
+"""Mixing weights: the weight that each worker gives to the replicas it receives in a round.
+
+A *round of routes* says which of its graph's E routes are in use. A *round of peers* says which peer
+each of the W workers has chosen. An *edge* is a route, a receiver, and that receiver's source.
+"""
 
 import jax.numpy as jnp
 import numpy as np
@@ -79,7 +83,10 @@ def edge_weights(round: Round) -> EdgeWeights:
 
 
 def gather_by_route(round: Round, matrix: Num[Array, "W W"]) -> Num[Array, "E W"]:
-    """Returns `matrix[i, k]` for each route and worker i, where k is its source on that route."""
+    """Returns `matrix[i, k]` for each route and worker i, where k is its source on that route.
+
+    If several routes lead from k to i, the first gets the entry, and the others get 0.
+    """
     graph = round.graph
     receivers = np.broadcast_to(np.arange(graph.num_workers), graph.sources.shape)
     return jnp.where(
@@ -104,7 +111,7 @@ def symmetrise(owner: str, round: Round) -> Round:
         )
     if round.graph.has_only_matchings:
         return round
-    counts = round.num_routes
+    counts = round.num_routes  # the numbers of routes that can be in use
     num_routes = round.graph.num_routes
     if set(counts) - {0} != {num_routes}:  # the inverses can double the number of routes in use
         counts = range(min(counts), min(2 * max(counts), num_routes) + 1)

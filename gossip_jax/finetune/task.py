@@ -1,4 +1,8 @@
-"""The fine-tuning task, built on the public task interface."""
+"""The fine-tuning task, built on the public task interface.
+
+The *base* is the pretrained model, and the *context* is the number of tokens that it reads in one
+sequence. A token *counts* if it enters the loss; in a chat, usually only the answers count.
+"""
 
 import dataclasses
 import functools
@@ -41,10 +45,11 @@ LOSS = Metric(
     name="loss", label="loss (nats per token)", format=".4f", report_format=".4f", has_perplexity=True
 )
 
-_HELD_OUT_SEQUENCES = 16  # for validation, and for the test, if they come from the training data
-_MEASURING_CONTEXT = 4096  # with which the data is read to find the context that suits it
-_PIPED_CONTEXT = 256  # a pipe can be read only once
-_PROMPT_TOKENS = 16  # of the held-out text, if there is no prompt
+# The default size of the validation set, and of the test set, if they come from the training data.
+_HELD_OUT_SEQUENCES = 16
+_MEASURING_CONTEXT = 4096  # tokens; the data is first read with this context, to find a suitable one
+_PIPED_CONTEXT = 256  # tokens; a pipe can be read only once, so its data cannot be measured first
+_PROMPT_TOKENS = 16  # the length of the held-out text that prompts a sample, if the user gives none
 
 
 def finetune(model: str, **settings: keywords.Verbatim) -> Task:
@@ -117,14 +122,17 @@ class Finetuning:
         return bool(self.config.base_bits) and not self.base.is_quantised
 
     def _eval_sequences(self, has_held_out: bool) -> int:
-        """Returns the largest number of sequences in the validation set, and in the test set."""
+        """Returns the largest number of sequences in the validation set, and in the test set.
+
+        `has_held_out` says whether these sets have data that is separate from the training data.
+        """
         setting = self.config.eval_sequences
         if setting == "auto":
             return splits.ALL if has_held_out else _HELD_OUT_SEQUENCES
         return splits.ALL if setting == "all" else setting
 
     def unlearnable(self) -> list[str]:
-        """Returns the tokens that end answers, but that LoRA cannot learn. It reads the weights."""
+        """Returns the tokens that end answers, but that LoRA cannot learn. This reads the weights."""
         if self.lora is None or not self.has_chats:
             return []
         checkpoint = weights.Checkpoint(self.base.folder, self.base.architecture)
@@ -167,7 +175,10 @@ class Finetuning:
         return self.split(self.read(text_file, text_encoding, text_field))
 
     def read(self, text_file: Path | None, encoding: str | None, field: str | None) -> splits.Texts:
-        """Returns the tokens of the training data and of the held-out data, and settles the context."""
+        """Returns the tokens of the training data and of the held-out data.
+
+        If the context is "auto", this chooses one for the data, and stores it in `self.config`.
+        """
         if text_file is None:
             raise ValueError(f"fine-tuning needs {flag('text_file')}, the data to train on")
         config = self.config
@@ -206,8 +217,8 @@ class Finetuning:
         """Loads the pretrained weights. Raises ValueError if they are damaged or cannot fit."""
         checkpoint = self.base.checkpoint
         limit = memory_limit or memory.host_limit()
-        needed = checkpoint.num_bytes(self._quantises)
-        if needed > limit:
+        needed_bytes = checkpoint.num_bytes(self._quantises)
+        if needed_bytes > limit:
             quantised_bytes = checkpoint.num_bytes(quantise=True)
             whom = ""
             remedies = "use a smaller model"
@@ -217,7 +228,7 @@ class Finetuning:
             if quantised_bytes < limit:
                 remedies += f", or {TRAITS.quantised_by}, which needs {decimal(quantised_bytes)}"
             raise DoesNotFitError(
-                f"out of memory: the pretrained weights need {decimal(needed)} on the host, and "
+                f"out of memory: the pretrained weights need {decimal(needed_bytes)} on the host, and "
                 f"{decimal(int(limit))} are available{whom}; {remedies}"
             )
         if self.config.base_bits and not (self._quantises or self.base.is_quantised):
@@ -308,30 +319,30 @@ class Finetuning:
         text = self.config.prompt
         held_out = self._held_out
         if text and self.has_chats:
-            asked = self.encoder.template.render(
+            question = self.encoder.template.render(
                 [{"role": "user", "content": text}], {}, to_answer=True
             )
-            return tokenizer.encode(asked)[-self.encoder.context :]
+            return tokenizer.encode(question)[-self.encoder.context :]
         prompt = tokenizer.encode(text)[-self.encoder.context :]
         if prompt or held_out is None:
             return tokenizer.started(prompt)
         if not isinstance(held_out, Packed):
             return held_out[:_PROMPT_TOKENS].tolist()
-        tokens, counts = packing.first_example(held_out)
+        tokens, is_counted = packing.first_example(held_out)
         # The prompt ends where the answer begins, which is at the first token that counts.
-        length = _PROMPT_TOKENS if self.encoder.counts_all else counts.argmax()
+        length = _PROMPT_TOKENS if self.encoder.counts_all else is_counted.argmax()
         return tokens[:length].tolist()
 
     def _model(self, dtype: str, remat: bool = False) -> llama.Llama:
-        scale = 1.0 if self.lora is None else self.lora.scale
-        return llama.Llama(self.base.architecture, jnp.dtype(dtype), scale, remat)
+        lora_scale = 1.0 if self.lora is None else self.lora.scale
+        return llama.Llama(self.base.architecture, jnp.dtype(dtype), lora_scale, remat)
 
     def _variables(self, params: PyTree, frozen: PyTree) -> dict[str, PyTree]:
         return {"params": params} if self.lora is None else {"params": frozen, "lora": params}
 
 
 def _outputs_first(params: PyTree) -> dict[str, bool]:
-    """Marks all weights but the embedding, whose first axis holds its inputs, the tokens."""
+    """Says which weights have their outputs on the first axis: all but the token embedding."""
     return {name: name != "embed_tokens" for name in params}
 
 

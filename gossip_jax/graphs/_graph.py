@@ -72,13 +72,13 @@ class Graph:
         num_routes, num_workers = self.sources.shape
         is_permutation = (np.sort(self.sources, axis=1) == np.arange(num_workers)).all(axis=1)
         if not is_permutation.all():
-            wrong = int(np.argmin(is_permutation))
+            wrong_row = int(np.argmin(is_permutation))
             raise ValueError(
                 f"Graph: each row of sources must be a permutation of the {num_workers} workers; row "
-                f"{wrong} is {self.sources[wrong].tolist()}"
+                f"{wrong_row} is {self.sources[wrong_row].tolist()}"
             )
         self.turns = read_only(np.array(range(num_routes) if turns is None else turns, np.int32))
-        increments = np.diff(self.turns.ravel(), prepend=-1)  # the first must be from -1 to 0
+        increments = np.diff(self.turns.ravel(), prepend=-1)  # the first is 1 if the turns start at 0
         is_ascending = np.isin(increments, (0, 1)).all() and 0 not in increments[:1]
         if self.turns.shape != (num_routes,) or not is_ascending:
             raise ValueError(
@@ -94,7 +94,8 @@ class Graph:
             if self.num_turns == 1:
                 turn_weights = weights
             else:
-                turn_sizes = np.bincount(self.turns)[self.turns, None]  # of each route's turn
+                # For each route, this is the number of routes in its turn: int [E, 1].
+                turn_sizes = np.bincount(self.turns)[self.turns, None]
                 turn_weights = np.broadcast_to(1 / (1 + turn_sizes), shape)
         self.turn_weights = self._checked("turn_weights", turn_weights)
         # Unlike Python's hash, this one is equal in all processes, so it stays valid in a pickle.
@@ -133,6 +134,7 @@ class Graph:
     @functools.cached_property
     def first_route_mask(self) -> Bool[np.ndarray, "E W"]:
         """Whether route e is the first on which worker i receives from that source: bool [E, W]."""
+        # Entry [i, k] says whether an earlier route carries worker k's values to worker i.
         is_carried = np.zeros((self.num_workers, self.num_workers), bool)
         is_first = np.zeros(self.sources.shape, bool)
         workers = np.arange(self.num_workers)
@@ -186,11 +188,11 @@ class Graph:
         """The graph of one turn's routes, with that turn's weights."""
         if not 0 <= number < self.num_turns:
             raise ValueError(f"Graph: {self.name} has turns 0 to {self.num_turns - 1}; got {number}")
-        of_turn = self.turns == number
-        weights = self.turn_weights[of_turn]
+        is_in_turn = self.turns == number
+        weights = self.turn_weights[is_in_turn]
         turns = np.zeros(len(weights), int)
         name = f"{self.name}, turn {number}"
-        return Graph(name, self.sources[of_turn], weights, turns, receives=self.receives[of_turn])
+        return Graph(name, self.sources[is_in_turn], weights, turns, receives=self.receives[is_in_turn])
 
     def subgraph(self, workers: Sequence[int]) -> Graph:
         """The graph restricted to some of its workers, which are renumbered from 0.
@@ -250,8 +252,8 @@ def _subgraph(graph: Graph, workers: tuple[int, ...]) -> Graph:
 def check_size(name: str, num_routes: int, num_workers: int) -> None:
     """Raises ValueError if a graph of this size is past the limits."""
     limits.check(name, "the number of workers", num_workers, limits.MAX_WORKERS)
-    size = f"routes times workers ({num_routes} x {num_workers})"
-    limits.check(name, size, num_routes * num_workers, limits.MAX_GRAPH_ENTRIES)
+    quantity = f"routes times workers ({num_routes} x {num_workers})"
+    limits.check(name, quantity, num_routes * num_workers, limits.MAX_GRAPH_ENTRIES)
 
 
 def read_only(array: np.ndarray) -> np.ndarray:

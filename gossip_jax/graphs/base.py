@@ -1,4 +1,8 @@
-"""Base-(k+1) graphs (Takezawa et al., 2023, https://arxiv.org/abs/2305.11420)."""
+"""Base-(k+1) graphs (Takezawa et al., 2023, https://arxiv.org/abs/2305.11420).
+
+A *turn* is one phase of a time-varying topology. Here a turn is first described as disjoint cliques of
+workers, and is then converted to routes, the permutations of the workers that a `Graph` stores.
+"""
 
 import functools
 from collections.abc import Iterator, Sequence
@@ -67,29 +71,39 @@ def base_k(num_workers: int, k: int = 1) -> Graph:
 
 
 def _turns(num_workers: int, k: int) -> list[_Turn]:
-    """Returns the shorter construction: by blocks alone, or by blocks within copies and a hypercube."""
-    rest = num_workers  # what remains after all factors of at most k + 1 are divided out
+    """Returns the turns of one cycle, from the shorter of two constructions.
+
+    The first divides all workers into blocks. The second divides them into equally large *copies*,
+    averages within each copy by blocks, and then averages across the copies by a hypercube.
+    """
+    copy_size = num_workers  # what remains of W after all factors of at most k + 1 are divided out
     for factor in range(2, min(k + 1, num_workers) + 1):
-        while rest % factor == 0:
-            rest //= factor
+        while copy_size % factor == 0:
+            copy_size //= factor
     undivided = _by_blocks(range(num_workers), k)
-    within = [_by_blocks(range(start, start + rest), k) for start in range(0, num_workers, rest)]
-    across = [_hypercube(range(start, num_workers, rest), k) for start in range(rest)]
-    divided = [*_side_by_side(within), *_side_by_side(across)]
-    return divided if rest < num_workers and len(divided) < len(undivided) else undivided
+    copies = [
+        _by_blocks(range(start, start + copy_size), k) for start in range(0, num_workers, copy_size)
+    ]
+    cubes = [_hypercube(range(start, num_workers, copy_size), k) for start in range(copy_size)]
+    divided = [*_side_by_side(copies), *_side_by_side(cubes)]
+    return divided if copy_size < num_workers and len(divided) < len(undivided) else undivided
 
 
 def _by_blocks(workers: Sequence[int], k: int) -> list[_Turn]:
-    """Returns the construction by blocks, whose sizes are the digits of the count in base k + 1."""
+    """Returns turns that average any number of workers exactly, by dividing them into blocks.
+
+    Each nonzero digit of that number in base k + 1 gives a block: for k = 1, six workers form blocks of
+    four and two.
+    """
     blocks: list[Sequence[int]] = []
     start = 0
     while start < len(workers):
         power = 1
         while power * (k + 1) <= len(workers) - start:
             power *= k + 1
-        size = (len(workers) - start) // power * power
-        blocks.append(workers[start : start + size])
-        start += size
+        block_size = (len(workers) - start) // power * power
+        blocks.append(workers[start : start + block_size])
+        start += block_size
     cubes = [_hypercube(block, k) for block in blocks]
     first_exchange = len(cubes[0])  # the turn after the largest block has averaged internally
     turns: list[_Turn] = []
@@ -107,15 +121,18 @@ def _by_blocks(workers: Sequence[int], k: int) -> list[_Turn]:
             if len(blocks) > 1:
                 add_to_turn(second_start + turn, cliques)
     for number, block in enumerate(blocks[:-1]):
-        later = [worker for other in blocks[number + 1 :] for worker in other]
-        weight = len(block) / (len(block) + len(later))
-        pairs = zip(block, later, strict=False)
+        later_workers = [worker for other in blocks[number + 1 :] for worker in other]
+        weight = len(block) / (len(block) + len(later_workers))
+        pairs = zip(block, later_workers, strict=False)
         add_to_turn(first_exchange + number, [(list(pair), weight) for pair in pairs])
     return turns
 
 
 def _hypercube(workers: Sequence[int], k: int) -> list[_Turn]:
-    """Averages along one side after another. The count must factor into sides of at most k + 1."""
+    """Returns turns that arrange the workers in a grid, and average along one axis after another.
+
+    The number of workers must factor into sides of at most k + 1.
+    """
     sides = []
     rest = len(workers)
     while rest > 1:
@@ -141,7 +158,7 @@ def _num_routes(turn: _Turn) -> int:
 
 
 def _routes(turn: _Turn, num_workers: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """Yields the sources and weights of the routes on which each clique's members swap in pairs."""
+    """Yields the sources [W] and weights [W] of each route of a turn. Clique members swap in pairs."""
     cliques = [(np.array(clique), matchings(len(clique)), weight) for clique, weight in turn]
     for number in range(_num_routes(turn)):
         sources = np.arange(num_workers)

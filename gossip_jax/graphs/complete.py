@@ -13,8 +13,10 @@ from gossip_jax.graphs._graph import Graph, check_size, read_only
 Routes = Literal["auto", "pairs", "matchings"]
 """The routes of a complete graph. auto means pairs for few workers, otherwise matchings."""
 
+# The most workers for which "auto" means pairs, in `complete` and in `of_peers`. The compile time grows
+# faster than the square of the number of routes.
 _MAX_WORKERS_WITH_PAIRS = 8
-_MAX_PEERS_WITH_PAIRS = 16  # the compile time grows faster than the square of the routes
+_MAX_PEERS_WITH_PAIRS = 16
 
 
 def complete(num_workers: int, routes: Routes = "auto") -> Graph:
@@ -56,6 +58,7 @@ def of_peers(num_workers: int, routes: Routes = "auto") -> Graph:
 
 @functools.cache
 def _complete(num_workers: int, routes: str, default: str) -> Graph:
+    """Builds the graph. Its name mentions `routes` only if they differ from the `default`."""
     sources = matchings(num_workers)
     if routes == "pairs":
         check_size(f"complete({num_workers}, 'pairs')", math.comb(num_workers, 2), num_workers)
@@ -89,12 +92,12 @@ def matchings(num_workers: int) -> Int[np.ndarray, "E W"]:
     limits.check("matchings", "num_workers", num_workers, limits.MAX_WORKERS)
     if num_workers == 1:
         return read_only(np.zeros((0, 1), int))
-    circle = num_workers - 1 if num_workers % 2 == 0 else num_workers
-    rows = np.arange(circle)[:, None]
-    workers = np.arange(circle)
-    partner = (2 * rows - workers) % circle  # the mirror image of a worker in row r
-    if circle < num_workers:
-        middle = np.full((circle, 1), num_workers - 1)
+    circle_size = num_workers - 1 if num_workers % 2 == 0 else num_workers
+    rows = np.arange(circle_size)[:, None]
+    workers = np.arange(circle_size)
+    partner = (2 * rows - workers) % circle_size  # the mirror image of a worker in row r
+    if circle_size < num_workers:
+        middle = np.full((circle_size, 1), num_workers - 1)
         partner = np.where(partner == workers, middle, partner)
         partner = np.concatenate([partner, rows], axis=1)
     return read_only(partner)

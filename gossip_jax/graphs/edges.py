@@ -1,4 +1,9 @@
-"""Graphs from a list of edges, from networkx or from a mixing matrix; chains and stars."""
+"""Graphs from a list of edges, from networkx or from a mixing matrix; chains and stars.
+
+An *edge* is an unordered pair of workers, and an *arc* is a directed pair (source, receiver). A `Graph`
+stores routes, which are permutations of the workers, so the edges are coloured: edges of one colour
+share no worker, and form one route.
+"""
 
 import functools
 import numbers
@@ -12,7 +17,7 @@ from gossip_jax._base import limits
 from gossip_jax.graphs._graph import Graph
 
 _Arcs = dict[tuple[int, int], Any]  # unchecked weights, by (source, receiver)
-_ROUNDING = 5e-3  # of a row's sum, if its entries were written with three decimals
+_ROUNDING = 5e-3  # the tolerance for a row's sum, whose entries may be written with three decimals
 
 
 def from_edges(num_workers: int, edges: Any) -> Graph:
@@ -51,10 +56,10 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
     graph = _of_edges(f"from_edges({num_workers}, {len(distinct)} edges)", num_workers, distinct)
     if arcs is None:
         return graph
-    without_loops = [(int(source), int(receiver)) for source, receiver in arcs if source != receiver]
-    is_directed = len(without_loops) < 2 * len(distinct)
+    proper_arcs = [(int(source), int(receiver)) for source, receiver in arcs if source != receiver]
+    is_directed = len(proper_arcs) < 2 * len(distinct)
     if is_directed:
-        graph = _of_arcs(num_workers, without_loops)
+        graph = _of_arcs(num_workers, proper_arcs)
     if all(weight in (None, 1) for weight in arcs.values()):
         return graph
     return _weighted(graph, arcs)
@@ -64,9 +69,8 @@ def _edges_and_arcs(num_workers: int, description: Any) -> tuple[Iterable[object
     """Returns the unchecked edges of a graph, and its arcs if it has directions and weights."""
     if hasattr(description, "is_directed"):  # a networkx graph
         loops = {(worker, worker) for worker in range(num_workers)}
-        return (edge for edge in description.edges() if edge not in loops), _arcs_of_networkx(
-            description
-        )
+        edges = (edge for edge in description.edges() if edge not in loops)
+        return edges, _arcs_of_networkx(description)
     if hasattr(description, "edges"):
         return description.edges, None
 
@@ -78,10 +82,11 @@ def _edges_and_arcs(num_workers: int, description: Any) -> tuple[Iterable[object
         return description, None
     is_sparse = hasattr(description, "toarray")  # as in scipy.sparse
     array = np.asarray(description.toarray() if is_sparse else description)
+    # NaN is replaced by 0.5, so that it does not pass for a whole number.
     is_whole = array.dtype.kind in "iuf" and bool((np.nan_to_num(array, nan=0.5) % 1 == 0).all())
     has_pairs = is_whole and array.shape[1:] == (2,)
     is_square = array.shape == (num_workers, num_workers)
-    # Of two workers, the rows (0, 1) and (1, 0) are edges, although they form a square.
+    # With two workers, the rows (0, 1) and (1, 0) are edges, although they form a square.
     if not is_square or (has_pairs and (array.sum(axis=1) == 1).all()):
         rows = array.astype(int) if has_pairs else array
         return rows.tolist(), None
@@ -119,7 +124,9 @@ def _of_arcs(num_workers: int, arcs: list[tuple[int, int]]) -> Graph:
     for (source, receiver), colour in zip(arcs, colours, strict=True):
         sources[colour, receiver] = source
     receives = sources >= 0
-    for row in sources:  # a route is a permutation, so each path is closed by a message that is ignored
+    # The arcs of a colour form cycles and open paths. A route must be a permutation, so the last worker
+    # of each path sends to the first, which ignores that message.
+    for row in sources:
         for last in np.setdiff1d(np.arange(num_workers), row):
             first = last
             while row[first] >= 0:
@@ -221,8 +228,9 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
     It tries the first colour that is free at both ends, and then the algorithm of Misra and Gries
     (1992).
     """
-    neighbours: list[dict[int, int]] = [{} for _ in range(num_workers)]  # by worker and colour
-    colour_bits = [0] * num_workers  # by worker: a bit for each colour in `neighbours`
+    # `neighbours[worker][colour]` is the other end of the worker's edge of that colour.
+    neighbours: list[dict[int, int]] = [{} for _ in range(num_workers)]
+    colour_bits = [0] * num_workers  # bit c is set if the worker has an edge of colour c
     degree = np.bincount(np.array(edges, np.int64).ravel(), minlength=num_workers)
     max_degree = int(degree.max(initial=0))
 
@@ -283,20 +291,21 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
         if free_at_centre != free_at_end:
             flip_path(centre, free_at_centre, free_at_end)
         colour_of = {neighbour: colour for colour, neighbour in neighbours[centre].items()}
-        # The fan is cut at the first worker at which that colour is now free. Misra and Gries prove
+        # The fan is cut at the first worker at which `free_at_end` is free. Misra and Gries prove
         # that there is one, and that the part up to it is still a fan after the flip.
         end = 0
         while free_at_end in neighbours[fan[end]]:
             end += 1
-        for i in range(end):  # rotates the fan
+        # Each edge of the fan takes the colour of the next one, which leaves the last uncoloured.
+        for i in range(end):
             colour = colour_of[fan[i + 1]]
             erase(centre, fan[i + 1], colour)
             paint(centre, fan[i], colour)
         paint(centre, fan[end], free_at_end)
 
     colours: dict[tuple[int, int], int] = {}
-    for worker, by_colour in enumerate(neighbours):
-        for colour, neighbour in by_colour.items():
+    for worker, neighbour_by_colour in enumerate(neighbours):
+        for colour, neighbour in neighbour_by_colour.items():
             colours[worker, neighbour] = colour
     return [colours[edge] for edge in edges]
 
@@ -308,7 +317,7 @@ def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, in
         try:
             lower, higher = sorted(operator.index(end) for end in edge)
         except TypeError, ValueError:
-            lower = higher = -1
+            lower = higher = -1  # the check below then fails
         if not 0 <= lower < higher < num_workers:
             raise ValueError(
                 f"from_edges: an edge is a pair of two different workers, 0 to {num_workers - 1}; "

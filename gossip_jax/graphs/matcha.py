@@ -9,7 +9,7 @@ from jaxtyping import Float64
 from gossip_jax._base import checks, limits
 from gossip_jax.graphs._graph import Graph, read_only
 
-_STEPS = 500  # of the ascent; more do not change the result noticeably
+_STEPS = 500  # more steps of the ascent do not change the result noticeably
 
 
 class Matcha(NamedTuple):
@@ -29,6 +29,7 @@ class Matcha(NamedTuple):
 def matcha(graph: Graph, budget: float) -> Matcha:
     """Chooses how often to use each matching of a graph, given a communication budget.
 
+    Matching e, one of E, has the Laplacian L_e and is used with probability p_e.
     The expected Laplacian of a round is `Σ p_e L_e`. The probabilities maximise its second smallest
     eigenvalue subject to `Σ p_e = budget · E`, so edges that hold the graph together are used more
     often. One weight for all edges then minimises `ρ = ‖E[WᵀW] - 11ᵀ/W‖₂`. Only NumPy is needed: the
@@ -68,7 +69,7 @@ def matcha(graph: Graph, budget: float) -> Matcha:
     limits.check("matcha", "routes times workers squared", entries, limits.MAX_MATCHA_WORKERS**3)
     sources = np.where(graph.receives, graph.sources, np.arange(graph.num_workers))
     identity = np.eye(graph.num_workers)
-    laplacians = identity - identity[sources]
+    laplacians = identity - identity[sources]  # [E, W, W]
     if not len(laplacians):
         return Matcha(graph, np.zeros(0), float(graph.num_workers > 1))
     probabilities = _maximise_connectivity(laplacians, budget * len(laplacians))
@@ -80,7 +81,11 @@ def matcha(graph: Graph, budget: float) -> Matcha:
 
 
 def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:
-    """The probabilities with the largest second smallest eigenvalue that the ascent finds."""
+    """Returns probabilities [E] with the sum `total`, for matchings with these Laplacians [E, W, W].
+
+    They are the best that supergradient ascent finds for the connectivity: the second smallest
+    eigenvalue of the expected Laplacian.
+    """
     probabilities = np.full(len(laplacians), total / len(laplacians))
     best = probabilities
     best_connectivity = -np.inf
@@ -101,7 +106,10 @@ def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:
 
 
 def _projected(point: np.ndarray, total: float) -> np.ndarray:
-    """Projects a point onto the probabilities with this sum, by bisection for the shift."""
+    """Returns the probabilities [E] with the sum `total` that are closest to a point [E].
+
+    They have the form `clip(point - shift, 0, 1)`, and bisection finds the shift.
+    """
     low = point.min() - 1
     high = point.max()
     for _ in range(60):
@@ -114,12 +122,13 @@ def _projected(point: np.ndarray, total: float) -> np.ndarray:
 
 
 def _best_weight(laplacians: np.ndarray, probabilities: np.ndarray) -> tuple[float, float]:
-    """The edge weight that minimises ρ, and that ρ."""
+    """Returns the edge weight that minimises ρ, and that ρ, for Laplacians [E, W, W]."""
     mean = np.tensordot(probabilities, laplacians, 1)
     spread = np.tensordot(probabilities * (1 - probabilities), laplacians, 1)
     centring = np.eye(len(mean)) - 1 / len(mean)
 
     def norm(weight: float) -> float:
+        # This is E[MᵀM] - 11ᵀ/W for the mixing matrix M = I - weight · L of a round's Laplacian L.
         matrix = centring - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread)
         return float(np.linalg.norm(matrix, 2))
 

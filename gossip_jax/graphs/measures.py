@@ -1,4 +1,8 @@
-"""Properties of a graph: mixing matrices, spectral gap, rounds to consensus, and messages."""
+"""Properties of a graph: mixing matrices, spectral gap, rounds to consensus, and messages.
+
+A graph has W workers and E routes. A *turn* is a set of routes that are used together, and a *cycle* is
+one pass through all turns.
+"""
 
 import functools
 
@@ -71,19 +75,24 @@ def keeps_sum(graph: Graph, is_whole: bool, may_miss: bool) -> bool:
 
 
 def _is_doubly_stochastic(sources: np.ndarray, weights: np.ndarray) -> bool:
-    from_others = np.bincount(sources.ravel(), weights.ravel(), sources.shape[1])
+    """Whether the columns of the mixing matrix sum to 1, as its rows do. Both arguments are [E, W]."""
+    weights_from_others = np.bincount(sources.ravel(), weights.ravel(), sources.shape[1])
     self_weights = 1 - weights.sum(axis=0)
-    return np.allclose(self_weights + from_others, 1)
+    return np.allclose(self_weights + weights_from_others, 1)
 
 
 def _is_symmetric(sources: np.ndarray, weights: np.ndarray) -> bool:
-    """Compares the two directions of each edge, without building a [W, W] matrix for every turn."""
+    """Whether each edge has the same weight in both directions. Both arguments are [E, W].
+
+    It avoids building a [W, W] matrix for every turn.
+    """
     workers = np.arange(sources.shape[1])[None]
+    # Both directions of an edge get the same number: lower worker * W + higher worker.
     edges = np.minimum(sources, workers) * workers.size + np.maximum(sources, workers)
     _, edge_index = np.unique(edges.ravel(), return_inverse=True)
-    from_higher = np.bincount(edge_index, (weights * (sources > workers)).ravel())
-    from_lower = np.bincount(edge_index, (weights * (sources < workers)).ravel())
-    return np.allclose(from_higher, from_lower)
+    downward_weights = np.bincount(edge_index, (weights * (sources > workers)).ravel())
+    upward_weights = np.bincount(edge_index, (weights * (sources < workers)).ravel())
+    return np.allclose(downward_weights, upward_weights)
 
 
 def spectral_gap(graph: Graph, in_turn: bool = False) -> float:
@@ -127,7 +136,7 @@ def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False
     Args:
       graph: the graph, with at most `limits.MAX_ANALYSED_WORKERS` workers.
       share: the fraction of ‖x - x̄‖ that may be left, in (0, 1).
-      in_turn: as for `spectral_gap`.
+      in_turn: whether the turns are used one at a time, as by `schedules.round_robin`.
 
     Returns:
       The number of rounds, or None if the graph is disconnected.
@@ -143,8 +152,8 @@ def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False
     disagreement = np.eye(graph.num_workers) - 1 / graph.num_workers
     rounds = 0
 
-    def is_too_large(after: np.ndarray) -> bool:
-        return bool(np.linalg.norm(after - after.mean(axis=0), 2) > share)
+    def is_too_large(remaining: np.ndarray) -> bool:
+        return bool(np.linalg.norm(remaining - remaining.mean(axis=0), 2) > share)
 
     # A large ring takes some 100,000 rounds, so first search over whole cycles by repeated squaring.
     cycle = matrices[0]
@@ -154,9 +163,9 @@ def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False
     while is_too_large(powers[-1] @ disagreement):
         powers.append(powers[-1] @ powers[-1])
     for exponent in reversed(range(len(powers))):
-        after = powers[exponent] @ disagreement
-        if is_too_large(after):
-            disagreement = after
+        remaining = powers[exponent] @ disagreement
+        if is_too_large(remaining):
+            disagreement = remaining
             rounds += len(matrices) * 2**exponent
     while is_too_large(disagreement):
         disagreement = matrices[rounds % len(matrices)] @ disagreement
@@ -169,11 +178,11 @@ def messages_per_worker(graph: Graph, in_turn: bool = False) -> float:
 
     Args:
       graph: the graph.
-      in_turn: as for `spectral_gap`.
+      in_turn: whether the turns are used one at a time, as by `schedules.round_robin`.
     """
-    sent = np.zeros(graph.num_workers)
+    num_sent = np.zeros(graph.num_workers)
     for sources, receives in zip(graph.sources, graph.receives, strict=True):
-        sent += np.bincount(sources[receives], minlength=graph.num_workers)
+        num_sent += np.bincount(sources[receives], minlength=graph.num_workers)
     is_by_turn = in_turn or not supports_all_routes(graph)
     num_rounds = max(graph.num_turns, 1) if is_by_turn else 1
-    return float(sent.max() / num_rounds)
+    return float(num_sent.max() / num_rounds)

@@ -1,4 +1,8 @@
-"""Code shared by the protocols that send compressed messages."""
+"""Code shared by the protocols that send compressed messages.
+
+A *message* is a compressed array, as n bytes. Under FSDP a worker has several devices, along the mesh's
+*inner axes*. A *bucket* joins several leaves into one array, which is compressed as one message.
+"""
 
 import functools
 import math
@@ -56,7 +60,8 @@ def make_compressor(compressor: str | Compressor, **options: Any) -> Compressor:
     )
 
 
-@functools.lru_cache(typed=True)  # each count of the traffic would trace a new compressor again
+# Without the cache, each count of the traffic would create a new compressor, and trace it again.
+@functools.lru_cache(typed=True)
 def _compressor_by_name(
     compressor: str,
     fraction: float,
@@ -120,10 +125,10 @@ def _all_gather(messages: Any, axis_name: AxisName) -> Any:
     if not axes or axis.varying_over(messages):
         return gather(messages)
     # Left to itself, XLA would assemble the message on each device first, and send it from all of them.
-    by_part = jax.shard_map(
+    gather_parts = jax.shard_map(
         gather, in_specs=jax.P(axes), out_specs=jax.P(None, axes), axis_names=set(axes), check_vma=False
     )
-    return by_part(messages)
+    return gather_parts(messages)
 
 
 def compressed_mean(
@@ -197,7 +202,8 @@ def _sum_decoded(
     if (
         sparsifier
         and 0 < array.size < 2**31
-        and sparsifier.fraction * len(messages) <= 1  # all entries are held at once
+        # The entries of all messages are held at once, so they must not outnumber the array's.
+        and sparsifier.fraction * len(messages) <= 1
         and not inner_axes()  # scattering into a flattened array would gather its shards
     ):
         entries = for_each_row(lambda message: sparsifier.entries(message, *decode_args), messages)
@@ -230,12 +236,12 @@ def _sum_sparse(
             message_values, message_positions = message
             return total.at[message_positions].add(message_values, mode="drop"), None
 
-        # One message at a time, since an accelerator scatters in any order.
+        # The messages are added one at a time, since an accelerator scatters in any order.
         total, _ = lax.scan(add, jnp.zeros_like(array).ravel(), (values, positions))
         return total.reshape(array.shape)
 
-    # The barriers keep a GPU from decoding again in each scatter.
     values, positions = entries
+    # The barriers keep a GPU from decoding again in each scatter.
     values = lax.optimization_barrier(values)
     positions = lax.optimization_barrier(positions)
     residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")

@@ -1,4 +1,9 @@
-"""Partitions of the parameters into the fragments of streaming DiLoCo."""
+"""Partitions of the parameters into the fragments of streaming DiLoCo.
+
+A *fragment* is a part of the model that is synchronised at one time. It is a list of *pieces*, each a
+leaf or some of a leaf's rows. A *label* is the number of a fragment, and `count` is always the number
+of fragments.
+"""
 
 import re
 from collections.abc import Sequence
@@ -102,12 +107,12 @@ def differs_from_contiguous(params: PyTree, count: int, pattern: Any) -> bool:
 
 def _is_scanned(leaves: Sequence[Any], count: int) -> bool:
     """Whether most parameters are in stacks of matrices whose layers divide evenly among fragments."""
-    stacked = sum(leaf.size for leaf in leaves if leaf.ndim >= 3 and leaf.shape[0] % count == 0)
-    return 2 * stacked > sum(leaf.size for leaf in leaves)
+    stacked_size = sum(leaf.size for leaf in leaves if leaf.ndim >= 3 and leaf.shape[0] % count == 0)
+    return 2 * stacked_size > sum(leaf.size for leaf in leaves)
 
 
 def _contiguous_labels(leaves: Sequence[Any], count: int) -> list[int]:
-    """Labels runs of consecutive leaves of about equal total size."""
+    """Labels the leaves so that the fragments hold consecutive leaves, and are about equally large."""
     sizes = np.array([leaf.size for leaf in leaves], float)
     middles = np.cumsum(sizes) - sizes / 2  # a leaf goes to the fragment that holds its middle
     labels = (middles * count // max(sizes.sum(), 1)).astype(int)
@@ -139,14 +144,14 @@ def _labels_by_layer(params: PyTree, count: int) -> list[_Label]:
 
 def _label_remaining(labels: list[Any], leaves: Sequence[Any], count: int) -> list[_Label]:
     """Assigns the unlabelled leaves, largest first, each to the smallest fragment so far."""
-    loads = np.zeros(count)
+    fragment_sizes = np.zeros(count)
     for label, leaf in zip(labels, leaves, strict=True):
         if label is not None:
-            np.add.at(loads, label, leaf.size / np.size(label))
+            np.add.at(fragment_sizes, label, leaf.size / np.size(label))
     for index in sorted(range(len(leaves)), key=lambda index: -leaves[index].size):
         if labels[index] is None:
-            labels[index] = int(loads.argmin())
-            loads[labels[index]] += leaves[index].size
+            labels[index] = int(fragment_sizes.argmin())
+            fragment_sizes[labels[index]] += leaves[index].size
     return labels
 
 

@@ -1,4 +1,8 @@
-"""Code shared by the protocols that synchronise the parameters every τ steps."""
+"""Code shared by the protocols that synchronise the parameters every τ steps.
+
+Some of them keep *outer parameters* φ, the result of the last synchronisation. A worker's
+*displacement* is its progress since then, `θ - φ`, from which an outer optimizer gets its gradient.
+"""
 
 import contextlib
 import contextvars
@@ -24,7 +28,7 @@ from gossip_jax.spec import _arguments, _optimizer
 from gossip_jax.spec._protocol import Protocol, Turns
 
 OuterStep = Callable[..., tuple[Any, Any]]
-"""(values, state, round) -> (new values, new state), with values in float32 or wider."""
+"""Maps values, a state and a round to new values and a new state. Values are float32 or wider."""
 
 SGD_DEFAULTS = {"momentum": 0.9, "learning_rate": 0.01}
 """Defaults for `Spec.defaults`. With the thesis's local momentum of 0.99, an outer one overshoots."""
@@ -33,7 +37,7 @@ _MIN_PART_BYTES = 2**21  # a smaller part saves too little memory to pay for its
 # The weight of an inactive worker. It rounds to 0 in a mean, but a device that holds only inactive
 # workers can still divide by it.
 _NO_WEIGHT = 1e-20
-_are_equal = contextvars.ContextVar("are_equal", default=False)
+_are_equal = contextvars.ContextVar("are_equal", default=False)  # true within `equal_starts`
 
 
 def periodic(
@@ -82,7 +86,10 @@ def periodic(
     def advance(
         tree: PyTree, base: PyTree | None, state: PyTree, round: Round, extra_args: dict[str, Any]
     ) -> tuple[PyTree, PyTree]:
-        """Synchronises if due. The parameters are `base + tree`, or `tree` if `base` is None."""
+        """Synchronises if due, and returns the new `tree` and state.
+
+        `tree` holds updates to the parameters `base`, or the parameters themselves if `base` is None.
+        """
         leaves, structure = jax.tree.flatten(tree)
         inactive = round.inactive if is_collective else None
         weights = extra_args.get("worker_weights")
@@ -148,7 +155,7 @@ class _Synchronisation:
     has_outer: bool
     axis_name: str
     structure: Any  # the tree structure of the parameters
-    base: list[Array] | None  # as in `Replica`
+    base: list[Array] | None  # the old parameters if the leaves are updates, and otherwise None
     round: Round
     inactive: Array | None  # bool [W]: the workers that add nothing to the result
     weights: Array | None  # float [W]: each worker's weight in the result
@@ -194,7 +201,7 @@ class _Synchronisation:
         if self.has_outer:
             values = displacement(part_state.params, values, [replica.like(i) for i in part])
 
-        withheld_error = []
+        withheld_error: list[Array] = []
         if self.inactive is not None:
             is_inactive = self.inactive[axis.worker_index(self.axis_name)]
             # A negligible weight would not keep a diverged worker's NaN out of the mean.
@@ -332,7 +339,9 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
     def of_first_worker(leaf: Array) -> Array:
         if worker_axes - axis.varying_over(leaf):  # the leaf is known to be equal on all workers
             return leaf
-        if workers.replicas is not None:  # a sum, since an Explicit axis cannot be indexed
+        # The first of this device's workers is selected by a masked sum, since an Explicit axis cannot
+        # be indexed. A second masked sum then selects the first device.
+        if workers.replicas is not None:
             is_first = np.arange(workers.num_replicas) == 0
             is_first = is_first.reshape((-1,) + (1,) * leaf.ndim)
             leaf = jnp.where(is_first, axis.stack_replicas(leaf, workers), 0).sum(axis=0)
@@ -360,26 +369,27 @@ def updated_params(params: PyTree, updates: PyTree) -> PyTree:
 
 
 def displacement(outer: Any, point: PyTree, params: PyTree) -> PyTree:
-    """Returns `point - φ`, with the outer parameters φ first rounded to the dtypes of `params`.
+    """Returns a worker's progress `point - φ`, from the outer parameters φ to its present `point`.
 
-    Otherwise the rounding error would count as local progress, and cancel small outer steps.
+    φ is first rounded to the dtypes of `params`. Otherwise the rounding error would count as local
+    progress, and cancel small outer steps.
     """
 
-    def of_leaf(start: Array, end: Array, param: Array) -> Array:
+    def leaf_displacement(start: Array, end: Array, param: Array) -> Array:
         return _finite.difference(end, wire.round_to(start, param.dtype))
 
-    return jax.tree.map(of_leaf, outer, point, params)
+    return jax.tree.map(leaf_displacement, outer, point, params)
 
 
 def updates_towards(point: PyTree, params: PyTree, updates: PyTree) -> PyTree:
     """Returns the updates that take `params` to `point`, in the dtypes of `updates`."""
 
-    def of_leaf(new: Array, param: Array, update: Array) -> Array:
+    def leaf_update(new: Array, param: Array, update: Array) -> Array:
         if param.dtype == jnp.float16:  # its range is so small that an outer step can leave it
             new = _finite.cast(new, param.dtype).astype(new.dtype)
         return _finite.cast(_finite.difference(new, param.astype(new.dtype)), update.dtype)
 
-    return jax.tree.map(of_leaf, point, params, updates)
+    return jax.tree.map(leaf_update, point, params, updates)
 
 
 def outer_update(

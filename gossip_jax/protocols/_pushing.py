@@ -30,7 +30,7 @@ class PushState(NamedTuple):
 
 
 Scale = Callable[[Any, Array], Any]
-"""(updates, weight) -> the change of z."""
+"""Maps the local updates and the worker's weight to the change of z."""
 
 
 def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protocol:
@@ -67,6 +67,7 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         return with_remainder(updates, point, state.weight, new_weight), PushState(new_weight)
 
     def send(params: PyTree, state: PushState, round: Round) -> tuple[PyTree, Array]:
+        """Pushes to the round's receivers, and returns the mass and the weight that arrive here."""
         arriving = _arriving_weights(state, round, axis_name)
         total = exchange.weighted_neighbour_sum(params, round, arriving, axis_name, wire_dtype)
         return total, exchange.total_weight(round, arriving, axis_name)
@@ -79,6 +80,7 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         arrived_mass: Any,
         arrived_weight: Array,
     ) -> tuple[PyTree, PushState]:
+        """Adds the mass and the weight that `send` returned to the updates and the state."""
         new_weight = _kept_share(round, axis_name) * state.weight + arrived_weight
 
         def move(update: Array, param: Array, arrived: Array) -> Array:
@@ -89,15 +91,15 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         updates = jax.tree.map(move, scale(updates, new_weight), params, arrived_mass)
         return with_remainder(updates, params, state.weight, new_weight), PushState(new_weight)
 
-    def with_remainder(updates: PyTree, sent: PyTree, before: Array, after: Array) -> PyTree:
+    def with_remainder(updates: PyTree, sent: PyTree, old_weight: Array, new_weight: Array) -> PyTree:
         """Lets a worker keep all the mass that the wire rounds away, so that none is lost.
 
         That mass is `w (z - q)`, where q is z as it is sent. It must stay the same when the weight
-        changes from `before` to `after`.
+        changes from `old_weight` to `new_weight`.
         """
         if wire_dtype is None:
             return updates
-        growth = jnp.where(after > 0, (before - after) / _nonzero(after), 0)
+        growth = jnp.where(new_weight > 0, (old_weight - new_weight) / _nonzero(new_weight), 0)
 
         def add(update: Array, sent_leaf: Array) -> Array:
             remainder = wire.rounding_error(sent_leaf, wire_dtype)
@@ -124,7 +126,8 @@ def _num_receivers(round: Round) -> Float[Array, " W"]:
 def _kept_share(round: Round, axis_name: str) -> Array:
     """Returns the share of its mass that this worker keeps."""
     num_receivers = _num_receivers(round)[axis.worker_index(axis_name)]
-    return 1 - num_receivers * (1 / (1 + num_receivers))  # so that rounding neither adds nor loses mass
+    # This is 1 / (1 + d), written as what the sent shares leave, so that rounding conserves the mass.
+    return 1 - num_receivers * (1 / (1 + num_receivers))
 
 
 def _arriving_weights(state: PushState, round: Round, axis_name: str) -> EdgeWeights:

@@ -93,8 +93,9 @@ def behind_all_reduce(
     is_active: Callable[[Any, dict[str, Any]], Array] | None = None,
     wire_dtype: np.dtype | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Like `optax.chain(all_reduce(), local)`, with the same state.
+    """Returns an optimizer that averages the workers' gradients, and then runs `local`.
 
+    Its state has the same structure as the state of `optax.chain(all_reduce(), local)`.
     The loss, and the other extra arguments that depend on a worker's batch, are averaged too. If
     `local` is an `optax.MultiSteps`, each worker accumulates its own gradients, and only the result is
     averaged.
@@ -150,7 +151,7 @@ def behind_all_reduce(
 def _when_due(
     is_due: Array | None, change: Callable[[Any], Any], tree: PyTree, axis_name: AxisName
 ) -> PyTree:
-    """Like `exchange.when`, but if `is_due` is None, it applies the change without a conditional."""
+    """Applies `change` to the tree if `is_due` is true, or without a conditional if it is None."""
     return change(tree) if is_due is None else exchange.when(is_due, change, tree, axis_name)
 
 

@@ -1,6 +1,8 @@
 """CHOCO-SGD (Koloskova et al., 2019, https://arxiv.org/abs/1902.00340): compressed gossip.
 
 y_i = θ_i + u_i,    q_i = C(y_i - x_i),    x_i ← x_i + q_i,    θ_i ← y_i + γ Σ_k w_ik (x_k - x_i)
+
+Here u is the local update, C the compressor, x a worker's public copy, and w a mixing weight.
 """
 
 from collections.abc import Callable
@@ -122,9 +124,8 @@ def choco(
 
             return encode
 
-        encode_single_leaf = make_encoder(
-            compressor
-        )  # shared, so that it is traced once for each shape
+        # The buckets with the plain compressor share an encoder, which is traced once for each shape.
+        encode_single_leaf = make_encoder(compressor)
         messages = []
         decoded_changes = []  # q_i
         decoders = []
@@ -175,7 +176,7 @@ def choco(
             )
             return updates_towards(new_params, params, updates), state
 
-        if 0 not in round.num_routes:
+        if 0 not in round.num_routes:  # no round of this schedule is silent
             return gossip((updates, state))
         return exchange.when(routes_in_use(round).any(), gossip, (updates, state), axis_name)
 

@@ -1,6 +1,8 @@
 """Elastic Gossip with ProxSkip's control variate (Mishchenko et al., 2022, arXiv:2202.09357).
 
 d_i = α Σ_{k ∈ K_i} (θ_k - θ_i),    c_i ← c_i + gain · d_i,    θ_i ← θ_i + u_i + d_i + c_i
+
+K_i are the contacts of worker i, u is its local update, d its *pull*, and c its *correction*.
 """
 
 import dataclasses
@@ -24,7 +26,7 @@ from gossip_jax.spec import WIRE_DTYPE, Option, _arguments, moving_rate
 from gossip_jax.spec._protocol import Correcting, Protocol, built_in
 
 _NAME = "corrected_gossip"
-_LEAST_GAIN = 2**-20  # limits the steps by which the learning rate is read ahead
+_LEAST_GAIN = 2**-20  # the learning rate is read 1 / gain steps ahead, and this bounds that distance
 
 
 class CorrectionState(NamedTuple):
@@ -97,6 +99,7 @@ def corrected_gossip(
     gossip = elastic_gossip.pulling(_NAME, alpha, axis_name, wire_dtype, wire_bits)
 
     def rate_at(step: Array) -> Array:
+        """Returns the learning rate that scales the stored correction, or 1 if the rate is constant."""
         return jnp.asarray(learning_rate(step - 1) if callable(learning_rate) else 1, float)
 
     def init(params: PyTree) -> CorrectionState:
@@ -115,22 +118,22 @@ def corrected_gossip(
         factor = current_gain / jnp.where(rate > 0, rate, jnp.inf)
         rescaling = state.weight / weight  # so that the weighted sum stays zero if the weights change
 
-        def of_leaf(correction: Array, pull: Array) -> Array:
+        def add_pull(correction: Array, pull: Array) -> Array:
             dtype = correction.dtype
             return rescaling.astype(dtype) * correction + factor.astype(dtype) * pull.astype(dtype)
 
-        return CorrectionState(jax.tree.map(of_leaf, state.correction, pull), weight, state.gain)
+        return CorrectionState(jax.tree.map(add_pull, state.correction, pull), weight, state.gain)
 
     def correct(updates: PyTree, state: CorrectionState, step: Array) -> PyTree:
         """Adds the correction to the updates."""
         rate = rate_at(step)
         state = faded(state, checks.at_step(gain, step))
 
-        def of_leaf(update: Array, correction: Array) -> Array:
+        def add_correction(update: Array, correction: Array) -> Array:
             dtype = correction.dtype
             return _finite.cast(update.astype(dtype) + rate.astype(dtype) * correction, update.dtype)
 
-        return jax.tree.map(of_leaf, updates, state.correction)
+        return jax.tree.map(add_correction, updates, state.correction)
 
     def update(
         updates: PyTree,

@@ -1,6 +1,8 @@
 """DiLoCo (Douillard et al., 2023, https://arxiv.org/abs/2311.08105): local SGD with an outer optimizer.
 
 every τ steps:  φ ← outer(φ, (1/W) Σ_k (φ - θ_k - u_k)),    θ_i ← φ
+
+φ are the outer parameters, which all workers share. θ_k are worker k's parameters, and u_k its update.
 """
 
 import dataclasses
@@ -48,8 +50,8 @@ class OuterState(NamedTuple):
 class CompressedOuterState(NamedTuple):
     """State of `diloco` with a compressor."""
 
-    params: PyTree  # as in `OuterState`
-    optimizer: PyTree  # as in `OuterState`
+    params: PyTree  # the outer parameters φ, equal on all workers
+    optimizer: PyTree  # the outer optimizer's state, equal on all workers
     error: PyTree  # this worker's error-feedback buffer, like `params`
 
 
@@ -244,7 +246,10 @@ def compressor_from_options(
 
 
 def _unset_by_default(option: Option) -> Option:
-    """Returns an option of compressors whose default is only shown, and applies with a compressor."""
+    """Returns the option with the default None, and with its former default shown in the help.
+
+    `compressor_from_options` fills in the former default if a compressor is chosen.
+    """
     if not option.default:
         return option
     shown = "none" if option.name == "compressor" else f"{option.default}"
@@ -252,7 +257,10 @@ def _unset_by_default(option: Option) -> Option:
 
 
 MESSAGE_OPTIONS = (WIRE_DTYPE, *(_unset_by_default(option) for option in COMPRESSION))
-"""All are unset by default, so that the settings of uncompressed runs stay as they were stored."""
+"""The options for the format of messages.
+
+All are unset by default, so that the settings of uncompressed runs stay as they were stored.
+"""
 _COMPRESSION_DEFAULTS = {option.name: option.default for option in COMPRESSION}
 OUTER = (
     Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7, is_traced=True),
@@ -266,7 +274,10 @@ OUTER = (
     ),
 )
 DEFAULTS = SGD_DEFAULTS | {"learning_rate": 0.005}
-"""The outer SGD makes steps seven times as long. At 0.01, runs with small batches diverge."""
+"""The defaults of the local optimizer.
+
+The outer SGD makes steps seven times as long, and at a rate of 0.01, runs with small batches diverge.
+"""
 
 
 def from_options(
@@ -282,9 +293,11 @@ def from_options(
     checks.in_range(owner, "outer_learning_rate", outer_learning_rate, "(0, inf)")
     checks.in_range(owner, "outer_momentum", outer_momentum, "[0, 1)")
     codec = compressor_from_options(owner, compressor, **options)
-    others = {name: value for name, value in options.items() if name not in _COMPRESSION_DEFAULTS}
+    other_options = {
+        name: value for name, value in options.items() if name not in _COMPRESSION_DEFAULTS
+    }
     outer = nesterov(outer_learning_rate, outer_momentum)
-    return factory(outer, compressor=codec, key=key, **others)
+    return factory(outer, compressor=codec, key=key, **other_options)
 
 
 def mean_from_options(owner: str, wire_dtype: Any = None, **options: Any) -> OuterMean:

@@ -1,7 +1,7 @@
 """D-PSGD (Lian et al., 2017, https://arxiv.org/abs/1705.09056): mixing with all neighbours of a graph.
 
-awc:  θ_i ← Σ_k w_ik θ_k + u_i
-atc:  θ_i ← Σ_k w_ik (θ_k + u_k)
+adapt while communicating (awc):  θ_i ← Σ_k w_ik θ_k + u_i
+adapt, then communicate (atc):    θ_i ← Σ_k w_ik (θ_k + u_k)
 """
 
 from typing import Any, Literal, get_args

@@ -1,7 +1,8 @@
 """Elastic Averaging SGD, synchronous (Zhang et al., 2015, https://arxiv.org/abs/1412.6651).
 
 every τ steps:  θ_i ← θ_i + u_i - α (θ_i - c),    c ← c + α Σ_i (θ_i - c)
-if staggered, the sum is over the workers whose turn it is
+
+c is the centre variable. If the workers are staggered, the sum is over those that are due at this step.
 """
 
 import functools
@@ -117,7 +118,8 @@ def elastic_averaging(
         updates, (center,) = carry
         force_at_step = functools.partial(force, round.step)
         forces = jax.tree.map(force_at_step, params, center)
-        if phase == "together":  # sending the parameters themselves lets the transfer start earlier
+        if phase == "together":
+            # Averaging the parameters in place of the forces lets the transfer start earlier.
             mean_force = jax.tree.map(force_at_step, exchange.mean(params, axis_name), center)
         else:
             is_my_turn = workers_due(round)[axis.worker_index(axis_name)]
@@ -165,6 +167,7 @@ def elastic_averaging(
         return functools.partial(apply, local)
 
     def is_due(rounds: Round) -> np.ndarray:
+        """Whether any worker synchronises in each round, that is, `(step + offset) % τ == 0`."""
         return np.isin(-rounds.step % period, _offsets(rounds.num_workers, period, phase))
 
     return Protocol(
@@ -176,19 +179,19 @@ def check_rate(round: Round, alpha: float, period: int, phase: Phase) -> None:
     """Raises ValueError if α makes the workers and the centre diverge.
 
     When k workers synchronise at once, the distance between their mean and the centre is multiplied by
-    1 - α (k + 1). Staggered groups can differ in size by one. The largest decides, which is
-    conservative, because the others may compensate.
+    1 - α (k + 1). If the workers are staggered, k can differ by one between steps. The largest k
+    decides, which is conservative, because the other steps may compensate.
     """
-    at_once = round.num_workers if phase == "together" else -(-round.num_workers // period)
-    if at_once > 1 and alpha * (at_once + 1) >= 2:
+    max_due = round.num_workers if phase == "together" else (round.num_workers + period - 1) // period
+    if max_due > 1 and alpha * (max_due + 1) >= 2:
         raise ValueError(
-            f"elastic_averaging: alpha must be less than {2 / (at_once + 1):.3g} where {at_once} "
+            f"elastic_averaging: alpha must be less than {2 / (max_due + 1):.3g} where {max_due} "
             f"workers synchronise at once: otherwise they can diverge; got {alpha}"
         )
 
 
 def _offsets(num_workers: int, period: int, phase: Phase) -> np.ndarray:
-    """Returns by how many steps each worker's turn comes earlier: int32 [W]."""
+    """Returns by how many steps each worker synchronises before the multiples of τ: int32 [W]."""
     if phase == "staggered":
         ranks = np.arange(num_workers, dtype=np.int32)
     else:

@@ -127,7 +127,7 @@ def _check_matchings(owner: str, graph: Graph, wire_bits: int | None) -> None:
 def check_rate(
     alpha: float, round: Round, is_late: bool = False, owner: str = "elastic_gossip"
 ) -> None:
-    """Raises ValueError if α makes replicas diverge on a graph whose rounds are all alike.
+    """Raises ValueError if α makes replicas diverge on a graph that all rounds use in the same way.
 
     Args:
       alpha: α.
@@ -147,14 +147,14 @@ def check_rate(
 def highest_rate(round: Round, is_late: bool = False) -> float:
     """Returns the α from which replicas diverge, if all rounds are like this one; else infinity."""
     graph = round.graph
-    counts = set(round.num_routes) - {0}  # how many routes a round uses, unless it is silent
-    if round.peer is not None or not counts or graph.inverse is None:
+    route_counts = set(round.num_routes) - {0}  # how many routes a round uses, unless it is silent
+    if round.peer is not None or not route_counts or graph.inverse is None:
         return math.inf
     turn_sizes = np.bincount(graph.turns)
     is_late = is_late and 0 not in round.num_routes
-    if counts == {graph.num_routes}:  # every round uses the whole graph
+    if route_counts == {graph.num_routes}:  # every round uses the whole graph
         return _max_rate(graph, is_late=is_late)
-    if counts == set(range(turn_sizes.min(), turn_sizes.max() + 1)):  # every round uses one turn
+    if route_counts == set(range(turn_sizes.min(), turn_sizes.max() + 1)):  # every round uses one turn
         return min(_max_rate(graph, turn, is_late) for turn in range(graph.num_turns))
     return math.inf
 
@@ -163,13 +163,16 @@ def highest_rate(round: Round, is_late: bool = False) -> float:
 def _max_rate(graph: Graph, turn: int | None = None, is_late: bool = False) -> float:
     """Returns the α above which replicas diverge, for one turn of a graph or all of its routes.
 
-    An exchange multiplies the disagreement by 1 - α λ, for each eigenvalue λ of the Laplacian D - A.
-    With a delay of one step, θ becomes (1 - α D) θ + α A θ', and the replicas oscillate together with
-    growing amplitude if α λ > 2 for an eigenvalue λ of D + A.
+    Let A be the adjacency matrix of the routes in use, and D the diagonal matrix of the degrees. An
+    exchange multiplies the disagreement by 1 - α λ, for each eigenvalue λ of the Laplacian D - A.
+
+    If `is_late`, peers receive the parameters θ' of the previous step. Then θ becomes
+    (1 - α D) θ + α A θ', and the replicas oscillate together with growing amplitude if α λ > 2 for an
+    eigenvalue λ of D + A.
     """
-    used = np.ones(graph.num_routes, bool) if turn is None else graph.turns == turn
+    is_used = np.ones(graph.num_routes, bool) if turn is None else graph.turns == turn
     assert graph.inverse is not None
-    adjacent = graph.receives & (used | used[graph.inverse])[:, None]
+    adjacent = graph.receives & (is_used | is_used[graph.inverse])[:, None]
     has_disjoint_pairs = adjacent.sum(axis=0).max() <= 1
     if has_disjoint_pairs and (turn is not None or not is_late):
         return math.inf  # even α = 1 merely swaps the replicas of a pair
@@ -194,7 +197,7 @@ def check_options(
     owner: str = "elastic_gossip",
     **_: Any,
 ) -> None:
-    """Raises ValueError if the options do not suit the rounds. See `Spec.check`."""
+    """Raises ValueError if the options do not suit the rounds. This is the protocol's `Spec.check`."""
     _check_matchings(owner, round.graph, wire_bits)
     check_rate(alpha, round, delayed, owner)
 

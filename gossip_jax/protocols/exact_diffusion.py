@@ -3,6 +3,8 @@
 D² (Tang et al., 2018, https://arxiv.org/abs/1803.07068) differs only in its weights.
 
 θ'_i = Σ_k w̄_ik (θ_k + u_k + c_k),    c_i ← θ'_i - θ_i - u_i,    w̄ = (I + w) / 2, or w for D²
+
+θ' are the new parameters, u is the local update, c the correction, and w the graph's mixing matrix.
 """
 
 import functools
@@ -115,11 +117,11 @@ def _check_graph(graph: Graph, weights: str) -> None:
             f"exact_diffusion: the weights of {graph.name} are not symmetric; use an undirected graph, "
             f"or gradient_tracking"
         )
-    lowest = np.linalg.eigvalsh(matrix).min()
-    if weights == "whole" and lowest <= -1 / 3 + 1e-9:
+    min_eigenvalue = np.linalg.eigvalsh(matrix).min()
+    if weights == "whole" and min_eigenvalue <= -1 / 3 + 1e-9:
         raise ValueError(
             f"exact_diffusion: with weights='whole' (D²) the mixing matrix must have no eigenvalue of "
-            f"-1/3 or below, and that of {graph.name} has {lowest:.4f}; use weights='half'"
+            f"-1/3 or below, and that of {graph.name} has {min_eigenvalue:.4f}; use weights='half'"
         )
 
 

@@ -1,6 +1,8 @@
 """GoSGD (Blot et al., 2016, https://arxiv.org/abs/1611.09726).
 
-every s pushes ½ w_s:   θ_r ← (w_r θ_r + Σ_s w_s θ_s) / (w_r + Σ_s w_s),   w_r ← w_r + Σ_s w_s
+Each sender s halves its weight w_s, and pushes its parameters with that weight to a receiver r:
+
+θ_r ← (w_r θ_r + Σ_s w_s θ_s) / (w_r + Σ_s w_s),   w_r ← w_r + Σ_s w_s
 """
 
 from typing import Any

@@ -1,6 +1,6 @@
 """Gossip-PGA (Chen et al., 2021, https://arxiv.org/abs/2105.09080): gossip with periodic averaging.
 
-θ_i ← Σ_k w_ik (θ_k + u_k),    every τ steps (1/W) Σ_k instead
+θ_i ← Σ_k w_ik (θ_k + u_k),    and at every τ-th step instead  θ_i ← (1/W) Σ_k (θ_k + u_k)
 """
 
 from typing import Any
@@ -66,7 +66,8 @@ def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any =
         def apply(
             grads: PyTree, state: PyTree, params: PyTree, **extra_args: Any
         ) -> tuple[PyTree, PyTree]:
-            # The state is `(local, (gossip, average))`, but the step nests it the other way.
+            # The state is `(local, (gossip, average))`, but `gossip_then_average` takes
+            # `((local, gossip), average)`. Both protocols are stateless, so only `local` changes.
             local_state, protocol_state = state
             gossip_state, average_state = protocol_state
             nested = (local_state, gossip_state), average_state

@@ -1,6 +1,8 @@
 """Gradient tracking (Pu and Nedić, 2021, https://arxiv.org/abs/1805.11454) for non-IID data.
 
 s_i = u_i + c_i,    θ_i ← Σ_k w_ik (θ_k + s_k),    c_i ← Σ_k w_ik s_k - u_i
+
+u is the local update, c the correction, s the corrected *direction*, and w the graph's mixing matrix.
 """
 
 from typing import Any, Literal, NamedTuple, get_args
@@ -103,7 +105,10 @@ def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") ->
     def mixed(
         updates: PyTree, point: PyTree, directions: PyTree, round: Round
     ) -> tuple[PyTree, PyTree]:
-        """Returns the updates that also mix `point`, and the mixed directions."""
+        """Mixes the parameters `point` and the directions in one exchange.
+
+        Returns `updates` plus the move that mixes `point`, and the mixed directions.
+        """
         totals = (updates, directions)
         sent = (point, directions)
         return exchange.mix(totals, sent, round, edge_weights(round), axis_name)
@@ -172,5 +177,5 @@ SPEC = Spec(
             "updates",
         ),
     ),
-    needs_all=True,  # the corrections must sum to 0, and a lost worker takes its part along
+    needs_all=True,  # the corrections must sum to 0, which they no longer do if a worker is lost
 )

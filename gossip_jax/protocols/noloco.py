@@ -2,6 +2,8 @@
 
 every τ steps, with g the pair:
 δ_i ← a δ_i + b mean_g(θ + u - φ) + c (mean_g(φ) - φ_i),    φ_i ← φ_i + δ_i,    θ_i ← φ_i
+
+φ_i are worker i's outer parameters, and δ_i is their last step. a, b and c are the rates of `noloco`.
 """
 
 from typing import NamedTuple
@@ -96,14 +98,14 @@ def noloco(
     def outer_step(delta: PyTree, state: NolocoState, round: Round) -> tuple[PyTree, NolocoState]:
         zeros = jax.tree.map(jnp.zeros_like, state.params)
         # Mixing adds each value's distance to the pair's mean: this gives mean(Δ) and mean(φ) - φ_i.
-        mean_delta, to_mean = exchange.mix(
+        mean_delta, gap_to_mean = exchange.mix(
             (delta, zeros), (delta, state.params), round, edge_weights(round), axis_name
         )
 
         def accelerate(move: Array, mean: Array, pull: Array) -> Array:
             return a * move + b * mean + c * pull
 
-        move = jax.tree.map(accelerate, state.move, mean_delta, to_mean)
+        move = jax.tree.map(accelerate, state.move, mean_delta, gap_to_mean)
         new_state = NolocoState(jax.tree.map(jnp.add, state.params, move), move)
         return new_state.params, new_state
 

@@ -105,21 +105,21 @@ def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Proto
 def _with_flat_state(step: Callable[..., Any]) -> Callable[..., Any]:
     """Adapts a step on the state `((a, b), c)` to `(a, b, c)`, the layout in checkpoints."""
 
-    def flat(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any) -> PyTree:
+    def flat_step(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any) -> PyTree:
         all_reduce_state, local_state, average_state = state
         nested = (all_reduce_state, local_state), average_state
         result, nested = step(updates, nested, params, **extra_args)
         (all_reduce_state, local_state), average_state = nested
         return result, (all_reduce_state, local_state, average_state)
 
-    return flat
+    return flat_step
 
 
 def _traffic(rounds: Round, params: PyTree, start: int, period: int) -> Traffic:
     is_warm_up = np.asarray(rounds.step) <= start
     later_rounds = traffic.select_rounds(rounds, ~is_warm_up)
-    gradients = traffic.all_reduce(traffic.select_rounds(rounds, is_warm_up), params)
-    return gradients + traffic.all_reduce(later_rounds, float32_shapes(params), period)
+    warm_up_traffic = traffic.all_reduce(traffic.select_rounds(rounds, is_warm_up), params)
+    return warm_up_traffic + traffic.all_reduce(later_rounds, float32_shapes(params), period)
 
 
 SPEC = Spec(

@@ -1,6 +1,8 @@
 """Stochastic gradient push (Assran et al., 2019, https://arxiv.org/abs/1811.10792).
 
 x_i ← Σ_k p_ik (w_k z_k + u_k),    w_i ← Σ_k p_ik w_k,    z_i = x_i / w_i
+
+z are a worker's parameters, w is its weight, and x its mass. Worker k sends the share p_ik to worker i.
 """
 
 from typing import Any

@@ -1,6 +1,8 @@
 """Quasi-global momentum (Lin et al., 2021, https://arxiv.org/abs/2102.04761) for non-IID data.
 
 v_i = β m_i + u_i,    θ'_i = Σ_k w_ik (θ_k + v_k),    m_i ← μ m_i + (1 - μ) (θ'_i - θ_i)
+
+m is the momentum, u the local update, w the graph's mixing matrix, and θ' are the new parameters.
 """
 
 from typing import Any, NamedTuple

@@ -1,6 +1,8 @@
 """SlowMo (Wang et al., 2020, https://arxiv.org/abs/1910.00643): slow momentum on the averaged model.
 
 every τ steps:  v ← β v + (φ - θ̄) / γ,    φ ← φ - α γ v,    θ_i ← φ
+
+θ̄ is the mean replica, φ the outer parameters, v the slow momentum, and γ the local learning rate.
 """
 
 from typing import Any, NamedTuple
@@ -19,7 +21,7 @@ from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, _arguments, communication_period
 from gossip_jax.spec._protocol import Protocol, built_in
 
-_CHUNK = 256  # steps whose learning rates are computed at once
+_CHUNK = 256  # the number of steps whose learning rates are computed at once
 
 
 @built_in
@@ -123,10 +125,10 @@ def _slow_momentum(
         updates: PyTree, state: PyTree, params: PyTree = None, *, optimizer_step: Any = None, **_: Any
     ) -> tuple[PyTree, _SlowState]:
         gamma, periods = mean_rate(state.periods, optimizer_step)
-        inverse = jnp.where(gamma == 0, 0, 1 / jnp.where(gamma == 0, 1, gamma))
+        inverse_gamma = jnp.where(gamma == 0, 0, 1 / jnp.where(gamma == 0, 1, gamma))
 
         def new_momentum(v: Array, change: Array) -> Array:
-            return beta * v + inverse.astype(change.dtype) * change
+            return beta * v + inverse_gamma.astype(change.dtype) * change
 
         def step(v: Array, change: Array) -> Array:
             """Returns -α γ times the new v, in a form that keeps the change if γ is 0."""
@@ -146,7 +148,7 @@ def _mean_over(rate: optax.Schedule, first: Array, last: Array, max_steps: int) 
         rates = jax.vmap(rate)(jnp.minimum(steps, last))
         return total + jnp.sum(rates, dtype=float, where=steps <= last)
 
-    num_chunks = -(-max_steps // _CHUNK)
+    num_chunks = -(-max_steps // _CHUNK)  # this rounds up; `max_steps` may be traced
     total = jax.lax.fori_loop(0, num_chunks, add, jnp.zeros_like(first, float))
     return total / (last - first + 1).astype(float)
 

@@ -2,6 +2,8 @@
 
 every τ steps:  e_i ← β e_i + φ - θ_i - u_i,    q_i = C(e_i),    e_i ← e_i - q_i,
 φ ← φ - α (1/W) Σ_k q_k,    θ_i ← φ
+
+φ are the outer parameters, e_i is worker i's error-feedback buffer, and C the compressor.
 """
 
 from dataclasses import replace
@@ -105,8 +107,9 @@ def sparse_loco(
     def synchronise(delta: PyTree, state: SparseState, round: Round) -> tuple[PyTree, SparseState]:
         if mean_over_senders and round.inactive is not None:
             raise ValueError(f"{owner}: mean_over_senders would count the round's inactive workers")
+        # `delta` is the worker's progress θ - φ, so the outer gradient is its negative.
         error = jax.tree.map(lambda e, d: beta * e - d, state.error, delta)
-        step, error = compressed_mean(
+        outer_step, error = compressed_mean(
             codec,
             error,
             keys.for_compression(round.step, key),
@@ -114,7 +117,7 @@ def sparse_loco(
             over_senders=mean_over_senders,
             scale=alpha,
         )
-        params = jax.tree.map(jnp.subtract, state.params, step)
+        params = jax.tree.map(jnp.subtract, state.params, outer_step)
         return params, SparseState(params, error)
 
     protocol = periodic(owner, period, axis_name, init, synchronise, has_outer=True)

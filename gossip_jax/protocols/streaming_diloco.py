@@ -2,6 +2,9 @@
 
 every τ/P steps, for one of P fragments f in turn:  Δ_f = (1/W) Σ_k (φ - θ_k - u_k)_f
 delay steps later:  φ_f ← outer(φ_f, Δ_f),    θ_f ← m θ_f + (1 - m) φ_f
+
+φ are the outer parameters, and m is the option `merge`. A *fragment* is a list of *pieces*, each a leaf
+of the parameters or some of its rows. A fragment's *turn* is a step at which it is sent.
 """
 
 import dataclasses
@@ -71,7 +74,7 @@ class ChosenState(StreamingState):
 
 
 class InterleavedState(StreamingState):
-    """A `StreamingState` for the pattern "sliced" or "strided". See `ChosenState`."""
+    """A `StreamingState` for the pattern "sliced" or "strided", which `upgrade_state` must know."""
 
     __slots__ = ()
 
@@ -223,7 +226,10 @@ class _Stream:
     def _advance(
         self, tree: PyTree, base: PyTree, state: StreamingState, round: Round
     ) -> tuple[PyTree, PyTree]:
-        """Sends and applies the fragments that are due. `tree` is the values of a `Replica`."""
+        """Sends and applies the fragments that are due, and returns the new `tree` and state.
+
+        `tree` holds updates to the parameter leaves `base`, or the parameters if `base` is None.
+        """
         values, structure = jax.tree.flatten(tree)
         if not values:
             return tree, state
@@ -250,7 +256,7 @@ class _Stream:
         def on_auto_axes(run: Callable[..., Any], carry: PyTree) -> PyTree:
             return with_auto_axes(run, (carry, base, round), like=carry)
 
-        def in_turn(step: Array, action: Callable[..., Any], carry: PyTree) -> PyTree:
+        def run_if_due(step: Array, action: Callable[..., Any], carry: PyTree) -> PyTree:
             """Runs `action` for the fragment whose turn is at `step`, if there is one."""
 
             def run(fragment: int, carry: PyTree, base: PyTree, round: Round) -> PyTree:
@@ -273,10 +279,10 @@ class _Stream:
 
         carry = values, state
         if self.delay:
-            carry = in_turn(round.step - self.delay, receive, carry)
-            carry = in_turn(round.step, send, carry)
+            carry = run_if_due(round.step - self.delay, receive, carry)
+            carry = run_if_due(round.step, send, carry)
         else:
-            carry = in_turn(round.step, send_and_receive, carry)
+            carry = run_if_due(round.step, send_and_receive, carry)
         values, state = carry
         return structure.unflatten(values), state
 
@@ -284,9 +290,9 @@ class _Stream:
         self, pieces: Sequence[Piece], replica: Replica, state: StreamingState, round: Round
     ) -> tuple[list[Array], StreamingState]:
         """Returns each piece's mean outer gradient, and the state with the new compression error."""
-        like = [replica.like(piece.leaf) for piece in pieces]
+        templates = [replica.like(piece.leaf) for piece in pieces]
         points = [replica.read(piece) for piece in pieces]
-        changes = _outer.displacement(read_pieces(pieces, state.params), points, like)
+        changes = _outer.displacement(read_pieces(pieces, state.params), points, templates)
         local_gradients = [-change for change in changes]
         if state.error is None:
             gradients, _ = self.mean(local_gradients, None, round)
@@ -306,7 +312,7 @@ class _Stream:
         new_outer, optimizers = _step_outer(
             self.outer, fragment, pieces, gradients, state.optimizers, state.params
         )
-        may_merge = not isinstance(self.merge, float) or self.merge != 0  # it may be traced
+        may_merge = not isinstance(self.merge, float) or self.merge != 0  # a traced m may be nonzero
         for piece, outer_values in zip(pieces, new_outer, strict=True):
             merged = outer_values
             if may_merge:  # φ + m (θ - φ)
@@ -322,7 +328,7 @@ class _Stream:
 def _init_outer(outer: optax.GradientTransformation, params: PyTree, num_fragments: int) -> PyTree:
     """Returns the state of an outer optimizer that steps one fragment at a time, and sees all of φ.
 
-    It has the structure of the optimizer's own. Arrays that mirror a parameter, such as a momentum, are
+    The state keeps its usual structure. Arrays that mirror a parameter, such as a momentum, are
     stored once, and each fragment changes only its pieces of them. Every other array, such as a step
     count, has a copy for each fragment, along a new last axis.
     """
@@ -372,7 +378,7 @@ def _step_outer(
     piece_of_leaf = {piece.leaf: piece for piece in pieces}
 
     def store(old: Array, new: Array, param_index: int | None) -> Array:
-        """Takes over this fragment's part of a new leaf of the state."""
+        """Returns the old leaf of the state, with this fragment's part taken from the new leaf."""
         if param_index is None:
             return old.at[..., fragment].set(new)
         piece = piece_of_leaf.get(param_index)
@@ -420,12 +426,12 @@ def _traffic(
     shapes = _outer.float32_shapes(params)
     interval = period // fragments
     is_due = traffic.is_sync_step(rounds, interval)
-    turns = np.asarray(rounds.step) // interval % fragments
+    fragment_of_round = np.asarray(rounds.step) // interval % fragments
     total = traffic.Traffic.zero(rounds.num_workers)
     for fragment, pieces in enumerate(partition(_NAME, shapes, fragments, pattern)):
         if pieces:
             sent = jax.eval_shape(functools.partial(read_pieces, pieces), shapes)
-            fragment_rounds = traffic.select_rounds(rounds, is_due & (turns == fragment))
+            fragment_rounds = traffic.select_rounds(rounds, is_due & (fragment_of_round == fragment))
             total += mean.count_traffic(fragment_rounds, sent)
     return total
 

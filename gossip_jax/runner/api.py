@@ -56,12 +56,12 @@ class FinishedRun:
 
     @property
     def runs(self) -> "pandas.DataFrame":
-        """One line with the run's settings and test scores, as in `runs.csv`."""
+        """One row with the run's settings and test scores, as in `runs.csv`."""
         return self._results.runs
 
     @property
     def curves(self) -> "pandas.DataFrame":
-        """A line for each validation, as in `curves.csv`."""
+        """A row for each validation, as in `curves.csv`."""
         return self._results.curves
 
     def plot(self, *names: str, **arguments: Any) -> "Figures | matplotlib.axes.Axes":
@@ -136,7 +136,8 @@ def _merge_arguments(task: Task | str | None, config: Config, overrides: dict[st
     for name in overrides:
         value = config[name]
         if isinstance(value, user_objects.Given):
-            # An object is wrapped again, since what it reads may have been edited since the last call.
+            # `Given` wraps a user's object. Unwrapping makes `replace` wrap it again, because the code
+            # or data that the object reads may have been edited since the last call.
             changes[name] = value.value
     for name, value in overrides.items():
         if value is not None:
@@ -153,6 +154,7 @@ def _count_workers(config: Config) -> tuple[int]:
     """Returns the number of workers for `workers="auto"`.
 
     The devices are counted in this process, since no other process could use a TPU that it holds.
+    The result is a tuple of one number, the form that `frontend.configure` expects.
     """
     frontend.make_devices(config.replace(workers=frontend.MIN_WORKERS))
     require_devices()
@@ -206,7 +208,7 @@ def load_model(
     has them. The task's file is imported to restore the types of its pytrees, if you have trained the
     run or name the task. Otherwise none of its code runs, and you get nested dicts and lists.
 
-    A warning is issued if the checkpoint is not that of the run's last epoch, or if workers are missing
+    A warning is issued if the checkpoint is not from the run's last epoch, or if workers are missing
     from the mean.
 
     Args:

@@ -1,9 +1,11 @@
 """Collects the reports of asynchronous workers into epochs.
 
-An epoch ends when the steps of all workers add up to as many as a synchronous epoch has. Each worker
+An epoch ends when the steps of all workers add up to the steps of a synchronous epoch. Each worker
 then copies its state at its own next step boundary and continues: there is no barrier. The driver
 stacks these copies, so that evaluation, checkpoints and export treat them like the state of a
 synchronous run. Workers on Ray score themselves, and send their copy only if a checkpoint is due.
+
+To *poll* a worker, the driver sends it an `Order`, and gets back a `Status` with its new reports.
 """
 
 import collections
@@ -39,10 +41,10 @@ from gossip_jax.schedules.traffic import Traffic
 COUNTERS = "worker_counters"
 """The key, in a run's provenance, of each worker's steps, exchanges, failures, bytes and staleness."""
 
-_LEAD = 2  # epochs that may be trained but not yet collected; each holds a copy of all states
-_GRACE_SECONDS = 0.5  # for a missing report, once another worker has finished the next epoch too
-_MAX_FRUITLESS_STARTS = 3
-_MAX_DRAWN_EVENTS = 20_000
+_LEAD = 2  # the most epochs that may be trained but not yet collected; each holds a copy of all states
+_GRACE_SECONDS = 0.5  # the wait for a missing report, once another worker has ended the next epoch too
+_MAX_FRUITLESS_STARTS = 3  # how often in a row a worker may die without making a step
+_MAX_DRAWN_EVENTS = 20_000  # the timeline shows only the latest events
 
 
 def epochs(
@@ -67,8 +69,8 @@ def epochs(
     """
     setup = journal.setup
     events = EventFile(out / "events.jsonl")
-    stored = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
-    counters = stored[-1] if stored else [{} for _ in setup.engine.workers]
+    stored_counters = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
+    counters = stored_counters[-1] if stored_counters else [{} for _ in setup.engine.workers]
     journal.provenance[-1][COUNTERS] = counters
     settings = setup.config.training
     if progress.epoch == settings.epochs:  # The run was stopped between its checkpoint and its result.
@@ -89,12 +91,12 @@ def epochs(
             needs_mean = settings.evaluate_mean == "always" and setup.engine.is_validated(epoch)
             if is_on_ray and (is_saved(epoch) or needs_mean or epoch == settings.epochs):
                 reports = driver.with_states(epoch, reports)
-            after = _evaluate(setup, progress, reports, seconds_before, unvalidated)
+            evaluated_epoch = _evaluate(setup, progress, reports, seconds_before, unvalidated)
             counters = [report.counters for report in reports]
             journal.provenance[-1][COUNTERS] = counters
-            progress = after.progress
+            progress = evaluated_epoch.progress
             setup.engine.timesheet.enter("saving")
-            yield [after]
+            yield [evaluated_epoch]
     # These imports are late, since matplotlib takes a second to import.
     from gossip_jax.runner.asynchronous.timeline import timeline
     from gossip_jax.runner.storage import pictures
@@ -110,13 +112,13 @@ def _first_reports(setup: RunSpec, progress: Progress, counters: list[dict[str, 
 
     A worker that was missing at the checkpoint gets the replica of another worker.
     """
-    by_worker = jax.tree.map(host_copy, states.to_host(setup, progress.state))
+    state_of = jax.tree.map(host_copy, states.to_host(setup, progress.state))
     for worker in progress.isolated:
-        by_worker[worker] = by_worker[worker]._replace(params=by_worker[progress.workers[0]].params)
-    reports = list[Report]()
+        state_of[worker] = state_of[worker]._replace(params=state_of[progress.workers[0]].params)
+    reports: list[Report] = []
     for worker in setup.engine.workers:
         reading = progress.readings.get(worker, Reading())
-        reports.append(Report(progress.epoch, by_worker[worker], counters[worker], reading=reading))
+        reports.append(Report(progress.epoch, state_of[worker], counters[worker], reading=reading))
     return reports
 
 
@@ -128,13 +130,14 @@ class _Unvalidated:
 
     def __init__(self, setup: RunSpec, epoch: int):
         self._setup = setup
-        self._epochs = [epoch] * len(setup.engine.workers)  # of each worker's last counted report
+        # For each worker, this holds the epoch of its last report that was counted.
+        self._epochs = [epoch] * len(setup.engine.workers)
         self._totals = [combined(setup.engine, [])] * len(setup.engine.workers)
 
     def add(self, reports: list[Report], before: Progress, after: Progress) -> None:
         """Counts the reports of the epoch between two states, here and on the run's timesheet."""
         setup = self._setup
-        new_totals = list[np.ndarray]()
+        new_totals: list[np.ndarray] = []
         if setup.engine.is_validated(before.epoch):
             self._totals = [combined(setup.engine, [])] * len(reports)
         for worker, report in enumerate(reports):
@@ -150,7 +153,10 @@ class _Unvalidated:
         setup.engine.timesheet.of_workers = [report.spent for report in reports]
 
     def loss(self, present: list[Report]) -> EpochLoss:
-        """Returns the loss in the reports of an epoch, with each worker's since the last validation."""
+        """Returns the mean loss of an epoch, and each worker's loss since the last validation.
+
+        `present` holds the reports of the workers that have reached the epoch.
+        """
         totals = np.array([report.totals for report in present if report.totals is not None])
         loss = loop.loss_of(self._setup.engine, totals, int(totals[:, Column.STEPS].sum()))
         since_validation = loop.loss_of(self._setup.engine, np.array(self._totals), 0)
@@ -173,14 +179,15 @@ def _evaluate(
             raise Diverged(f"worker {worker} diverged: its parameters are not finite in epoch {epoch}")
     if all(report.state is not None for report in reports):
         state = jax.tree.map(states.stack, *(report.state for report in reports))
-        scatter = setup.engine.program.placement.scatter  # the optimizer's state is only saved
+        # The optimizer's state stays on the host, since it is only saved, and not evaluated.
+        scatter = setup.engine.program.placement.scatter
         state = state._replace(params=scatter(state.params), model_state=scatter(state.model_state))
     # Both workers of an exchange count it.
     exchanges = sum(report.counters.get("exchanges", 0) for report in reports) // 2
     bytes_sent = np.array([report.counters.get("bytes_sent", 0) for report in reports], np.float64)
     total_steps = sum(report.counters.get("steps", 0) for report in reports)
-    isolated_since = dict[int, int]()
-    readings = dict[int, Reading]()
+    isolated_since: dict[int, int] = {}  # the first step that each isolated worker has not reported
+    readings: dict[int, Reading] = {}
     for worker, report in enumerate(reports):
         if report.epoch < epoch:
             isolated_since[worker] = setup.engine.steps_after(report.epoch) + 1
@@ -204,7 +211,10 @@ def _evaluate(
 
 
 def _reported_scores(reports: list[Report], epoch: int) -> evaluation.Scores | None:
-    """Returns the scores of workers that have scored themselves since an epoch; the others' are NaN."""
+    """Returns the scores that the workers have computed themselves, or None if there are none.
+
+    A worker whose report is from before `epoch` gets NaN.
+    """
     if not any(report.validation for report in reports):
         return None
     validations = [report.validation or ({}, 0.0) for report in reports]
@@ -242,11 +252,11 @@ class _Driver:
         self._timeout = setup.config.asynchrony.exchange_timeout
         self._links = [_Link([report], report) for report in start]
         self._steps = [report.counters.get("steps", 0) for report in start]
-        self._arrived: dict[int, float] = {}  # when the first report of each epoch arrived
-        # These three are sent in each `Order`, which describes them.
-        self._last_epoch = 0
-        self._seconds = 0.0
-        self._collected = 0
+        self._arrived: dict[int, float] = {}  # the time at which each epoch's first report arrived
+        # The next three values are sent in each `Order`.
+        self._last_epoch = 0  # the last epoch that the workers may train; 0 before the start
+        self._seconds = 0.0  # the run's clock: the latest time in any report
+        self._collected = 0  # the epoch that is being collected or evaluated
         self._other_bytes = setup.log.other_bytes if setup.config.asynchrony.ray else None
         self._error: Exception | None = None
         self._changed = threading.Condition()
@@ -262,7 +272,10 @@ class _Driver:
         self._pool.close()
 
     def release(self) -> None:
-        """Waits until all workers are ready, or one timeout after the first; the others join later."""
+        """Waits until all workers are ready, but for at most one timeout after the first is ready.
+
+        The workers that are not ready by then join later, and first copy a peer's replica.
+        """
         with self._changed:
             self._wait_for(lambda: any(link.is_ready for link in self._links))
             self._wait_for(lambda: all(link.is_ready for link in self._links), self._timeout)
@@ -273,7 +286,7 @@ class _Driver:
         """Returns each worker's first report from `epoch` on, or its latest if that does not come."""
         # In the last epoch, a worker's report follows `Peer.leave`, which may take a timeout itself.
         # These are the seconds to wait after the first report of this epoch, and of the next.
-        patience = {epoch: 2 * self._timeout, epoch + 1: _GRACE_SECONDS}
+        wait_seconds = {epoch: 2 * self._timeout, epoch + 1: _GRACE_SECONDS}
 
         def is_complete() -> bool:
             if epoch not in self._arrived:
@@ -282,7 +295,7 @@ class _Driver:
                 return True
             return any(
                 time.monotonic() - self._arrived.get(reported_epoch, math.inf) > seconds
-                for reported_epoch, seconds in patience.items()
+                for reported_epoch, seconds in wait_seconds.items()
             )
 
         with self._changed:
@@ -343,7 +356,7 @@ class _Driver:
         """Polls a worker until the run ends, and starts it whenever it is not running."""
         link = self._links[worker]
         fruitless_starts = 0
-        steps_at_start = -1
+        steps_at_start = -1  # the worker's steps when it was last started; -1 before its first start
         try:
             while not self._closed.is_set():
                 order = Order(
@@ -377,7 +390,7 @@ class _Driver:
                     link.wanted = 0
                     self._pool.call(worker, "start", start, steps_at_start)
                     self._count_bytes(start)
-                except ConnectionError:  # Ray is restarting it, or its node is cut off
+                except ConnectionError:  # Ray is restarting the worker, or its node is cut off
                     link.is_ready = False
                     self._closed.wait(0.5)
         except Exception as error:
@@ -386,6 +399,7 @@ class _Driver:
                 self._changed.notify_all()
 
     def _receive(self, worker: int, status: Status) -> None:
+        """Stores a worker's answer to a poll, and raises the worker's error if it has one."""
         link = self._links[worker]
         with self._changed:
             for event in status.events:

@@ -28,12 +28,15 @@ from gossip_jax.runner.util.messages import log
 Resources = Mapping[str, float]
 
 ACCELERATORS = ("GPU", "TPU")
+# This maps a resource's name in lower case, singular or plural, to Ray's spelling.
 _SPELLINGS = {
     name.lower() + end: name for name in ("CPU", "memory", *ACCELERATORS) for end in ("", "s")
 }
-_HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
+# A head node that is silent for this long counts as lost. After 60 s, Ray itself would end the process,
+# with a C++ message.
+_HEAD_SECONDS = 30.0
 
-_trust_network = False  # of the cluster to which this process is connected
+_trust_network = False  # whether the cluster that `connect` has joined may have public addresses
 
 
 def connect(config: Resolved, trust_network: bool = False) -> None:
@@ -118,8 +121,8 @@ class RayPool:
             scheduling_strategy="SPREAD",
             enable_task_events=False,
         )
-        about = {} if setup.batches.is_streamed else setup.about
-        load = functools.partial(_load, setup.config, about, needed, _trust_network)
+        data_description = {} if setup.batches.is_streamed else setup.about
+        load = functools.partial(_load, setup.config, data_description, needed, _trust_network)
         peers = RayGroup(f"run-{uuid.uuid4().hex}")
         self._actors = [
             actor.remote(worker, functools.partial(load, worker), peers)
@@ -171,7 +174,10 @@ class RayPool:
 
 
 def _exit_without_ray() -> None:
-    """Exits with 2. Without its head, Ray's shutdown hangs, and its threads crash Python's."""
+    """Ends the process at once, with the exit status 2.
+
+    Without the head node, Ray's shutdown hangs, and Ray's threads crash Python's shutdown.
+    """
     try:
         flush_output()
     finally:
@@ -181,7 +187,7 @@ def _exit_without_ray() -> None:
 def _load(
     config: Resolved, about: dict[str, Any], needed: Resources, trust_network: bool, worker: int
 ) -> LocalTraining:
-    """Sets up an actor's process like that of the command, and loads the task for one worker.
+    """Sets up an actor's process like the command's process, and loads the task for one worker.
 
     `about` identifies the data that the driver has read, and is empty to skip the comparison.
 
@@ -189,7 +195,7 @@ def _load(
       ValueError: this machine has other data, or too little memory.
       OSError: a file cannot be read.
     """
-    if not trust_network:  # its node may have joined since `connect`
+    if not trust_network:  # the actor's node may have joined since `connect`
         _require_private("its Ray node", import_ray().util.get_node_ip_address())
     accelerators = [needed[name] for name in ACCELERATORS if name in needed]
     if accelerators and not any(accelerators):  # Ray would leave the node's accelerators visible
@@ -230,7 +236,10 @@ def parse_resources(entries: Sequence[str]) -> dict[str, float]:
 
 
 def with_defaults(stated: Resources, cluster: Resources) -> dict[str, float]:
-    """Adds one CPU and, unless an accelerator is stated, one of the kind that the cluster has."""
+    """Returns a worker's resources: by default one CPU, and one accelerator if the cluster has any.
+
+    The `stated` amounts override these. If they name an accelerator, no other is added.
+    """
     defaults = {"CPU": 1.0}
     if not any(name in stated for name in ACCELERATORS):
         for name in ACCELERATORS:

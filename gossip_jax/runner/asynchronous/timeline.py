@@ -17,30 +17,31 @@ def timeline(events: Iterable[Event]) -> Figure:
     """
     events = sorted(events, key=lambda event: event.time)
     names = sorted({event.peer for event in events}, key=lambda name: (len(name), name))
-    lane = {name: number for number, name in enumerate(names)}
+    lane_of_peer = {name: number for number, name in enumerate(names)}
     # Time is counted from the first step of any peer.
-    after_first_step = [event for event in events if event.step]
-    start = after_first_step[0].time if after_first_step else events[0].time
+    training_events = [event for event in events if event.step]
+    start = training_events[0].time if training_events else events[0].time
     figure = Figure(figsize=(10, min(4 + 0.5 * len(names), 20)), layout="constrained")
     step_axes, lane_axes = figure.subplots(2, sharex=True)
 
     def point(event: Event) -> tuple[float, int]:
-        return event.time - start, lane[event.peer]
+        return event.time - start, lane_of_peer[event.peer]
 
     for name in names:
         counts = [(event.time - start, event.step) for event in events if event.peer == name]
         step_axes.plot(*np.transpose(counts), label=name)
     step_axes.set(ylabel="steps")
+    # This maps an exchange and a peer to the point at which that peer's replica was read for sending.
     sent: dict[tuple[str | None, str | None], tuple[float, int]] = {
         (event.exchange, event.peer): point(event)
         for event in events
         if event.kind in ("snapshot", "serve")
     }
     for kind, label, color in (("apply", "exchange", "tab:blue"), ("fetch", "fetch", "tab:green")):
-        ends = [
+        arrivals = [
             event for event in events if event.kind == kind and (event.exchange, event.partner) in sent
         ]
-        lines = [(sent[end.exchange, end.partner], point(end)) for end in ends]
+        lines = [(sent[arrival.exchange, arrival.partner], point(arrival)) for arrival in arrivals]
         if lines:
             lane_axes.add_collection(LineCollection(lines, color=color, linewidth=0.7, label=label))
     for kind, marker, color in (("refusal", ".", "tab:orange"), ("failure", "x", "tab:red")):

@@ -1,4 +1,8 @@
-"""One asynchronous worker: its local step, and its loop in a thread, which the driver polls."""
+"""One asynchronous worker: its local step, and its loop in a thread, which the driver polls.
+
+The *driver* (`driver.py`) collects the workers' reports into epochs. In a *poll*, it sends a worker an
+`Order`, and gets back a `Status`.
+"""
 
 import collections
 import dataclasses
@@ -37,7 +41,7 @@ from gossip_jax.runner.util.awake_clock import Stopwatch
 from gossip_jax.runner.util.files import brief
 from gossip_jax.schedules.rounds import silent_round
 
-_POLL_SECONDS = 0.05
+_POLL_SECONDS = 0.05  # the longest that a poll waits for news
 
 
 class LocalTraining:
@@ -84,7 +88,10 @@ class LocalTraining:
         return scorer.finished(sums, self.setup.engine.sums), float(sums[-1])
 
     def batches(self, worker: int, steps_done: int, reading: Reading) -> Iterator[tuple[Any, Reading]]:
-        """Yields a worker's batches after `steps_done` steps, each with the digest of all data read."""
+        """Yields a worker's batches after `steps_done` steps, each with the digest of all data read.
+
+        The data is read in *pieces*, each of which holds the batches of some consecutive steps.
+        """
         batches = self.setup.batches
         for piece in itertools.count(int(batches.piece_of(steps_done + 1))):
             examples = batches.read_piece(worker, piece)
@@ -105,16 +112,20 @@ class Report(NamedTuple):
     epoch: int
     state: Any  # a WorkerState on the host; None if the worker keeps it until it is asked
     counters: dict[str, int]  # the sums of `asynchronous.Stats` since the start of the run
-    totals: np.ndarray | None = None  # like `Tally.totals`, since its previous report
+    totals: np.ndarray | None = None  # its measurements since its previous report, from `combined`
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
     is_finite: bool = True  # whether its parameters are finite
-    validation: tuple[dict[str, float], float] | None = None  # of `LocalTraining.validate`
-    reading: Reading = Reading()  # of a user's source or stream
+    validation: tuple[dict[str, float], float] | None = None  # its scores, and what they average over
+    reading: Reading = Reading()  # the digest of what it has read from a user's source or stream
     spent: tuple[float, ...] = (0.0,) * len(ACTIVITIES)  # seconds in each activity, since the start
 
 
 def combined(engine: Engine, measured: Sequence[np.ndarray]) -> np.ndarray:
-    """Returns the `Tally.totals` of some steps, given the measurements of each, or totals of parts."""
+    """Combines rows of measurements into one row, in the form of `Tally.totals`.
+
+    Each row is from one step, or is an earlier result of this function. All columns are summed, except
+    the largest loss, whose maximum is taken.
+    """
     rows = np.array(measured, float).reshape(-1, len(Column) + len(engine.program.measured))
     totals = rows.sum(axis=0)
     if totals[Column.STEPS]:
@@ -125,24 +136,24 @@ def combined(engine: Engine, measured: Sequence[np.ndarray]) -> np.ndarray:
 class Order(NamedTuple):
     """What the driver tells a worker at each poll."""
 
-    steps: list[int]  # of each worker; threads share the list, so that they see the total at once
-    last_epoch: int  # after this epoch, the worker waits for the start or for a slow evaluation
+    steps: list[int]  # each worker's steps; threads share the list, so that they see the total at once
+    last_epoch: int  # the worker trains up to this epoch and then waits; 0 before the run starts
     seconds: float  # the run's clock, for a worker that starts late
     must_fetch: bool  # whether the others started without this worker
     received: int  # the epoch of the last report that has arrived
-    collected: int = 0  # the states of earlier epochs will not be asked for
+    collected: int = 0  # the epoch that the driver is at; it will not ask for earlier states
     wanted: int = 0  # the epoch of a report whose state to send; 0 for none
 
 
 class Status(NamedTuple):
     """A worker's answer to a poll."""
 
-    is_ready: bool  # it has compiled its step and joined the group
+    is_ready: bool  # whether the worker has compiled its step and joined the group
     steps: int
     reports: list[Report]
     events: list[Event]
     error: Exception | None
-    wanted: Report | None = None  # with its state
+    wanted: Report | None = None  # the report that the order asked for, with its state
 
 
 class Worker:
@@ -161,14 +172,14 @@ class Worker:
         self._group = group
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
-        self._order = Order([], 0, 0.0, False, 0)  # wait
+        self._order = Order([], 0, 0.0, False, 0)  # this order allows no epoch, so the worker waits
         self._steps = 0
         self._is_ready = False
         self._is_stopped = False
         self._reading = Reading()
         self._stopwatch = Stopwatch(UNRECORDED)
         self._reports: list[Report] = []
-        self._kept: dict[int, Report] = {}  # with the states that were not sent, by epoch
+        self._kept: dict[int, Report] = {}  # the reports whose states were not sent, by epoch
         self._events = collections.deque[Event]()
         self._error: Exception | None = None
         self._masks: list[bool] = []  # whether each parameter has held an infinity from the start
@@ -248,14 +259,14 @@ class Worker:
         engine = local.setup.engine
         last_epoch = local.config["epochs"]
         workers = local.config["workers"]
-        measurements = list[np.ndarray]()
+        measurements: list[np.ndarray] = []
         # The origin of the run's clock moves forward by each pause, so that pauses do not count.
         clock_origin = time.monotonic() - self._order.seconds
         self._masks = [bool(jnp.isinf(leaf).any()) for leaf in jax.tree.leaves(state.params)]
         if self._order.must_fetch:
             state = state._replace(params=peer.fetch(state.params))
         while True:
-            reached = epoch
+            reached = epoch  # this becomes the last epoch that the steps of all workers complete
             while reached < last_epoch and self._total() >= workers * engine.steps_after(reached + 1):
                 reached += 1
             if reached == last_epoch:
@@ -290,6 +301,7 @@ class Worker:
         config = local.config
         index = self._index
         workers = config.training.workers
+        # `--straggler` slows the last worker down by a factor.
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
         batches = local.batches(index, self._steps, self._reading)
         first_batch = next(batches)
@@ -348,9 +360,9 @@ class Worker:
         settings = local.config.training
         validation = None
         is_last = report.epoch == settings.epochs
-        every = settings.validate_every
+        interval_epochs = settings.validate_every
         is_on_ray = local.config.asynchrony.ray is not None  # otherwise the driver validates
-        if is_on_ray and (is_last or report.epoch // every > previous // every):
+        if is_on_ray and (is_last or report.epoch // interval_epochs > previous // interval_epochs):
             with self._stopwatch.during("scoring"):
                 validation = local.validate(report.state)
         seconds = time.monotonic() - began
@@ -379,7 +391,7 @@ def _total_counters(before: dict[str, int], peer: Peer) -> dict[str, int]:
 
 
 def _for_driver(error: Exception, worker: int) -> Exception:
-    """Returns an error that can be pickled, and that the command reports like its own."""
+    """Returns an error that can be pickled, and that the command reports like one of its own errors."""
     if isinstance(error, Diverged):
         return error
     if isinstance(error, MemoryError) or "RESOURCE_EXHAUSTED" in str(error):

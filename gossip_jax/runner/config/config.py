@@ -1,4 +1,8 @@
-"""`Config`: the settings of a run, as the user gave them."""
+"""`Config`: the settings of a run, as the user gave them.
+
+A *section* is a dataclass of related settings. A setting is *named* if the user has given it a value
+explicitly, even if that value is the default.
+"""
 
 # The sections are frozen, so instances can share their defaults.
 # ruff: noqa: RUF009
@@ -160,12 +164,15 @@ FIELDS = {field.name: field for section in SECTIONS.values() for field in datacl
 """The field of each setting, by name."""
 
 DEFAULTS: dict[str, Any] = {name: field.default for name, field in FIELDS.items()}
-"""The declared default of each setting. None often stands for that of the protocol or task."""
+"""The declared default of each setting. None often leaves the default to the protocol or the task."""
 
 
 @functools.cache
 def names_of(role: str) -> tuple[str, ...]:
-    """Returns the settings of a role: "result", "program", "protocol" or "place"."""
+    """Returns the names of the settings that have a role: "result", "program", "protocol" or "place".
+
+    `sections.py` gives each setting its roles, in the field's metadata.
+    """
     return tuple(name for name, field in FIELDS.items() if role in field.metadata["of"])
 
 

@@ -1,4 +1,7 @@
-"""The default gain of corrected gossip: the later a worker learns of its drift, the smaller it is."""
+"""The default gain of corrected gossip: the later a worker learns of its drift, the smaller it is.
+
+The *gain* is the fraction of each pull towards a peer that a worker adds to its correction for drift.
+"""
 
 import functools
 
@@ -17,12 +20,12 @@ GAIN_TIMES_LAG = 1 / 8  # replicas can diverge from about twice this
 def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
     """Returns a stable gain for each value of p and α.
 
-    The gain is an eighth of the inverse of the lag. That is the mean number of steps between two
+    The gain is an eighth of the inverse of the lag. The lag is the mean number of steps between two
     exchanges of the worker that has the fewest, plus twice the delay of `--overlap`. An α above half
     of its limit overshoots, and lowers the gain further. That limit is 1 for pairs, and less on a graph
     where a worker has several peers at once.
     """
-    # 1 up to half of the limit of α, and then falling to 0 at the limit.
+    # The margin is 1 up to half of the limit of α, and then falls to 0 at the limit.
     margin = np.clip(2 - 2 * np.asarray(alpha) / _limit_of_alpha(config.draw), 0, 1)
 
     # Each worker's expected number of contacts in a round with p = 1.
@@ -32,7 +35,7 @@ def derive(config: Resolved, p: ArrayLike, alpha: ArrayLike) -> np.ndarray:
     share_present = (1 - config["drop_rate"]) / max(config["pace"], default=1)
     exchanges_per_step = np.minimum(contact_rate, 1) * share_present / config["period"]
 
-    # In intervals between exchanges. The next exchange ends the delay at the latest.
+    # The delay is measured in intervals between exchanges. It ends at the next exchange at the latest.
     delay = np.minimum(config["overlap"] * exchanges_per_step, 1)
     return GAIN_TIMES_LAG * exchanges_per_step / (1 + 2 * delay) * margin
 

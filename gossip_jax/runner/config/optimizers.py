@@ -61,8 +61,10 @@ def make(
       learning_rate: a scalar, traced or not, or a schedule.
       momentum: the momentum of SGD, which is Nesterov's unless `arguments` say otherwise.
       clip: the largest global norm of the gradient; 0 for no limit.
-      stacked: `TaskSpec.stacked`, for `--layerwise`.
-      outputs_first: `TaskSpec.outputs_first`. It is ignored without `stacked`.
+      stacked: maps the parameters to a bool for each array: whether it stacks layers on its first axis.
+        If given, as with `--layerwise`, the optimizer treats each layer separately.
+      outputs_first: maps the parameters to a bool for each array: whether its outputs are on its first
+        axis, apart from any axis of layers. It is ignored without `stacked`.
       traced: values that replace those in `arguments`. The momentum and `clip` may be traced too.
 
     Raises:
@@ -117,8 +119,8 @@ def _by_layer(
         # One `vmap` needs equally many layers in all its arrays. Depth 0 labels the unstacked arrays.
         depths = jax.tree.map(lambda is_stacked, leaf: len(leaf) if is_stacked else 0, marks, params)
         distinct_depths = sorted(set(jax.tree.leaves(depths)))
-        by_depth = {depth: mapped if depth else optimizer for depth in distinct_depths}
-        return optax.partition(by_depth, lambda _: depths)
+        optimizer_by_depth = {depth: mapped if depth else optimizer for depth in distinct_depths}
+        return optax.partition(optimizer_by_depth, lambda _: depths)
 
     return optax.GradientTransformation(
         lambda params: optimizer_for(params).init(params),
@@ -147,21 +149,21 @@ def _with_outputs_last(
             output_axis, marks_of(outputs_first, params), marks_of(stacked, params), params
         )
 
-    def to_last(leaf: jax.Array, axis: int) -> jax.Array:
+    def move_to_last(leaf: jax.Array, axis: int) -> jax.Array:
         return leaf if axis < 0 else jnp.moveaxis(leaf, axis, -1)
 
-    def from_last(leaf: jax.Array, axis: int) -> jax.Array:
+    def move_back(leaf: jax.Array, axis: int) -> jax.Array:
         return leaf if axis < 0 else jnp.moveaxis(leaf, -1, axis)
 
     def init(params: PyTree) -> optax.OptState:
-        return optimizer.init(jax.tree.map(to_last, params, output_axes(params)))
+        return optimizer.init(jax.tree.map(move_to_last, params, output_axes(params)))
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
         axes = output_axes(updates)
         if params is not None:
-            params = jax.tree.map(to_last, params, axes)
-        updates, state = optimizer.update(jax.tree.map(to_last, updates, axes), state, params)
-        return jax.tree.map(from_last, updates, axes), state
+            params = jax.tree.map(move_to_last, params, axes)
+        updates, state = optimizer.update(jax.tree.map(move_to_last, updates, axes), state, params)
+        return jax.tree.map(move_back, updates, axes), state
 
     return optax.GradientTransformation(init, update)
 
@@ -209,7 +211,7 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
         optimizer = make(name, arguments, learning_rate, momentum=0.9)
         return optimizer.update(params, optimizer.init(params), params)
 
-    # Shapes only: an array would make JAX create its devices before their number is set.
+    # Only shapes are used, since an array would make JAX create its devices before their number is set.
     params = {"weight": jax.ShapeDtypeStruct((2, 2), float)}
     rate = jax.ShapeDtypeStruct((), float)
     try:
@@ -225,7 +227,7 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
 
 
 def steps_of(span: int | str, num_steps: int) -> int:
-    """Returns one of the `SPANS` in steps, for a run of this length."""
+    """Converts a span to steps. It is a number of steps, or a percentage of the run such as "10%"."""
     if isinstance(span, str):
         percentage = float(span.removesuffix("%"))
         return round(num_steps * percentage / 100)
@@ -244,11 +246,12 @@ class Decay(NamedTuple):
 def schedule(
     learning_rate: optax.ScalarOrSchedule, warmup: int | jax.Array, decay: Decay | None
 ) -> optax.ScalarOrSchedule:
-    """Adds so many steps of linear warm-up, and a decay, to a peak rate or to a schedule."""
+    """Adds a linear warm-up of `warmup` steps, and a decay, to a peak rate or to a schedule."""
     if not is_set(warmup) and decay is None:
         return learning_rate
 
-    # optax's schedules take no traced length, and stored runs hold digests of the cosine's program.
+    # The formulas are written out, because optax's schedules take no traced length. They must keep
+    # their form, because stored runs hold digests of the cosine's program.
     def rate(step: Any) -> Any:
         peak = learning_rate(step) if callable(learning_rate) else learning_rate
         warmup_steps = warmup if is_set(warmup) else 1
@@ -258,7 +261,7 @@ def schedule(
         start = warmup if decay.start is None else decay.start
         final = FINAL_RATES[decay.kind] if decay.final is None else decay.final
         length = decay.end - start
-        if isinstance(length, Tracer):  # convert it to a weakly typed float, like that of Python
+        if isinstance(length, Tracer):  # a traced length becomes weakly typed, like a Python float
             length = jax.lax.full_like(0.0, jnp.maximum(length, 1))
         else:
             length = float(max(length, 1))
@@ -304,10 +307,10 @@ def _parse_arguments(name: str, arguments: Sequence[str]) -> dict[str, Any]:
     allowed = [parameter for parameter in parameters if parameter not in flags]
     values: dict[str, Any] = {}
     for argument in arguments:
-        key, equals, text = argument.partition("=")
+        key, equals_sign, text = argument.partition("=")
         if key in flags:
             raise ValueError(f"train: {flag('optimizer_args')}: {key} is set by {flags[key]}")
-        if not equals or key not in allowed:
+        if not equals_sign or key not in allowed:
             raise ValueError(
                 f"train: {flag('optimizer_args')} must be NAME=VALUE; the names of {name} are "
                 f"{', '.join(allowed)}; got {argument}"

@@ -34,7 +34,8 @@ class Origin:
     run: str
     """The name of the parent run, which does not change if its folder is moved."""
     start: str
-    """The name of the start that trained the checkpoint. A run may have trained a step twice."""
+    """The name of the parent's start that trained the checkpoint. A run starts again whenever it is
+    resumed, and so may have trained a step twice."""
     step: int
     cursor: Cursor | None
     """The parent's position in the data, or None if it was trained on other data."""

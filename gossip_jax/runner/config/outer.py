@@ -2,7 +2,7 @@
 
 An outer momentum makes the model oscillate for the first synchronisations, so a run that ends among
 them can lose most of its training. Such a run takes plain averages instead. The number of steps may
-depend on the data, so `resolve` leaves these settings open, and the trainer derives them.
+depend on the data, so `resolve` leaves these settings *open* (None), and the trainer derives them.
 """
 
 from collections.abc import Mapping
@@ -42,7 +42,7 @@ def open_defaults(config: Config) -> dict[str, float]:
 
 
 def is_short(config: Config, num_steps: int) -> bool:
-    """Returns whether a run of so many steps synchronises too rarely for an outer momentum."""
+    """Returns whether a run of `num_steps` steps synchronises too rarely for an outer momentum."""
     outer = _OUTER.get(config["protocol"])
     return outer is not None and num_steps // config["period"] < outer.synchronisations
 
@@ -60,7 +60,7 @@ def settings(config: Config) -> tuple[str, ...]:
 
 
 def derive(config: Config, num_steps: int) -> dict[str, float]:
-    """Returns the values of the `open_defaults` for a run of so many steps."""
+    """Returns the values of the `open_defaults` for a run of `num_steps` steps."""
     long_run_values = open_defaults(config)
     origin = config.training.origin
     inherits_momentum = origin is not None and origin.has_outer_momentum
@@ -72,7 +72,7 @@ def derive(config: Config, num_steps: int) -> dict[str, float]:
 
 
 def derived_earlier(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values that a stored run has derived, of the settings that `config` leaves open."""
+    """Returns the values that a stored run has derived for the settings that `config` leaves open."""
     derived_names = stored["derived_defaults"]
     if not derived_names:
         return {}

@@ -30,6 +30,6 @@ def at_frequency(protocol: str, p: float) -> dict[str, Any]:
         settings = {}
     else:
         settings = {"period": round(1 / p)}
-    if "fragments" in spec.compiled:  # the number of fragments must divide the period
+    if "fragments" in spec.compiled:  # the number of fragments, by default 4, must divide the period
         settings["fragments"] = math.gcd(4, round(1 / p))
     return {"protocol": protocol} | settings

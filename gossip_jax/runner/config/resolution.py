@@ -1,4 +1,8 @@
-"""`resolve`: describes a user's code, fills in the defaults of the protocol and task, and validates."""
+"""`resolve`: describes a user's code, fills in the defaults of the protocol and task, and validates.
+
+To *describe* a user's task or protocol is to import it, and to store its properties as data, in the
+setting `task_info` or `protocol_info`. `user_objects.is_own` says if a setting names a user's code.
+"""
 
 import dataclasses
 from collections.abc import Callable
@@ -15,7 +19,7 @@ from gossip_jax.runner.tasks.user.adapter import TaskInfo
 from gossip_jax.runner.util import children
 from gossip_jax.runner.util.flag_names import flag
 
-_MAX_DEFAULT_EVAL_EVERY = 500
+_MAX_DEFAULT_EVAL_EVERY = 500  # steps; a shorter run defaults to a tenth of its length
 # With fewer steps between them, validations can take longer than the training.
 _MIN_STEPS_BETWEEN_VALIDATIONS = 20
 _BUILT_IN_TEXT_BYTES = 200_000
@@ -80,6 +84,7 @@ def _defaults(config: Resolved) -> dict[str, Any]:
         defaults["p"] = 1.0
     has_random_peers = config["peers"] not in (None, "graph")
     has_random_routes = config["routes"] in ("at_random", "matcha")
+    # Such a protocol is meant to communicate at every step.
     if spec.is_of_every_update and (has_random_peers or has_random_routes):
         defaults["p"] = 1.0
 
@@ -121,7 +126,7 @@ def _implied(config: Resolved) -> dict[str, Any]:
             _, value = parse(name, text, num_steps=None)[0]
             implied[name] = value
 
-    # Adam would add its default momentum to that of a protocol which has one built in.
+    # Adam would add its default momentum to the momentum that some protocols have built in.
     has_b1 = any(argument.startswith("b1=") for argument in config["optimizer_args"])
     protocol_has_momentum = config.spec.defaults.get("momentum") == 0
     if config["optimizer"] in ("adam", "adamw") and protocol_has_momentum and not has_b1:
@@ -152,7 +157,7 @@ def _implied(config: Resolved) -> dict[str, Any]:
 
 
 def _divide_rounding_up(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)
+    return (dividend + divisor - 1) // divisor
 
 
 def _protocol_defaults(config: Resolved) -> dict[str, Any]:

@@ -1,4 +1,9 @@
-"""`Resolved`: the complete settings of a run, and the task, protocol and schedule that they name."""
+"""`Resolved`: the complete settings of a run, and the task, protocol and schedule that they name.
+
+In names such as `has_own_graph`, *own* means that the user's code supplies the thing. A *factory* is a
+user's function that creates a protocol or a compressor. A compressor's *sizes* are the settings in
+`user_objects.SIZES`, which say how strongly it compresses.
+"""
 
 import dataclasses
 import functools
@@ -75,7 +80,7 @@ _IDLE_WITH = {
 
 @dataclasses.dataclass(frozen=True, init=False)
 class Resolved(Config):
-    """Settings with all defaults filled in: the result of `resolve`, or those of a stored run.
+    """Settings with all defaults filled in: the result of `resolve`, or a stored run's settings.
 
     A user's code is described by `task_info` and `protocol_info`, so it is imported only for training.
     Only the defaults of an outer optimizer stay None until the data is known; see `outer`.
@@ -159,7 +164,7 @@ class Resolved(Config):
         return self.schedule(0.5 if p_varies else self["p"], self["period"])
 
     def schedule(self, p: float, period: int) -> CommunicationSchedule:
-        """Returns what `draw` would be with this probability and period."""
+        """Returns the run's communication schedule, but with this probability and period."""
         workers = self.training.workers
         graph = self.communication.graph
         if not self.spec.needs_schedule:
@@ -222,9 +227,9 @@ class Resolved(Config):
             return False
         if self.has_own_graph:
             return self.communication.routes in ("at_random", "matcha")
-        at_full_p = self.schedule(1.0, self["period"]).route_probability()
-        at_half_p = self.schedule(0.5, self["period"]).route_probability()
-        return not np.array_equal(at_full_p, at_half_p)
+        full_p_probability = self.schedule(1.0, self["period"]).route_probability()
+        half_p_probability = self.schedule(0.5, self["period"]).route_probability()
+        return not np.array_equal(full_p_probability, half_p_probability)
 
     @property
     def protocol_options(self) -> dict[str, Any]:
@@ -244,7 +249,7 @@ class Resolved(Config):
 
     @property
     def sizes(self) -> tuple[dict[str, object], dict[str, object]]:
-        """The `SIZES` for a user's compressor: the given ones, and this protocol's defaults of all."""
+        """The sizes that were given for a user's compressor, and this protocol's default for each."""
         return self._compressor_sizes(self.spec.options)
 
     def _compressor_sizes(
@@ -272,7 +277,7 @@ class Resolved(Config):
 
     @property
     def traced(self) -> dict[str, Any]:
-        """The settings that are arguments of the compiled program, which serves all their values.
+        """The settings that are arguments of the compiled program, and can change without recompiling.
 
         A value of 0 is compiled in, since it turns off a part of the step, such as a momentum buffer.
         """
@@ -299,8 +304,8 @@ class Resolved(Config):
     def compiled(self) -> Resolved:
         """Returns the settings that are compiled into the program, with all others at their defaults.
 
-        A program is built from this alone, so it is also a safe key for sharing programs. The `traced`
-        settings hold `_TRACED`.
+        A program is built from the result alone, so the result is a safe key for sharing programs. The
+        `traced` settings hold the placeholder `_TRACED`.
         """
         placeholders: dict[str, Any] = dict.fromkeys(self.traced, _TRACED)
         if "weight_decay" in placeholders:  # it is no setting, but one of the optimizer's arguments
@@ -410,7 +415,10 @@ class Resolved(Config):
         return sorted(name for name in names if given[name] != DEFAULTS[name])
 
     def not_passed(self, given: Iterable[str]) -> list[str]:
-        """Returns a warning for each given setting that a user's factory names, but is not passed."""
+        """Returns a warning for each given setting that does not reach a user's protocol factory.
+
+        It warns only if the factory has an argument of the same name, which the user may mean to set.
+        """
         info = self.communication.protocol_info
         if info is None:
             return []
