@@ -3,6 +3,7 @@
 `arrays.json` gives each array's dtype and shape, by name. `arrays.bin` holds their values in that
 order, row-major and without padding. Unlike safetensors, this can hold every dtype of JAX.
 
+The *notes* are all that a run stores besides its arrays, such as its settings, metrics and provenance.
 The metrics of earlier epochs are in a folder that the checkpoints of a run share; see `MetricBlocks`.
 
 docs/architecture.md lists the formats. Every future one must keep `format.json`, so that this version
@@ -38,7 +39,7 @@ _CHECKSUMS_FILE = "xxh128.json"
 _NOTES_FILE = "notes.json"
 _LAYOUT_FILE = "arrays.json"
 _ARRAYS_FILE = "arrays.bin"
-CONFIRMED = "confirmed"  # an empty file
+CONFIRMED = "confirmed"  # an empty file, which says that all processes have saved this checkpoint
 _FILES = (_FORMAT_FILE, _NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE, CONFIRMED)
 _SYSTEM_FILE_PREFIXES = (".DS_Store", "._", ".nfs")  # of the files that macOS and NFS add
 _CHUNK_BYTES = 2**19  # small enough to stay in the CPU's cache between hashing and writing
@@ -61,9 +62,10 @@ class MetricBlocks:
     def without_earlier(self, notes: dict[str, Any]) -> tuple[dict[str, Any], Callable[[], None]]:
         """Returns the notes to store, and a function that writes the files that they newly need."""
         metrics = notes.get("metrics", [])
-        names = list[str]()
-        unwritten = list[tuple[int, str, list[Any], bytes]]()
-        for start in range(0, len(metrics) - _BLOCK, _BLOCK):  # the last entry may yet be replaced
+        names: list[str] = []
+        unwritten: list[tuple[int, str, list[Any], bytes]] = []
+        # The last entry stays in the notes, since another validation of its epoch may replace it.
+        for start in range(0, len(metrics) - _BLOCK, _BLOCK):
             entries = metrics[start : start + _BLOCK]
             name, written = self._written.get(start, ("", []))
             if written != entries:
@@ -86,12 +88,12 @@ class MetricBlocks:
         return stored, write_new
 
     def with_earlier(self, notes: dict[str, Any]) -> dict[str, Any]:
-        """Inverts `without_earlier`. The note `gaps` names the files that are missing or damaged."""
+        """Returns stored notes with all their metrics. The note `gaps` names any unusable files."""
         names = notes.pop("metric_blocks", None)
         if not names:
             return notes
-        metrics = list[Any]()
-        gaps = list[str]()
+        metrics: list[Any] = []
+        gaps: list[str] = []
         for name in names:
             if not _BLOCK_NAME.fullmatch(name):
                 continue
@@ -166,7 +168,7 @@ def verify(path: Path, with_arrays: bool = True) -> int:
       ValueError: a file is damaged or missing.
       OSError: a file cannot be read.
     """
-    skipped = () if with_arrays else (_ARRAYS_FILE,)
+    skipped_names = () if with_arrays else (_ARRAYS_FILE,)
     files = files_below(path)
     version = _declared_format(path)
     listing = _checksums_file(path, version)
@@ -174,7 +176,7 @@ def verify(path: Path, with_arrays: bool = True) -> int:
     actual = {
         file.relative_to(path).as_posix(): checksum(file, algorithm)
         for file in files
-        if file.name not in (listing.name, *skipped) and stat.S_ISREG(file.stat().st_mode)
+        if file.name not in (listing.name, *skipped_names) and stat.S_ISREG(file.stat().st_mode)
     }
     is_newer = version > FORMAT
     try:
@@ -185,7 +187,7 @@ def verify(path: Path, with_arrays: bool = True) -> int:
         raise
     for name, digest in sorted(expected.items()):
         # A format that seems newer may itself be the damage, so its file is always checked.
-        if name in skipped or (is_newer and name != _FORMAT_FILE):
+        if name in skipped_names or (is_newer and name != _FORMAT_FILE):
             continue
         if actual.get(name) != digest:
             raise ValueError(f"its file {name} is {'damaged' if name in actual else 'missing'}")
@@ -225,7 +227,7 @@ def read_leaves(path: Path, prefixes: tuple[str, ...], row: int | None = None) -
     layout = strict_json.read(path / _LAYOUT_FILE)
     if packing.size(layout) != (path / _ARRAYS_FILE).stat().st_size:
         raise ValueError(f"{_LAYOUT_FILE} does not describe {_ARRAYS_FILE}")
-    arrays = dict[str, np.ndarray]()
+    arrays: dict[str, np.ndarray] = {}
     with (path / _ARRAYS_FILE).open("rb") as file:
         offset = 0
         for name, (dtype, shape) in layout.items():
@@ -253,7 +255,8 @@ def _declared_format(path: Path) -> int:
 def _checksums_file(path: Path, version: int) -> Path:
     """Returns the file that lists a checkpoint's checksums.
 
-    A file that exists comes first, since the declared format may be damaged.
+    An existing file takes precedence over the one that `version` implies, since the format file may be
+    damaged.
     """
     for name in (_CHECKSUMS_FILE, earlier.SHA256_FILE):
         if os.path.lexists(path / name):
@@ -262,6 +265,7 @@ def _checksums_file(path: Path, version: int) -> Path:
 
 
 def _written_checksums(listing: Path) -> dict[str, str]:
+    """Returns the stored checksums by file name. Raises ValueError if they are missing or damaged."""
     if not os.path.lexists(listing):
         raise ValueError(f"its file {listing.name} is missing")
     with contextlib.suppress(ValueError):
@@ -273,6 +277,6 @@ def _written_checksums(listing: Path) -> dict[str, str]:
 
 def _require_space(directory: Path, needed: int) -> None:
     """Raises OSError rather than fill the disk, which would make other files fail too."""
-    free = shutil.disk_usage(directory).free
-    if 0 < free < needed:  # some mounts report 0; a disk that is really full fails by itself
-        raise OSError(f"it takes {decimal(needed)}, and {decimal(free)} are free")
+    free_bytes = shutil.disk_usage(directory).free
+    if 0 < free_bytes < needed:  # some mounts report 0; a disk that is really full fails by itself
+        raise OSError(f"it takes {decimal(needed)}, and {decimal(free_bytes)} are free")

@@ -1,7 +1,10 @@
 """The checkpoints of a run: atomic saves in a background thread, retention, and verified reads.
 
 A checkpoint is one folder, `EPOCH`, or a folder for each of its parts, such as `EPOCH.worker-3`.
-Within an epoch, `EPOCH.plus-STEPS` takes the place of `EPOCH`.
+A *part* holds one worker's state or one model; `parts.py` lists them. A *position* is an epoch and the
+steps since its end; within an epoch, `EPOCH.plus-STEPS` takes the place of `EPOCH`. The *notes* are a
+checkpoint's JSON metadata. Of the processes that share a directory, only the *owner* deletes old saves.
+
 A folder that is saved again is first renamed to `NAME.replaced`, which is read while `NAME` is missing.
 Every method that reads waits for a save in progress.
 """
@@ -40,13 +43,16 @@ from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.position import Position
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
-BEFORE_END = ".before_end"  # the prefix of a leaf's name that marks its value for further training
+# A run's last checkpoint may hold a parameter twice. Its final value has the usual name, and the value
+# from which a longer run continues has this prefix.
+BEFORE_END = ".before_end"
 _REPLACED = ".replaced"
 # The three groups are the epoch, the steps since its end, and the part.
 _NAME = re.compile(
     r"(0|[1-9][0-9]*)(?:\.plus-([1-9][0-9]*))?(?:\.(mean|worker-[0-9]+|replica-[0-9]+))?"
     f"(?:{re.escape(_REPLACED)})?"
 )
+# A folder has such a name while it is being written or, with `.old`, while it is being deleted.
 _UNFINISHED = re.compile(rf"(?:{_NAME.pattern})(?:\.old)?\.unfinished(?:-[0-9]+)?")
 
 At = Position | int
@@ -165,7 +171,7 @@ class Checkpoints:
         self._writing = self._thread.submit(act)
 
     def epochs(self) -> list[int]:
-        """Returns the epochs whose end is among `positions`."""
+        """Returns the epochs that have a checkpoint at their end, in ascending order."""
         return [epoch for epoch, offset in self.positions() if not offset]
 
     def positions(self) -> list[Position]:
@@ -254,7 +260,7 @@ class Checkpoints:
 
     def _last_validations(self, before: Position) -> list[dict[str, Any]]:
         """Returns the last validation in the notes of each earlier checkpoint."""
-        validations = list[dict[str, Any]]()
+        validations: list[dict[str, Any]] = []
         for position, part in self.contents():
             if position < before:
                 with contextlib.suppress(DamagedCheckpointError):
@@ -291,7 +297,7 @@ class Checkpoints:
         return self.open(position, part, with_arrays=False).notes
 
     def own_notes(self, position: Position, part: str) -> dict[str, Any]:
-        """Like `notes`, without the earlier metrics, which take longer to read as the run grows."""
+        """Returns the notes without the earlier metrics, which take longer to read as the run grows."""
         return self._open(position, part, with_arrays=False).notes
 
     def link(self, position: Position, part: str, other: Checkpoints) -> None:
@@ -315,11 +321,11 @@ class Checkpoints:
                 (self._locate(folder_name(position, part)) / CONFIRMED).touch(exist_ok=False)
 
     def is_confirmed(self, position: Position, part: str) -> bool:
-        """Returns whether a part has the mark of `confirm`."""
+        """Returns whether a part's checkpoint is marked as saved by all processes."""
         return os.path.lexists(self._locate(folder_name(position, part)) / CONFIRMED)
 
     def move(self, name: str, directory: Path) -> None:
-        """Moves a folder into a directory, on any disk. It stays here if that raises OSError."""
+        """Moves a folder into a directory, on any disk. After an OSError, the folder is still here."""
         folder = self._locate(name)
         unfinished = directory / f"{name}.unfinished"
         self._delete_replaced(name)
@@ -348,7 +354,7 @@ class Checkpoints:
                 self._delete(self.path / name)
         self._remove_unfinished()
         self._blocks.delete()
-        with contextlib.suppress(OSError):  # it holds other files
+        with contextlib.suppress(OSError):  # the directory stays if it holds other files
             self.path.rmdir()
 
     def _folders(self) -> dict[str, tuple[Position, str]]:
@@ -362,11 +368,11 @@ class Checkpoints:
             names = past_stale_handles(list_folders)
         except OSError as error:
             if isinstance(error, FileNotFoundError) and not os.path.islink(self.path):
-                return {}  # even if another process has made it since
+                return {}  # there were no checkpoints, even if another process has saved one since
             raise OSError(
                 f"the checkpoints in {self.path} cannot be read: {reason(error)}; nothing was changed"
             ) from error
-        folders = dict[str, tuple[Position, str]]()
+        folders: dict[str, tuple[Position, str]] = {}
         for name in names:
             match = _NAME.fullmatch(name)
             if match:
@@ -425,8 +431,8 @@ class Checkpoints:
     def _prune(self, position: Position, is_whole: bool, spared: Collection[Position]) -> None:
         """Deletes the checkpoints before `position`, except the previous one and the spared ones."""
         folders = self._folders()
-        so_far = sorted({saved for saved, _ in folders.values() if saved <= position})
-        retained = {*so_far[-_KEEP_LATEST:], *spared}
+        positions_so_far = sorted({saved for saved, _ in folders.values() if saved <= position})
+        retained = {*positions_so_far[-_KEEP_LATEST:], *spared}
         for name, (saved, part) in folders.items():
             is_outdated = saved < position and saved not in retained
             # A checkpoint that was whole is now saved in parts, or the other way round.
@@ -437,7 +443,7 @@ class Checkpoints:
     def _set_damaged_aside(self) -> None:
         """Renames the folders that failed verification, so that they are not read or deleted."""
         for name, inode in sorted(self._damaged.items()):
-            if _inode(self.path / name) == inode:  # else another process has written it anew
+            if _inode(self.path / name) == inode:  # another process may have replaced the folder
                 self._set_aside(name, "damaged")
         self._damaged.clear()
 
@@ -464,12 +470,14 @@ class Checkpoints:
         """
         try:
             foreign = checkpoint_files.foreign_files(path)
-        except OSError:  # it is gone, or nothing is known of it
+        except OSError:  # the folder is gone, or its content is unknown
             return
         if foreign:
-            kept = self._set_aside(path.name, "set-aside")
-            if kept:
-                progress.warning(f"{foreign[0]} may be yours, so its folder was kept as {kept.name}")
+            kept_folder = self._set_aside(path.name, "set-aside")
+            if kept_folder:
+                progress.warning(
+                    f"{foreign[0]} may be yours, so its folder was kept as {kept_folder.name}"
+                )
                 return
         renamed = self._set_aside(path.name, "old.unfinished")
         if renamed:
@@ -487,6 +495,7 @@ class Checkpoints:
 
 
 def _inode(path: Path) -> int:
+    """Returns the inode, which tells a folder from a later one of the same name; 0 if it is missing."""
     try:
         return path.stat().st_ino
     except FileNotFoundError:

@@ -6,15 +6,15 @@ from typing import Any
 
 from gossip_jax.runner.trainer.update.step import Step
 
-_CORRECTED_IN = (0, 12)  # the major and minor version of the release
+_CORRECTED_IN = (0, 12)  # the major and minor version of the release that made the corrections below
 
 
 def since(starts: Sequence[Mapping[str, Any]], step: Step) -> list[str]:
     """Returns a sentence for each correction that changes a run's steps since its last start.
 
     Args:
-      starts: the run's provenance.
-      step: the step with which the run continues.
+      starts: the run's provenance, with an entry for its first start and for each resumption.
+      step: the training step that the resumed run will use.
     """
     if not starts:
         return []

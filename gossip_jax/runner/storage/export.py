@@ -44,7 +44,7 @@ from gossip_jax.runner.util.messages import progress
 SUFFIX = ".safetensors"
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
 _CHECKSUM = "gossip_jax_xxh128"  # the key in the metadata by which an edit is detected
-_BLANK = "?" * 32  # stands for the checksum until the file has been written
+_BLANK = "?" * 32  # holds the place of the checksum's 32 hex digits until the file has been written
 _LENGTH_BYTES = 8  # a file begins with the length of its JSON header
 
 # An export is written into a hidden folder whose name begins and ends like this.
@@ -67,11 +67,12 @@ def require_free(config: Resolved) -> None:
         task = TaskReference(data.task, data.task_args, data.task_dir, data.task_object).load()
     as_file = is_file(task, path)
     _require_free(path, flag("export"), as_file=as_file)
-    run = config.output.resume or config.output.out
-    if run and run.resolve().is_relative_to(path.resolve()):
+    run_directory = config.output.resume or config.output.out
+    if run_directory and run_directory.resolve().is_relative_to(path.resolve()):
         raise ValueError(
             f"{flag('export', path)} would replace the run's directory; name a path in or beside it"
         )
+    # Missing directories will be created, so the nearest existing one must be writable.
     nearest = next(parent for parent in path.absolute().parents if exists(parent))
     if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
         raise ValueError(
@@ -108,7 +109,8 @@ def is_writer(path: Path | None, processes: ProcessGroup) -> bool:
             Path(f"{marker_prefix}{token}").touch()
     tokens = processes.barrier(f"the paths of {flag('export')}", token)
     is_first = marker_prefix is not None and not any(
-        os.path.exists(f"{marker_prefix}{earlier}") for earlier in tokens[: processes.rank]
+        os.path.exists(f"{marker_prefix}{lower_rank_token}")
+        for lower_rank_token in tokens[: processes.rank]
     )
     processes.barrier(f"the writers of {flag('export')}")
     if marker_prefix is not None:
@@ -125,10 +127,15 @@ def write(
     dtype: str | None = None,
     merge_into: str | None = None,
 ) -> str:
-    """Exports a model as a file or a folder, and returns its warnings and a summary as text."""
+    """Exports a model as a file or a folder, and returns its warnings and a summary as text.
+
+    `frozen` says whether a file includes the frozen parameters. `merge`, `dtype` and `merge_into` apply
+    only to a folder, and are passed to the task's `export` function.
+    """
     size_note = ""
     model.require_same_model()
-    if path.suffix == SUFFIX or is_file(model.task, path):  # a file may not need the task
+    # The suffix is tested first, because `model.task` loads the task, which a file may not need.
+    if path.suffix == SUFFIX or is_file(model.task, path):
         for name, value in {"merge": merge, "dtype": dtype, "merge_into": merge_into}.items():
             if value:
                 raise ValueError(
@@ -171,6 +178,7 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
             safetensors.numpy.save_file(tensors, staged, entries)
         except safetensors.SafetensorError as error:
             raise OSError(brief(error)) from error
+        # The checksum covers the written file, so it can only now replace its placeholder.
         with staged.open("r+b") as file:
             header, _, checksum = _checksums(file)
             opening_quote = header.index(f'"{_BLANK}"'.encode())
@@ -189,7 +197,7 @@ def write_folder(
     dtype: str | None = None,
     merge_into: str | None = None,
 ) -> None:
-    """Has the task's `export` function write a folder, which appears only when it is complete.
+    """Writes a folder with the task's `export` function. The folder appears only when it is complete.
 
     Raises:
       ValueError: `path` is not new or empty, or the function fails or lacks one of these arguments.
@@ -299,11 +307,11 @@ def _checksums(file: BinaryIO) -> tuple[bytes, str | None, str]:
 
 def _set_usual_mode(file: Path) -> None:
     """Applies the umask to a file that safetensors made private. A link's target is left as it is."""
-    mask = os.umask(0o077)  # the umask can only be read by setting it
-    os.umask(mask)
+    umask = os.umask(0o077)  # the umask can only be read by setting it
+    os.umask(umask)
     if not file.is_symlink() and file.is_file() and file.stat().st_nlink <= 1:
         with contextlib.suppress(OSError):  # some mounts have no modes
-            file.chmod(0o666 & ~mask)
+            file.chmod(0o666 & ~umask)
 
 
 @contextlib.contextmanager
@@ -334,7 +342,7 @@ def _clear_leftovers(directory: Path, prefix: str) -> None:
     not reach on every file system.
     """
     for folder in directory.glob(f"{_STAGING_PREFIX}*{_STAGING_SUFFIX}"):
-        with contextlib.suppress(OSError):  # it is another user's, or has just been completed
+        with contextlib.suppress(OSError):  # the folder is another user's, or has just been completed
             if folder.is_symlink() or not (folder / "model").exists():
                 continue
             with lock_directory(folder, patience=0) as is_unused:
@@ -352,7 +360,7 @@ def _deleted_on_signal(folder: Path) -> contextlib.AbstractContextManager[None]:
 
     def delete_and_exit(number: int) -> None:
         shutil.rmtree(folder, ignore_errors=True)
-        os._exit(128 + number)
+        os._exit(128 + number)  # the status that a shell reports for death by this signal
 
     unhandled = []
     if threading.current_thread() is threading.main_thread():  # no other thread may set a handler

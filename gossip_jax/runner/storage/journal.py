@@ -1,4 +1,9 @@
-"""The journal of a run: its metrics, provenance and faults so far, saved with each checkpoint."""
+"""The journal of a run: its metrics, provenance and faults so far, saved with each checkpoint.
+
+A *start* is a run's first start or one of its resumptions; the *provenance* has an entry for each. The
+*notes* are the JSON metadata of a checkpoint. A *fault* is a worker that became NaN or infinite. A
+worker is *isolated* if it was excluded after a fault, and *lost* if its process has left the run.
+"""
 
 import dataclasses
 import datetime
@@ -77,9 +82,9 @@ class Journal:
         self._held: _HeldEpoch | None = None
 
     def hold(self, progress: Progress) -> bool:
-        """Keeps the best epoch in memory. It is written before the next checkpoint, unless beaten.
+        """Keeps the best epoch in memory, to be written before the next checkpoint unless it is beaten.
 
-        Returns False if it must be saved at once instead: a copy would take much memory, other
+        Returns False if the epoch must be saved at once: a copy would take much memory, other
         processes have a part of it, or its score changes if the run ends here.
         """
         setup = self.setup
@@ -129,7 +134,7 @@ class Journal:
         """Returns whether `--keep-steps`, or the `--keep-every` of any start, names this position."""
         step = self.setup.engine.steps_done(position)
         intervals = (start.get("keep_every") for start in self.provenance)
-        is_multiple = any(every and step % every == 0 for every in intervals)
+        is_multiple = any(interval and step % interval == 0 for interval in intervals)
         return is_multiple or step in self.setup.config.output.keep_steps
 
     def _save_held(self, current: Progress) -> None:
@@ -160,7 +165,10 @@ class Journal:
         return Ranking(metrics, self.provenance, self.setup.config.task.metric)
 
     def add(self, progress: Progress, metrics: EpochMetrics | None) -> None:
-        """Records a pause. An epoch that is validated again keeps only the new metrics."""
+        """Records the metrics, if any, and the workers' shares of steps when training pauses.
+
+        An epoch that is validated again keeps only the new metrics.
+        """
         if metrics is not None:
             if self.metrics and self.metrics[-1].epoch == metrics.epoch:
                 del self.metrics[-1], self._flat_metrics[-1]
@@ -207,13 +215,13 @@ class Journal:
         if self.faults:
             last_action = self.faults[-1]["action"]
             on_nan = _POLICY_OF[last_action.split()[0]]
-        at_end = {
+        final_notes = {
             "readings": _readings_as_json(progress.readings),
             "decisions": self.setup.log.control.recorded(self.setup.engine.steps_done(progress)),
             "isolated": self._inactive(progress, are_present=True),
         }
         *earlier, last = self._with_totals()
-        provenance = [*earlier, last | {name: value for name, value in at_end.items() if value}]
+        provenance = [*earlier, last | {name: value for name, value in final_notes.items() if value}]
         return Record(self._settings() | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
 
     def start(self, name: str | None = None) -> Progress:
@@ -229,12 +237,17 @@ class Journal:
         self._add_provenance(progress)
         if name is not None:
             self.provenance[0][parts.RUN_ID] = name
-        elif not self.has_directory:  # a table's starts have no names, and a group's have one time
+        elif not self.has_directory:
+            # A table's run has no START_ID, and may share its start time with the rest of its group.
             self.provenance[0][parts.RUN_ID] = secrets.token_hex(8)
         return progress
 
     def resume(self, position: Position, notes: dict[str, Any], accepted: Changes) -> Progress:
-        """Continues the history in `notes`, after any `accepted` changes. All must call it."""
+        """Continues the history in `notes`, and returns the run's progress, without a state.
+
+        `accepted` are the changes of the task or the data that the user has allowed. All processes must
+        call this method.
+        """
         starts = changes.starts_in(notes)
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
         self._flat_metrics = [metrics.flat() for metrics in self.metrics]
@@ -304,7 +317,7 @@ class Journal:
         return notes
 
     def _with_totals(self) -> list[dict[str, Any]]:
-        """Returns the provenance, with the latest totals of a task's `finish`."""
+        """Returns the provenance, after storing in it the totals that the task's `finish` has seen."""
         recorded = self.setup.log.finish_samples.recorded
         if recorded:
             self.provenance[-1]["totals"] = recorded
@@ -374,7 +387,11 @@ class Journal:
         self.provenance.append(entry)
 
     def _identities(self) -> list[dict[str, Any]]:
-        """Returns each process's identity with its workers, or one identity if it holds for all."""
+        """Returns each process's identity with its workers, or one identity if it holds for all.
+
+        An identity holds the digests of all that the run's result depends on, such as its code and
+        data.
+        """
         engine = self.setup.engine
         local = changes.described(self.setup.identity)
         gathered = engine.processes.gather(
@@ -408,7 +425,7 @@ class Ranking:
     metric: Metric
 
     def best(self, epochs: Iterable[int], held_out: HeldOut | None = None) -> int | None:
-        """Returns the first of the best of some epochs; None if all lack a score or have diverged.
+        """Returns the best epoch, the first one in a tie; None if all lack a score or have diverged.
 
         Only the epochs that were validated on `held_out` compete; by default, that is the data of the
         latest epoch. Epochs from before an accepted change of the data do not compete.
@@ -416,9 +433,11 @@ class Ranking:
         data_changes = (
             parts.began_at(start) for start in self.provenance if changes.has_new_data(start)
         )
-        since = max(data_changes, default=Position())
+        last_data_change = max(data_changes, default=Position())
         by_epoch = {
-            row.epoch: row for row in self.metrics if not row.diverged and row.epoch > since.epoch
+            row.epoch: row
+            for row in self.metrics
+            if not row.diverged and row.epoch > last_data_change.epoch
         }
         epochs = [epoch for epoch in epochs if epoch in by_epoch]
         if not epochs:
@@ -436,9 +455,9 @@ class Ranking:
 
     def worth_keeping(self, epochs: Sequence[int]) -> set[int]:
         """Returns the best epoch, and the epoch that would be best if absent machines came back."""
-        latest_first = [self.held_out(epoch) for epoch in reversed(epochs)]
-        fullest = max(latest_first, key=len, default=None)
-        winners = (self.best(epochs), self.best(epochs, fullest))
+        held_out_sets = [self.held_out(epoch) for epoch in reversed(epochs)]
+        largest_held_out = max(held_out_sets, key=len, default=None)
+        winners = (self.best(epochs), self.best(epochs, largest_held_out))
         return {epoch for epoch in winners if epoch is not None}
 
     def has_mean(self, metrics: EpochMetrics) -> bool:
@@ -446,7 +465,7 @@ class Ranking:
         return not metrics.mean_age and f"validation_{self.metric.name}_aggregate" in metrics.scores
 
     def held_out(self, epoch: int) -> HeldOut:
-        """Returns what an epoch was validated on; nothing if all machines have the same data."""
+        """Returns the checksums of an epoch's validation data; none if all machines have the same."""
         for began, held_out in reversed(self._starts):
             if began < Position(epoch):
                 return held_out
@@ -460,6 +479,7 @@ class Ranking:
         return starts if len(checksums) > 1 else []
 
     def _first_best(self, rivals: Iterable[EpochMetrics], suffix: str) -> EpochMetrics | None:
+        """Returns the best validation by the "aggregate" (mean replica) or "mean" (workers) score."""
         key = f"validation_{self.metric.name}_{suffix}"
         return self.metric.best(
             rivals, key=lambda row: self.metric.or_worst(row.scores[key]), default=None
@@ -467,4 +487,5 @@ class Ranking:
 
 
 def _checksums(start: Mapping[str, Any]) -> HeldOut:
+    """Returns the checksums of the workers' data in a provenance entry."""
     return frozenset(start.get("data", {}).get("by_worker", {}).values())

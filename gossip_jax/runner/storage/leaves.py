@@ -17,8 +17,10 @@ from jaxtyping import PyTree
 Arrays = dict[str, np.ndarray]
 """Leaves on the host, by name: a state as it is in checkpoints, in snapshots and on the network."""
 
-# A string literal in single or double quotes, and one entry of the path in a leaf's name.
+# A string literal in single or double quotes.
 _STRING = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
+# One entry of the path in a leaf's name: `['key']` or `[0]`, `[<flat index 0>]`, `.field`, any other
+# key in brackets, or the text of a custom key.
 _PATH_ENTRY = re.compile(
     rf"\[(?P<literal>{_STRING}|-?\d+)\]|\[<flat index (?P<index>\d+)>\]|\.(?P<field>[^.\[]+)"
     r"|\[(?P<other>[^\]]+)\]|(?P<custom>[^.\[]+)"
@@ -50,7 +52,7 @@ def views(tree: PyTree) -> Arrays:
 
 
 def to_host(tree: PyTree) -> Arrays:
-    """Like `views`, but each array has its own memory."""
+    """Returns the stored leaves by name, as NumPy arrays that training cannot overwrite."""
     return {name: owned(leaf) for name, leaf in views(tree).items()}
 
 
@@ -67,7 +69,7 @@ def is_broadcast(array: np.ndarray) -> bool:
 
 
 def to_tree(leaves: Mapping[str, np.ndarray], like: PyTree) -> PyTree:
-    """Inverts `to_host`.
+    """Rebuilds a tree from its stored leaves, which inverts `to_host`.
 
     Args:
       leaves: arrays by name.
@@ -113,7 +115,7 @@ def path_of(name: str) -> tuple[str | int, ...]:
       >>> path_of(".params['block.1'][0].weight")
       ('params', 'block.1', 0, 'weight')
     """
-    path = list[str | int]()
+    path: list[str | int] = []
     for match in _PATH_ENTRY.finditer(name):
         if match["literal"]:
             path.append(ast.literal_eval(match["literal"]))

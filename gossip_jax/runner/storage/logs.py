@@ -101,6 +101,7 @@ def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[st
     seconds = metrics.seconds - previous_seconds
     scalars = {
         "training/loss": metrics.training_loss,
+        # A tag's section is its first word: "validation_loss_mean" becomes "validation/loss_mean".
         **{name.replace("_", "/", 1): score for name, score in metrics.scores.items()},
         "replicas/consensus_distance": metrics.consensus_distance,
         "traffic/exchanges": metrics.exchanges,
@@ -178,12 +179,15 @@ def _tensorboard(directory: Path, first_step: int) -> Iterator[Write]:
 def _wandb(
     directory: Path, settings: dict[str, Any], start: dict[str, Any], title: str | None = None
 ) -> Iterator[Write]:
-    """Logs to Weights & Biases; by default offline, into `directory`/wandb, for `wandb sync`."""
+    """Logs to Weights & Biases; by default offline, into `directory`/wandb, for `wandb sync`.
+
+    `start` is the run's first provenance entry. `title` is given only for a table's run.
+    """
     import wandb
 
     # A resumed run keeps its ID, even with more epochs or another --on-nan.
-    fixed = {name: settings[name] for name in settings.keys() - names_that_may_change()}
-    identity = hashlib.sha256(json.dumps([fixed, start], sort_keys=True).encode())
+    fixed_settings = {name: settings[name] for name in settings.keys() - names_that_may_change()}
+    identity = hashlib.sha256(json.dumps([fixed_settings, start], sort_keys=True).encode())
     naming = {
         "name": title or os.fsencode(directory.name).decode(errors="replace"),
         "id": identity.hexdigest()[:16],
@@ -200,7 +204,8 @@ def _wandb(
         arguments: dict[str, Any] = {
             name: os.environ.get(variables[name]) or default for name, default in defaults.items()
         }
-        if wandb.run is not None or title:  # the environment names another run, which stays as it is
+        if wandb.run is not None or title:
+            # A name or ID in the environment belongs to another run, which must stay as it is.
             arguments |= naming | {"resume": "allow", "reinit": "create_new"}
         quiet = wandb.Settings(silent=True, console="off")
         with wandb.init(**arguments, config=settings, settings=quiet) as run:

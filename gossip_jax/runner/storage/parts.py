@@ -6,8 +6,9 @@
 | `mean` | the mean replica, if the epoch's validation formed it | one process of each disk |
 | `replica-N` | worker N's model, in the last and the best checkpoint of a finished run | process 0 |
 
-Each part also holds the notes. A process that has all workers writes one folder instead, with their
-stacked states.
+Each part also holds the notes, the checkpoint's JSON metadata. A process that has all workers writes
+one *whole* checkpoint instead, with their stacked states. A *start* is a run's first start or one of
+its resumptions; the provenance in the notes has an entry for each.
 """
 
 import dataclasses
@@ -68,7 +69,7 @@ def began_at(start: Mapping[str, Any]) -> Position:
 def origin(checkpoint: Checkpoint) -> str:
     """Identifies the start that trained a part's epoch. Only parts of one origin belong together.
 
-    An epoch is trained twice if a run goes back to an earlier one, as it does after a loss.
+    An epoch is trained twice if a run goes back to an earlier one, as it does when a process is lost.
     """
     starts = checkpoint.notes.get("provenance", [])
     earlier = [start for start in starts if began_at(start) < checkpoint.position]
@@ -144,13 +145,17 @@ def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None
     engine = setup.engine
     processes = engine.processes
     saved = None
-    request = None
+    request = None  # the epoch, its origin, and the workers whose models process 0 lacks
     if processes.is_first and epoch is not None:
         saved = _open_if_intact(checkpoints, epoch)
         if saved is not None:
             lost = saved.notes.get("lost", {})
-            trained = [worker for worker in engine.workers if str(worker) not in lost]
-            request = epoch, origin(saved), [worker for worker in trained if not saved.holds(worker)]
+            trained_workers = [worker for worker in engine.workers if str(worker) not in lost]
+            request = (
+                epoch,
+                origin(saved),
+                [worker for worker in trained_workers if not saved.holds(worker)],
+            )
     request = processes.barrier("the replicas to collect", request)[0]
     if request is None:
         return
@@ -161,11 +166,11 @@ def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None
 
     if saved is None:
         saved = _open_if_intact(checkpoints, epoch)
-    held: dict[int, Checkpoint] = {}
+    part_by_worker: dict[int, Checkpoint] = {}
     if saved is not None and origin(saved) == wanted_origin:
-        held = saved.by_worker
-    held_workers = [worker for worker in engine.local_workers if worker in held]
-    checksums = [[worker, digest(held[worker].arrays(*MODEL))] for worker in held_workers]
+        part_by_worker = saved.by_worker
+    held_workers = [worker for worker in engine.local_workers if worker in part_by_worker]
+    checksums = [[worker, digest(part_by_worker[worker].arrays(*MODEL))] for worker in held_workers]
     checksums_by_rank = processes.barrier("the checksums of the saved replicas", checksums)
 
     # The names of the parts that process 0 has, by their checksums.
@@ -174,7 +179,7 @@ def collect_replicas(setup: RunSpec, checkpoints: Checkpoints, epoch: int | None
         if worker not in missing:
             continue
         if checksum not in collected:
-            model = held[worker].arrays(*MODEL) if worker in held_workers else None
+            model = part_by_worker[worker].arrays(*MODEL) if worker in held_workers else None
             model = states.send(setup, model, engine.rank_of(worker), 0)
             collected[checksum] = f"replica-{worker}"
         elif processes.is_first:
@@ -236,7 +241,7 @@ class Saved(Checkpoint):
     def models(
         self, workers: Sequence[int], total: int, prefixes: tuple[str, ...] = MODEL
     ) -> leaves.Arrays:
-        """Reads the models of several workers, stacked. See `model`."""
+        """Reads the models of several workers, stacked. The arguments and errors are as in `model`."""
         if not self.is_whole:
             rows = [self.model(worker, total, prefixes) for worker in workers]
             return {name: np.stack([row.pop(name) for row in rows]) for name in list(rows[0])}

@@ -90,7 +90,7 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
 
     The same examples in another order give another split, as another seed does, and are comparable.
     """
-    start_by_data = dict[str, Mapping[str, Any]]()
+    start_by_data: dict[str, Mapping[str, Any]] = {}
     for start in starts:
         data = start.get("data")
         if data:
@@ -103,11 +103,12 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
 
 
 def _differ_by_rounding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Returns whether two entries have arrays of a user's task that differ only by rounding."""
+    """Returns whether two entries describe in-memory data that differs only by rounding."""
     before = first.get("identity", [{}])[0]
     after = second.get("identity", [{}])[0]
     if before.get("about") is None or before["about"] != after.get("about"):
         return False
+    # Only data that is read during training has "readings". "outlines" summarise floats in arrays.
     is_in_arrays = not first.get("readings") and "outlines" in before
     names = ("training data", "validation data", "test data")
     differs = any(before["parts"].get(name) != after["parts"].get(name) for name in names)

@@ -46,7 +46,7 @@ class Record:
 
     @property
     def runs_at_once(self) -> int:
-        """The size of the largest group in which the run has trained, and with which it shares time."""
+        """The most runs that trained in one program with this one, itself included; they share time."""
         return max(start.get("runs_at_once", 1) for start in self.provenance)
 
     @property

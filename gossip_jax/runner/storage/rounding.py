@@ -1,4 +1,10 @@
-"""Decides whether the rounding of two devices explains why a part of a task differs between them."""
+"""Decides whether the rounding of two devices explains why a part of a task differs between them.
+
+A *part* is one thing that a run depends on, such as its training data or its frozen parameters. The
+*identity* in a provenance entry holds an exact digest of each. The floats of a part also have two
+inexact summaries: a *sketch*, which allows for other last bits, and an *outline*, which allows for the
+rounding of another type of device.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

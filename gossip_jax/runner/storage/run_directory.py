@@ -1,4 +1,7 @@
-"""The files of a run: `config.json`, `metrics.jsonl`, `result.json`, `checkpoints/`, `shards.png`."""
+"""The files of a run: `config.json`, `metrics.jsonl`, `result.json`, `checkpoints/`, `shards.png`.
+
+To *set aside* a file or a checkpoint is to keep it under another name instead of overwriting it.
+"""
 
 import contextlib
 import hmac
@@ -36,7 +39,7 @@ It signs the settings that name the task. The secret stays in the user's home.""
 
 
 SET_ASIDE = "set-aside-"
-"""With a number, the name of a directory with checkpoints that its parent run does not continue."""
+"""The prefix of a numbered subdirectory with checkpoints that the run does not continue."""
 
 _COPIED = (
     "checkpoints",
@@ -48,7 +51,8 @@ _COPIED = (
 )
 """What `copy_to` copies, in this order. The last file marks the copy as a run."""
 _COPY_SECONDS = 3600.0  # how long a process waits for another process's copy
-_TAIL_BYTES = 2**21  # of metrics.jsonl: two lines, even with dozens of metrics of 1,024 workers
+# This much of the end of metrics.jsonl holds two lines, even with dozens of metrics of 1,024 workers.
+_TAIL_BYTES = 2**21
 
 
 def require_free(path: Path) -> None:
@@ -70,7 +74,9 @@ def require_free(path: Path) -> None:
 
 
 def _is_in_the_way(entry: Path) -> bool:
-    if entry.name == "checkpoints" and entry.is_dir():  # such as a link to another disk
+    """Returns whether an entry of a directory prevents a new run from starting there."""
+    # An empty folder for checkpoints is allowed, since the user may have linked it to another disk.
+    if entry.name == "checkpoints" and entry.is_dir():
         return not all(child.name.startswith(LOCK) for child in entry.iterdir())
     return not (entry.name.startswith(LOCK) or files.is_partial(entry.name, "config.json"))
 
@@ -109,7 +115,7 @@ class RunDirectory:
     def __init__(self, path: Path, writes: bool = True):
         self.path = path
         self.writes = writes
-        self._is_stale = True  # the files still describe the run as it was before it was resumed
+        self._is_stale = True  # whether the files still describe the run before its resumption
 
     @property
     def checkpoints(self) -> Checkpoints:
@@ -136,7 +142,7 @@ class RunDirectory:
         """Returns the name of the run that has started here, if any. Raises like `read_config`."""
         if not self.has_config:
             return None
-        self.read_config()
+        self.read_config()  # raises if the file is damaged
         return run_of(strict_json.read(self.path / "config.json"))
 
     def is_signed_by_user(self) -> bool:
@@ -193,7 +199,8 @@ class RunDirectory:
         """
         try:
             with (self.path / "metrics.jsonl").open("rb") as file:
-                file.seek(max(file.seek(0, os.SEEK_END) - _TAIL_BYTES, 0))
+                file_bytes = file.seek(0, os.SEEK_END)
+                file.seek(max(file_bytes - _TAIL_BYTES, 0))
                 lines = file.read(_TAIL_BYTES).splitlines()
         except FileNotFoundError:
             return []
@@ -210,14 +217,14 @@ class RunDirectory:
         """
         if self.checkpoints.positions():
             return
-        every = self.read_config().output.checkpoint_every
+        checkpoint_every = self.read_config().output.checkpoint_every
         epochs = [metrics.epoch if metrics else 0 for metrics in self.last_metrics()]
         # The first checkpoint is complete before the next epoch's metrics are written.
-        if every is None:
+        if checkpoint_every is None:
             is_missing = len(epochs) > 1
         else:
             last_epoch = max(epochs, default=0)
-            is_missing = 0 < every < last_epoch
+            is_missing = 0 < checkpoint_every < last_epoch
         if is_missing:
             raise ValueError(
                 f"there is no checkpoint in {self.checkpoints.path}, though "
@@ -247,25 +254,25 @@ class RunDirectory:
             if RunDirectory(path).has_config:
                 return
             require_free(path)
-            copy = path / f"{LOCK}.copy"  # which does not count as a file in the way
-            shutil.rmtree(copy, ignore_errors=True)
+            staging = path / f"{LOCK}.copy"  # `require_free` ignores names that begin with LOCK
+            shutil.rmtree(staging, ignore_errors=True)
             try:
-                copy.mkdir()
+                staging.mkdir()
                 for name in _COPIED:
                     if exists(self.path / name):
-                        files.copy_contents(self.path / name, copy / name)
-                files.sync(copy)
+                        files.copy_contents(self.path / name, staging / name)
+                files.sync(staging)
                 for name in _COPIED:
-                    if not exists(copy / name):
+                    if not exists(staging / name):
                         continue
-                    if (path / name).is_dir():  # such as a link to another disk
-                        files.copy_contents(copy / name, path / name)
+                    if (path / name).is_dir():  # the folder may be a link to another disk
+                        files.copy_contents(staging / name, path / name)
                     else:
-                        os.replace(copy / name, path / name)
+                        os.replace(staging / name, path / name)
             except OSError as error:
                 raise OSError(f"the run cannot be copied to {path}: {reason(error)}") from error
             finally:
-                shutil.rmtree(copy, ignore_errors=True)
+                shutil.rmtree(staging, ignore_errors=True)
 
     def clear(self) -> None:
         """Deletes the files of a run that has not trained, so that another one can start here."""
@@ -323,10 +330,10 @@ class RunDirectory:
         if self._is_stale:
             self._set_aside_edited_files(journal)
         (self.path / "result.json").unlink(missing_ok=True)
-        started, *resumed = journal.provenance
+        first_start, *resumptions = journal.provenance
         settings = to_stored(journal.setup.config)
-        started = {name: value for name, value in started.items() if name not in settings}
-        content = settings | started | {"resumed": resumed}
+        first_start = {name: value for name, value in first_start.items() if name not in settings}
+        content = settings | first_start | {"resumed": resumptions}
         if journal.setup.config.data.task is not None:
             content[_SIGNATURE] = sign(journal.setup.config)
         text = strict_json.dumps(records.with_checksum(content), indent=2)
@@ -350,8 +357,8 @@ class RunDirectory:
 
     def _set_aside_edited_files(self, journal: "Journal") -> None:
         """Sets aside the files that were edited since the run stopped, before they are rewritten."""
-        config = self.path / "config.json"
-        metrics = self.path / "metrics.jsonl"
+        config_path = self.path / "config.json"
+        metrics_path = self.path / "metrics.jsonl"
         known_metrics = list(journal.metrics)
         resumed_epoch = journal.provenance[-1]["from_epoch"]
         if self.has_result:
@@ -370,14 +377,15 @@ class RunDirectory:
             # Nothing proves the values of epochs after the checkpoint, which are trained again.
             return row.epoch > resumed_epoch or strict_json.dumps(row.flat()) in known_lines
 
-        text = metrics.read_bytes() if exists(metrics) else b""
+        text = metrics_path.read_bytes() if exists(metrics_path) else b""
         *lines, tail = text.split(b"\n")
         is_tail_unedited = not tail or tail.startswith(b"{")  # a kill may have cut the last line short
         if not (all(is_unedited(line) for line in lines) and is_tail_unedited):
-            ownership.set_aside(metrics, "differs from the checkpoint's metrics")
-        content = strict_json.read(config) if exists(config) else {}
+            ownership.set_aside(metrics_path, "differs from the checkpoint's metrics")
+        content = strict_json.read(config_path) if exists(config_path) else {}
         if "sha256" in content and content != records.with_checksum(content):
-            ownership.set_aside(config, "was edited", move=shutil.copyfile)  # a run always has one
+            # The file is copied, not moved, because a run must always have a config.json.
+            ownership.set_aside(config_path, "was edited", move=shutil.copyfile)
 
     def _saved_settings(self) -> Iterator[dict[str, Any]]:
         checkpoints = self.checkpoints
@@ -392,7 +400,9 @@ def _parse_metrics(line: bytes) -> EpochMetrics | None:
         stored = strict_json.loads(line)
         values = []
         for name in stored:
-            if name.startswith(("worker_", "process_")):  # a list, with a value for each
+            if name.startswith(
+                ("worker_", "process_")
+            ):  # these have a value for each worker or process
                 values.extend(stored[name])
             else:
                 values.append(stored[name])
@@ -406,7 +416,7 @@ def sign(config: Config) -> str | None:
     task_description = json.dumps([config.data.task, config.data.task_args, str(config.data.task_dir)])
     with contextlib.suppress(OSError, RuntimeError):  # RuntimeError if there is no home
         path = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip_jax/key")
-        with contextlib.suppress(OSError):  # it usually exists
+        with contextlib.suppress(OSError):  # the key usually exists already
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 file.write(secrets.token_bytes(32))

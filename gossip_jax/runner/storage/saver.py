@@ -1,4 +1,8 @@
-"""Decides when to save a checkpoint."""
+"""Decides when to save a checkpoint.
+
+Checkpoints are saved at *pauses*, where the training loop returns to the host. A save runs in the
+background, and is *confirmed* once all processes have finished it.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -11,7 +15,7 @@ from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
 
 _TIME_SHARE = 0.05  # the share of the time that is spent on checkpoints, if no interval is given
-_WITHIN_AN_EPOCH = 20.0  # the seconds of training before such a checkpoint may pause an epoch
+_WITHIN_AN_EPOCH = 20.0  # if no interval is given, the seconds of training before a save may pause it
 _BYTES_PER_SECOND = 1e9  # the assumed speed of a save, until one has been timed
 
 
@@ -56,7 +60,7 @@ class Saver:
         self._training_since: float | None = None  # the start of the training since the last pause
         self._saved_position = Position()
         self._is_first_unconfirmed = False  # whether the first save has started, and is not confirmed
-        # The best epochs so far. Each process's disk may hold other ones, and all must decide alike.
+        # The best epochs so far. The processes' disks may differ, and all need the same answer.
         local_epochs = self._only_journal.checkpoints.epochs() if keeps_last else []
         epochs_by_rank = self._processes.gather(local_epochs, list[int], "the saved epochs")
         self._best_epochs = {epoch for epochs in epochs_by_rank for epoch in epochs}
@@ -86,7 +90,7 @@ class Saver:
     def is_due(self, position: Position, insists: bool = False) -> bool:
         """Returns whether the runs are to be saved at a position.
 
-        They are saved if all processes vote for it, or if any process stops or `insists`. Further
+        They are saved if all processes vote for it, or if any process stops or `insists`. Later
         calls for the same position repeat the first answer.
         """
         if position == self._decided_position:
@@ -138,7 +142,7 @@ class Saver:
                 self.confirm()
 
     def confirm_first(self) -> None:
-        """Like `confirm`, for the first save only. Call it at a pause, before the journals change.
+        """Confirms the first save, if not yet done. Call it at a pause, before the journals change.
 
         `RunDirectory.require_checkpoints` relies on the first save preceding later metrics.
         """
@@ -146,7 +150,7 @@ class Saver:
             self.confirm()
 
     def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
-        """Saves the runs and confirms the save. Runs that are already saved are saved only `again`."""
+        """Saves the runs and confirms the save. A position is saved twice only if `again` is set."""
         position = position_of(runs)
         is_wanted = not self._is_needless(position) if again else position != self._saved_position
         if is_wanted:
@@ -180,18 +184,23 @@ class Saver:
     def _is_due(self, epoch: int, is_last: bool) -> bool:
         """Returns whether this process votes for a checkpoint at the end of an epoch."""
         settings = self._settings
-        every = settings.checkpoint_every
+        checkpoint_every = settings.checkpoint_every
         if self._saved_at is None and any(journal.is_unsaved for journal in self._journals):
-            return True  # the processes have changed
+            return True  # the processes have changed, and no checkpoint of theirs holds the state
         if any(journal.is_kept(Position(epoch)) for journal in self._journals):
             return True
-        is_uneven = bool(
+        has_short_last_interval = bool(
             settings.steps and settings.eval_every and settings.steps % settings.eval_every
         )
-        if is_uneven and epoch == settings.epochs - 1 and self._keeps_last and every != 0:
+        if (
+            has_short_last_interval
+            and epoch == settings.epochs - 1
+            and self._keeps_last
+            and checkpoint_every != 0
+        ):
             return True  # the last interval is shorter, so an extension continues from here
-        if every is not None:
-            return bool(every) and (is_last or epoch % every == 0)
+        if checkpoint_every is not None:
+            return bool(checkpoint_every) and (is_last or epoch % checkpoint_every == 0)
         return is_last or self._saved_at is None or self._is_time()
 
     def _is_best(self, runs: Sequence[Progress]) -> bool:

@@ -31,9 +31,10 @@ def local_leaves(setup: RunSpec, stacked: object) -> Iterator[tuple[str, np.ndar
 
 
 def to_devices(setup: RunSpec, states: Mapping[int, WorkerState]) -> WorkerState:
-    """Copies the states of this process's workers to the devices, as a stacked state. See `to_host`."""
+    """Copies the states of this process's workers to the devices, as a stacked state."""
     program = setup.engine.program
     rows = [states[worker] for worker in setup.engine.local_workers]
+    # Under All-reduce, the workers of a device may share one row of parameters and optimizer state.
     holders = rows[:: program.local.workers_per_device] if program.step.holds_one_model else rows
 
     def stack_on_devices(*trees: PyTree) -> PyTree:
@@ -80,14 +81,14 @@ def send(
     processes = setup.engine.processes
     if source == target:
         return arrays if processes.rank == target else None
-    received, size = processes.send(arrays, source, target)
+    received, num_bytes = processes.send(arrays, source, target)
     if processes.spans_hosts:
-        setup.log.other_bytes.add(size)
+        setup.log.other_bytes.add(num_bytes)
     return received
 
 
 def donor_of(worker: int, healthy: Sequence[int]) -> int:
-    """Returns the next healthy worker, in cyclic order."""
+    """Returns the worker whose state a restarted one copies: the next healthy one, in cyclic order."""
     for candidate in healthy:
         if candidate > worker:
             return candidate

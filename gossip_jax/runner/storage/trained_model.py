@@ -1,4 +1,9 @@
-"""Reads one replica from a run's checkpoints, without the dataset and without setting up training."""
+"""Reads one replica from a run's checkpoints, without the dataset and without setting up training.
+
+A worker is *lost* if its process has left the run, *isolated* if it was excluded for NaN or infinity,
+and *active* otherwise. A run is *foreign* if this user is not known to have trained it; its task is
+then not imported unless the user names it.
+"""
 
 import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -128,14 +133,14 @@ class TrainedModel:
         if not record.metrics or Position(record.metrics[-1].epoch) != self.position:
             return {}
         prefix = "aggregate_" if self.worker is None else "worker_"
-        scores = dict[str, float]()
+        scores: dict[str, float] = {}
         for name, score in record.result.scores.items():
             if name.startswith(prefix):
                 scores[name.removeprefix(prefix)] = score if self.worker is None else score[self.worker]
         return scores
 
     def variables(self, frozen: bool = True) -> dict[str, Any]:
-        """Returns the model as `load_model` does."""
+        """Returns the model as `load_model` does: its "params", and any "state" and "frozen" ones."""
         frozen_entry = {"frozen": self._frozen} if self._includes_frozen(frozen) else {}
         if self._reference is not None:
             params, state = self._trees(self._reference, may_skip_init=not frozen_entry)
@@ -171,11 +176,13 @@ class TrainedModel:
         saved = self._checkpoint
         num_workers = self.config.training.workers
         lost = _lost_workers(saved)
-        held = [worker for worker in range(num_workers) if worker not in lost and saved.holds(worker)]
-        absent = sorted(set(range(num_workers)) - lost - set(held))
+        held_workers = [
+            worker for worker in range(num_workers) if worker not in lost and saved.holds(worker)
+        ]
+        absent = sorted(set(range(num_workers)) - lost - set(held_workers))
         if absent:
             self.warnings.append(f"this machine lacks worker {_listed(absent)}")
-        for worker in held:
+        for worker in held_workers:
             yield worker, saved.model(worker, num_workers)
 
     def with_present_task(self) -> Config:
@@ -279,10 +286,11 @@ class TrainedModel:
             )
         held_out = ranking.held_out(best)
         validated_epochs = [validation.epoch for validation in ranking.metrics]
-        overall = ranking.best([best, *validated_epochs], held_out)
-        if overall is not None and overall not in saved:
+        overall_best = ranking.best([best, *validated_epochs], held_out)
+        if overall_best is not None and overall_best not in saved:
             self.warnings.append(
-                f"validation was better at {self.describe(Position(overall))}, which has no checkpoint"
+                f"validation was better at {self.describe(Position(overall_best))}, which has no "
+                "checkpoint"
             )
         if any(ranking.held_out(epoch) - held_out for epoch in validated_epochs):
             self.warnings.append(
@@ -290,7 +298,7 @@ class TrainedModel:
                 "validations without it"
             )
         if len(held_out) > 1:
-            num_unscored = sum(not ranking.has_mean(validation) for validation in ranking.metrics)
+            num_unscored = len([row for row in ranking.metrics if not ranking.has_mean(row)])
             if num_unscored:
                 self.warnings.append(
                     f"{num_unscored} of {len(ranking.metrics)} validations did not score the mean "
@@ -334,19 +342,19 @@ class TrainedModel:
         if self.worker is None and saved.mean is not None:
             return active
         wanted = active if self.worker is None else [self.worker]
-        held = [worker for worker in wanted if saved.holds(worker)]
-        if held != wanted:
-            missing = _listed(worker for worker in wanted if worker not in held)
+        held_workers = [worker for worker in wanted if saved.holds(worker)]
+        if held_workers != wanted:
+            missing = _listed(worker for worker in wanted if worker not in held_workers)
             where = self.describe(self.position)
             problem = f"the checkpoint at {where} on this machine lacks worker {missing}"
             remedy = "copy the run's folders from all machines together"
-            if not held:
+            if not held_workers:
                 raise ValueError(f"{problem}: export on the machine that trained it, or {remedy}")
             self.warnings.append(
-                f"{problem}, so this is the mean of worker {_listed(held)} alone; for that of "
+                f"{problem}, so this is the mean of worker {_listed(held_workers)} alone; for that of "
                 f"all, {remedy}"
             )
-        return held if self.worker is None else active
+        return held_workers if self.worker is None else active
 
     @functools.cached_property
     def _arrays(self) -> dict[str, np.ndarray]:
@@ -357,12 +365,12 @@ class TrainedModel:
         else:
             workers = self.workers if self.worker is None else [self.worker]
             stacked = saved.models(workers, self.config.training.workers)
-            averaged = self._averaged_prefixes if self.worker is None else ()
+            averaged_prefixes = self._averaged_prefixes if self.worker is None else ()
             weights = self._weights
             replica = {}
             for name in list(stacked):
                 leaf = stacked.pop(name)  # frees the other replicas as it goes
-                if name.startswith(averaged):
+                if name.startswith(averaged_prefixes):
                     replica[name] = _mean(leaf, weights)
                 else:
                     replica[name] = np.array(leaf[0])
@@ -386,7 +394,7 @@ class TrainedModel:
         return weights if weights.any() else None
 
     def _mean_replica(self) -> dict[str, np.ndarray]:
-        """Like `_arrays`, but a large model is averaged leaf by leaf."""
+        """Returns the mean replica's leaves. A large model is averaged leaf by leaf, to save memory."""
         saved = self._checkpoint
         num_workers = self.config.training.workers
         if saved.mean is not None:
@@ -395,14 +403,13 @@ class TrainedModel:
         if sum(leaf.size for leaf in replica.values()) * num_workers <= _MOST_STACKED:
             return self._arrays
         for name, leaf in replica.items():
-            if not (
-                name.startswith(self._averaged_prefixes) and jnp.issubdtype(leaf.dtype, jnp.inexact)
-            ):
+            is_averaged = name.startswith(self._averaged_prefixes)
+            if not (is_averaged and jnp.issubdtype(leaf.dtype, jnp.inexact)):
                 continue
             if leaf.size * num_workers <= _MOST_STACKED:
                 stacked = saved.models(self.workers, num_workers, (name,))[name]
                 replica[name] = _mean(stacked, self._weights)
-                del stacked  # before the next leaf is read
+                del stacked  # frees the memory before the next leaf is read
             else:
                 others = (
                     saved.model(worker, num_workers, (name,))[name] for worker in self.workers[1:]
@@ -522,6 +529,7 @@ def _task_reference(
 
 def _has_class(name: str) -> bool:
     """Returns whether a leaf lies in a container that is no dict, list or plain tuple."""
+    # Only those containers write every entry of a leaf's path in square brackets.
     keys = "".join(f"[{key!r}]" for key in leaves.path_of(name)[1:])
     return not name.endswith(keys)
 
@@ -545,19 +553,19 @@ def _as_trained(leaf: Any) -> Any:
 def _running_mean(first: np.ndarray, others: Iterable[np.ndarray], weights: np.ndarray) -> np.ndarray:
     """Averages arrays that are read one after another. It may round differently from `_mean`."""
     wide_dtype = np.result_type(first.dtype, np.float32)
-    shares = (weights / weights.sum()).tolist()
+    fractions = (weights / weights.sum()).tolist()
     offset = np.zeros(first.shape, wide_dtype)
-    for leaf, share in zip(others, shares[1:], strict=True):
-        # Equal values keep their bits, and the infinities of a mask give no NaN.
+    for leaf, fraction in zip(others, fractions[1:], strict=True):
+        # Equal values keep their bits, and the infinities of a logit mask give no NaN.
         differs = leaf != first
-        offset += share * np.subtract(
+        offset += fraction * np.subtract(
             leaf, first, out=np.zeros_like(offset), where=differs, dtype=wide_dtype
         )
     return np.asarray(first + offset, first.dtype)
 
 
 def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
-    """Returns the mean over workers, rounded as in the run's own evaluation.
+    """Returns the mean of a leaf of shape [workers, ...], rounded as in the run's own evaluation.
 
     The leaf must keep its shape: with another one, XLA may add the workers in another order.
     """

@@ -1,4 +1,9 @@
-"""The runs that a process has yet to train. Each waits for its data and for its checks."""
+"""The runs that a process has yet to train. Each waits for its data and for its checks.
+
+An *agenda* is all the runs that a command wants. They become known in *stages*, since some depend on
+the results of others, such as a row's tuning. A process *claims* a run or a download by a file in the
+results folder, so that no other process repeats the work. `run.group` is the folder of a run's table.
+"""
 
 import contextlib
 import functools
@@ -28,16 +33,17 @@ Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
 """Each dataset with the programs compiled for it, by `Resolved.data_key`."""
 
 _Errors = list[tuple[list[PlannedRun], Exception]]
+"""Runs that cannot start, with the reason."""
 
 
 class Download:
-    """A download, which starts at once in a thread. Of several processes, one does it.
+    """A download, which starts at once in a thread. Of several processes, only one downloads.
 
     Args:
       dataset: the name of a published dataset.
-      data_dir: see `published.download`.
+      data_dir: the directory that holds the datasets, or None for the default.
       results: the results folder, which gets the claim.
-      command: see `Claims`.
+      command: a word that the processes of one command have in common.
 
     Attributes:
       error: why the download has failed, if it has.
@@ -49,7 +55,7 @@ class Download:
         self.control = published.Control()
         self._claims = Claims(command)
         folder = results / "checkpoints" / f".{dataset}-{digest(str(data_dir))}.claims"
-        # A daemon that nobody waits for, since a server may keep it in a system call.
+        # The thread is a daemon that nobody waits for, since a server may block it in a system call.
         self._thread = threading.Thread(target=self._run, args=(dataset, data_dir, folder), daemon=True)
         self._thread.start()
 
@@ -72,7 +78,8 @@ class Download:
                     raise OSError(cause)
                 if self.control.stop.wait(claims.POLL_INTERVAL):
                     raise OSError("the download was stopped")
-            published.download(dataset, data_dir, self.control)  # It verifies files that are there.
+            # If another process has downloaded the files, this call only verifies them.
+            published.download(dataset, data_dir, self.control)
             claim.finish()
         except Exception as error:
             self.error = error
@@ -123,7 +130,7 @@ class Backlog:
         self.kinds: dict[Key, tuple[Hashable | None, int]] = {}
         self.known: set[Key] = set()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
-        self._collected: set[Download] = set()
+        self._collected: set[Download] = set()  # the ended downloads that `add` may use
         self._unreadable: dict[object, Exception] = {}  # by `Resolved.data_key`
         self._warned: set[str] = set()
         self._compiled = functools.cache(Resolved.compiled)
@@ -140,16 +147,18 @@ class Backlog:
           OSError: a file cannot be read or written.
         """
         results = self._results
-        is_first = not self.known
+        is_first_stage = not self.known
         new_keys = {run.key for run in runs} - self.known
         if not new_keys and not any(self._is_unchecked(run) and not self.awaited(run) for run in runs):
             return
         finished = {run.key: run for run in runs if run.record(results) is not None}
-        if is_first:
-            done = sum(run.has_record(results) for run in self.expected)
-            if done:
+        if is_first_stage:
+            num_finished = len([run for run in self.expected if run.has_record(results)])
+            if num_finished:
                 self._report(
-                    Note(f"{done} of {len(self.expected)} runs are there already", is_common=True)
+                    Note(
+                        f"{num_finished} of {len(self.expected)} runs are there already", is_common=True
+                    )
                 )
         for run in runs:
             if run.key in finished:
@@ -166,13 +175,17 @@ class Backlog:
         config_by_data = {run.config.data_key: run.config for run in missing}
         for config in config_by_data.values():
             self._read(config)
-        if is_first and missing and all(run.config.data_key in self._unreadable for run in missing):
+        if (
+            is_first_stage
+            and missing
+            and all(run.config.data_key in self._unreadable for run in missing)
+        ):
             raise self._unreadable[missing[0].config.data_key]
         self._give_up_unreadable()
         readable = [run for run in missing if run.config.data_key in self.datasets]
-        to_check = [run for run in readable if self._is_unchecked(run)]
-        warnings, errors = self._check(to_check)
-        if is_first:
+        unchecked = [run for run in readable if self._is_unchecked(run)]
+        warnings, errors = self._check(unchecked)
+        if is_first_stage:
             for failed, error in errors:
                 if not is_bad_input(error):
                     continue
@@ -183,7 +196,7 @@ class Backlog:
         for failed, error in errors:
             self.give_up(failed, Failure.before_training(error, self.label(failed)))
         for table in self._tables:
-            if any(run.group == table.group for run in (*finished.values(), *to_check)):
+            if any(run.group == table.group for run in (*finished.values(), *unchecked)):
                 table_file.save_copy(table, results)
 
     def set_up(self, run: PlannedRun) -> RunSpec:
@@ -244,12 +257,12 @@ class Backlog:
 
     def free_programs(self, runs: Iterable[PlannedRun]) -> bool:
         """Drops the programs of these runs that no later one shares. Returns whether there were any."""
-        later = list(self.missing.values())
-        later.extend(run for run in self.expected if run.key not in self.known)
+        later_runs = list(self.missing.values())
+        later_runs.extend(run for run in self.expected if run.key not in self.known)
         has_dropped = False
         for run in runs:
             compiled = self._compiled(run.config)
-            if not any(self._compiled(other.config) == compiled for other in later):
+            if not any(self._compiled(other.config) == compiled for other in later_runs):
                 _, programs = self.datasets[run.config.data_key]
                 programs.drop(compiled)
                 has_dropped = True
@@ -285,27 +298,27 @@ class Backlog:
 
     def _check(self, runs: Sequence[PlannedRun]) -> tuple[list[str], _Errors]:
         """Returns the warnings about missing runs, and the seeds that cannot start, with the reason."""
-        warnings = list[str]()
-        errors = _Errors()
+        warnings: list[str] = []
+        errors: _Errors = []
         rows: dict[tuple[str, str], list[PlannedRun]] = {}
         for run in runs:
             rows.setdefault((run.group, run.name), []).append(run)
-        for seeds in rows.values():
+        for row_runs in rows.values():
             try:
-                setup = self.set_up(seeds[-1])
-                if seeds[-1].choice and not setup.has_validation:
+                setup = self.set_up(row_runs[-1])
+                if row_runs[-1].choice and not setup.has_validation:
                     raise ValueError(
                         "the data has no validation set, and its test set must not choose among tuned "
                         "values: give it one, as in Dataset(validation=...)"
                     )
-                warnings += [f"{seeds[-1].label}: {warning}" for warning in advice.warnings(setup)]
+                warnings += [f"{row_runs[-1].label}: {warning}" for warning in advice.warnings(setup)]
                 kind = run_groups.kind_of(setup), run_groups.default_size(setup)
-                for run in seeds:
+                for run in row_runs:
                     self.kinds[run.key] = kind
             except Exception as error:
-                errors.append((seeds, error))
+                errors.append((row_runs, error))
                 continue
-            for run in seeds:
+            for run in row_runs:
                 try:
                     checkpoints = run.checkpoints(self._results)
                     if checkpoints.positions():
@@ -332,6 +345,7 @@ class Backlog:
             dataset = config.load(may_download=bool(download))
             self.datasets[config.data_key] = dataset, Programs(dataset)
         except Exception as error:
+            # With --download, a ValueError may mean missing files, so one download is tried.
             if download or not (config.data.download and isinstance(error, ValueError)):
                 self._unreadable[config.data_key] = error
                 return

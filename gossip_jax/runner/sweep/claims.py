@@ -30,7 +30,7 @@ from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.files import past_stale_handles, reason
 from gossip_jax.runner.util.messages import progress
 
-_HEARTBEAT = 5.0  # seconds
+_HEARTBEAT = 5.0  # seconds between heartbeats
 _TIMEOUT = 60.0
 """Seconds without a heartbeat that end a claim. The observer measures them, since clocks differ."""
 POLL_INTERVAL = 0.25  # seconds between attempts to take a claim
@@ -48,7 +48,7 @@ class Holder(msgspec.Struct, frozen=True):
     command: str  # a word that the processes of one command have in common
     state: Literal["held", "released", "failed"] = "held"
     heartbeats: int = 0
-    cause: str = ""  # of the failure
+    cause: str = ""  # the cause of the failure
 
 
 class ClaimLost(Exception):
@@ -133,6 +133,7 @@ class Claim:
         except FileNotFoundError:
             return False
         process_of = operator.attrgetter("machine", "pid", "command")
+        # A file that cannot be parsed has no holder, and is taken to be this process's still.
         return holder is None or process_of(holder) == process_of(self._holder)
 
     def _is_last(self) -> bool:
@@ -158,7 +159,7 @@ class Claims:
         self._taken = weakref.WeakSet[Claim]()  # A claim's thread references it while it is held.
 
     def close(self) -> None:
-        """Releases any claim that an interrupt has left held. In a notebook, it would beat for ever."""
+        """Releases any claim that an interrupt has left held. In a notebook, it would never expire."""
         for claim in list(self._taken):
             claim.release()
 
@@ -177,8 +178,8 @@ class Claims:
         except OSError as error:
             self._heartbeats.pop(folder, None)  # the holder may have been cut off too
             self._errors[folder] += 1
-            allowed = _TIMEOUT / POLL_INTERVAL if error.errno in _OUTAGE_ERRORS else _ATTEMPTS
-            if self._errors[folder] < allowed:
+            max_errors = _TIMEOUT / POLL_INTERVAL if error.errno in _OUTAGE_ERRORS else _ATTEMPTS
+            if self._errors[folder] < max_errors:
                 return None
             raise OSError(f"it cannot be claimed: {reason(error)}") from error
         del self._errors[folder]
@@ -284,7 +285,7 @@ def _with_retries[T](call: Callable[[], T]) -> T:
 
 @functools.cache
 def _machine() -> str:
-    """Returns a word that is equal for processes that can see each other's IDs."""
+    """Returns a word that is equal for processes that can see each other's process IDs."""
     parts = [socket.gethostname(), os.getuid()]
     with contextlib.suppress(OSError):  # containers may share a name, and so may hosts
         parts += [Path("/proc/sys/kernel/random/boot_id").read_text(), os.readlink("/proc/self/ns/pid")]

@@ -1,4 +1,8 @@
-"""Trains the agenda of a command that runs tables: in this process, or in those of `--jobs`."""
+"""Trains the agenda of a command that runs tables: in this process, or in those of `--jobs`.
+
+The *agenda* is all the runs that the command wants. A *job* trains one run or group after another on
+its *share* of the host's devices. The `Outlook` collects what the jobs report.
+"""
 
 import contextlib
 import dataclasses
@@ -51,10 +55,10 @@ def train(
 
     Args:
       options: the command's flags.
-      max_workers: see `SweepOptions.prepare`.
+      max_workers: the most workers of any row, which sets the number of CPU devices.
       make_agenda: called in each process once it has its devices, since a user's code may use them.
       console: shows the progress.
-      deadline: see `Sweep`.
+      deadline: the time of `time.monotonic` at which training stops.
       is_call: whether this is a Python call, which has one job and leaves the process to its caller.
 
     Raises:
@@ -88,10 +92,13 @@ def train_here(
     deadline: float = math.inf,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> Outlook:
-    """Trains like `train` with one job, but in any thread and without handling signals. See `Sweep`."""
+    """Trains the missing runs in this process, until the `deadline` or until `should_stop` is true.
+
+    Unlike `train`, it handles no signals, and so works in any thread.
+    """
     outlook = Outlook()
-    shown_warnings = set[str]()
-    cell = cell_of(console)
+    shown_warnings: set[str] = set()
+    cell = cell_of(console)  # the display in a notebook's cell; None outside a notebook
 
     def report(event: Event) -> None:
         outlook.add(event)
@@ -154,12 +161,12 @@ def _divide_devices(options: SweepOptions, start: Callable[[], Agenda]) -> list[
 def _needs_of_missing_runs(options: SweepOptions, agenda: Agenda, devices: Devices) -> Needs:
     """Returns what the missing runs need. Their memory, a slow estimate, is given only if needed."""
     runs = [run for run in distinct(agenda.expected()) if not run.has_record(options.out)]
-    workers = max((run.config.training.workers for run in runs), default=1)
-    needs = Needs(len(runs), 1 if options.backend == "vmap" else workers)
+    max_workers = max((run.config.training.workers for run in runs), default=1)
+    needs = Needs(len(runs), 1 if options.backend == "vmap" else max_workers)
     if options.num_jobs == "auto" and devices.platform == "cpu" and devices.best_jobs(needs) > 1:
         # runs_at_once="auto" groups only small runs, so it counts as one.
-        at_once = 1 if options.runs_at_once == "auto" else options.runs_at_once
-        return needs._replace(memory=footprint(runs, at_once))
+        runs_at_once = 1 if options.runs_at_once == "auto" else options.runs_at_once
+        return needs._replace(memory=footprint(runs, runs_at_once))
     return needs
 
 
@@ -172,7 +179,7 @@ def _train_in_jobs(
     deadline: float,
 ) -> Outlook:
     """Trains the agenda in a forked process for each share of the devices."""
-    command = secrets.token_hex(8)
+    command = secrets.token_hex(8)  # by this word, the jobs recognise each other's claims on runs
     draws_bars = has_bars(console)  # A job cannot find that out, since its output is a pipe.
 
     def work(job: Job, skipped: Collection[Path], send: Report) -> None:

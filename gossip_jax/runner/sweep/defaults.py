@@ -2,7 +2,11 @@
 
 Some protocols have their own default learning rate and momentum, and the default outer optimizer
 depends on the number of periods. That suits a single run, but in a table a difference between rows
-would then be that of their optimizers.
+would then stem from their optimizers.
+
+A row's *grid* holds the values that it tunes, and a *choice* is one combination of them. An *open*
+default is an option of the outer optimizer that is still to be derived from the run's length. A table's
+*copy* is the version stored in the results folder.
 """
 
 import contextlib
@@ -34,16 +38,17 @@ def require_equal_data(rows: Sequence[Row], options: SweepOptions) -> None:
         if not tuned:
             continue
         config = options.config_of(row)
-        total = config["total_examples"]
-        if total and "batch_size" in tuned:
-            for size in dict(row.grid)["batch_size"]:
-                left_out = total % size
-                if total > EQUAL_DATA * (total - left_out):
+        total_examples = config["total_examples"]
+        if total_examples and "batch_size" in tuned:
+            for batch_size in dict(row.grid)["batch_size"]:
+                num_left_out = total_examples % batch_size
+                if total_examples > EQUAL_DATA * (total_examples - num_left_out):
                     raise ValueError(
-                        f"row {escaping.one_line(row.label)}: a batch_size of {size} would leave out "
-                        f"{left_out} of the {total} total_examples: make those a multiple of each value"
+                        f"row {escaping.one_line(row.label)}: a batch_size of {batch_size} would "
+                        f"leave out {num_left_out} of the {total_examples} total_examples: make those "
+                        "a multiple of each value"
                     )
-        is_in_steps = config["steps"] is not None and total is None
+        is_in_steps = config["steps"] is not None and total_examples is None
         if "participation" in tuned:
             name = "participation"
             remedy = "expand it instead"
@@ -109,9 +114,8 @@ def unequal_defaults(runs: Sequence[tuple[Row, Mapping[str, Any]]]) -> str:
     for row, stored in runs:
         config = row.config
         skipped = config.named | config.unused
-        if (
-            config.spec.defaults.get("momentum") == 0
-        ):  # The protocol's momentum replaces the optimizer's.
+        if config.spec.defaults.get("momentum") == 0:
+            # The protocol's momentum replaces the optimizer's.
             skipped |= {"momentum"}
         compared: list[tuple[str, str]] = []
         if has_protocol_defaults:
@@ -142,7 +146,7 @@ def _unequal_defaults_of_table(table: Table, num_steps: Callable[[Row], int | No
     rows = [row.at(choice) for row in table.rows for choice in row.choices]
     has_open_defaults = [bool(outer.open_defaults(row.config)) for row in rows]
     # Counting the steps may read a dataset, so it is done only if several rows derive defaults.
-    needs_steps = sum(has_open_defaults) > 1
+    needs_steps = has_open_defaults.count(True) > 1
     runs: list[tuple[Row, dict[str, Any]]] = []
     for row, is_open in zip(rows, has_open_defaults, strict=True):
         steps = num_steps(row) if is_open and needs_steps else None

@@ -18,11 +18,14 @@ from gossip_jax.runner.trainer.setup import RunSpec, set_up
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.runner.util.flag_names import flag
 
-_MEMORY_OF_A_JOB = 2**32  # bytes on the host, which `auto` allows for at least
+_MEMORY_OF_A_JOB = 2**32  # the least host memory, in bytes, that `--jobs auto` reserves for a job
 _PROCESS = 2**30  # bytes of the interpreter, the libraries and the compiler
-_STATES = 3  # a worker's state, its copy for a checkpoint, and its gradients and messages
-_DATASETS = 3  # the examples, their shards, and an epoch's batches
-_TPU_BOUNDS = {1: "1,1,1", 2: "1,2,1", 4: "2,2,1"}  # by the number of chips of a process
+# A worker's state counts 3 times: itself, its copy for a checkpoint, and its gradients and messages.
+_STATES = 3
+# A dataset counts 3 times: the examples, their shards, and an epoch's batches.
+_DATASETS = 3
+# The shape (x, y, z) of the grid of a process's TPU chips, by their number.
+_TPU_BOUNDS = {1: "1,1,1", 2: "1,2,1", 4: "2,2,1"}
 _FIRST_TPU_PORT = 8476
 
 
@@ -38,8 +41,8 @@ class Devices(NamedTuple):
     """What a host trains on."""
 
     platform: str
-    number: int  # of devices; for the CPU, of cores
-    per_chip: int = 1  # some TPU chips are two devices, which one process must own
+    number: int  # the number of devices, or of cores for the CPU
+    per_chip: int = 1  # devices per chip; some TPU chips are two, and one process must own both
 
     @classmethod
     def of_jax(cls) -> Devices:
@@ -58,14 +61,14 @@ class Devices(NamedTuple):
 
     @property
     def chips(self) -> int:
-        """The number of units that jobs can have."""
+        """The number of GPUs, TPU chips or CPU cores, which are the units that jobs divide."""
         return self.number // self.per_chip
 
     def best_jobs(self, needs: Needs) -> int:
-        """Returns the most jobs of which each has the devices and the memory for the largest run."""
-        by_devices = self.chips // math.ceil(needs.devices / self.per_chip)
-        by_memory = memory.host_limit() // max(needs.memory, _MEMORY_OF_A_JOB)
-        return max(min(by_devices, by_memory, needs.runs), 1)
+        """Returns the largest number of jobs that each get enough devices and memory for any run."""
+        device_limit = self.chips // math.ceil(needs.devices / self.per_chip)
+        memory_limit = memory.host_limit() // max(needs.memory, _MEMORY_OF_A_JOB)
+        return max(min(device_limit, memory_limit, needs.runs), 1)
 
     def divide(self, jobs: int | Literal["auto"], needs: Needs) -> list[Share]:
         """Returns a share for each job, but for no more jobs than there are runs.
@@ -82,7 +85,8 @@ class Devices(NamedTuple):
         jobs = self.best_jobs(needs) if jobs == "auto" else min(jobs, needs.runs)
         if jobs <= 1:
             return [Share(self, {}, f"all {self}")]
-        if self.platform == "cpu":  # jobs are not pinned to cores, whose number changes the rounding
+        if self.platform == "cpu":
+            # Jobs are not pinned to cores, because the number of cores changes the rounding.
             return [Share(self, {}, f"job {number + 1}") for number in range(jobs)]
         chips_per_job = self.chips // jobs
         selecting_variables = _gpu_variables
@@ -91,7 +95,7 @@ class Devices(NamedTuple):
             selecting_variables = _tpu_variables
         devices = self._replace(number=chips_per_job * self.per_chip)
         plural = "s" if chips_per_job > 1 else ""
-        shares = list[Share]()
+        shares: list[Share] = []
         for indices in equal_parts(jobs * chips_per_job, jobs):
             variables = selecting_variables(indices)
             listed, *_ = variables.values()  # The first variable lists the devices.
@@ -131,8 +135,8 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
     A run that cannot be set up does not count, since it will not train.
     """
     loaded: dict[Hashable, Dataset] = {}
-    activations: dict[Hashable, int] = {}
-    largest = 0
+    activation_bytes: dict[Hashable, int] = {}
+    largest_run_bytes = 0
     distinct_configs = {(run.config.data_key, run.config.compiled()): run.config for run in runs}
     for config in distinct_configs.values():
         with contextlib.suppress(Exception):
@@ -140,17 +144,19 @@ def footprint(runs: Sequence[PlannedRun], runs_at_once: int = 1) -> int:
                 loaded[config.data_key] = _load(config)
             setup = set_up(config, loaded[config.data_key])
             training = config.training
-            model = config.data_key, *config.select(config.task.options).values()
-            key = (*model, training.batch_size // training.workers)
-            if key not in activations:
-                activations[key] = _activations(setup)
-            worker_bytes = _STATES * num_bytes(setup.engine.worker_state) + activations[key]
+            model_key = config.data_key, *config.select(config.task.options).values()
+            key = (*model_key, training.batch_size // training.workers)
+            if key not in activation_bytes:
+                activation_bytes[key] = _activations(setup)
+            worker_bytes = _STATES * num_bytes(setup.engine.worker_state) + activation_bytes[key]
             frozen_bytes = num_bytes(setup.engine.program.local_frozen)
-            largest = max(largest, runs_at_once * training.workers * worker_bytes + frozen_bytes)
+            largest_run_bytes = max(
+                largest_run_bytes, runs_at_once * training.workers * worker_bytes + frozen_bytes
+            )
     # A process keeps all datasets that it has read.
     splits = [(dataset.train, dataset.validation, dataset.test) for dataset in loaded.values()]
     data_bytes = sum(getattr(array, "nbytes", 0) for array in jax.tree.leaves(splits))
-    return _PROCESS + largest + _DATASETS * data_bytes
+    return _PROCESS + largest_run_bytes + _DATASETS * data_bytes
 
 
 def _load(config: Resolved) -> Dataset:
@@ -169,17 +175,17 @@ def _activations(setup: RunSpec) -> int:
     model = program.initial_model.result
     batch_size = program.learner(program.frozen).eval_batch_size or data.number_of(setup.test)
     score = program.trace("score", *model, data.batch_shapes(setup.test, batch_size))
-    total = 0
+    total_bytes = 0
     for trace in (program.gradient(setup.batches.batch), score):
         analysis = trace.staged().lower().compile(xla.quick_to_compile()).memory_analysis()
         if analysis:
-            total += analysis.temp_size_in_bytes
-    return total
+            total_bytes += analysis.temp_size_in_bytes
+    return total_bytes
 
 
 def _cores() -> int:
     """Returns the cores that this process may use. A container's quota may allow fewer than it sees."""
-    limits = list[list[str]]()  # each with a quota and a period, in microseconds
+    limits: list[list[str]] = []  # each with a quota and a period, in microseconds
     for folder in memory.cgroup_folders(""):  # cgroup v2
         with contextlib.suppress(OSError):
             limits.append((folder / "cpu.max").read_text().split())

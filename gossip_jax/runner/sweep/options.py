@@ -1,4 +1,9 @@
-"""The flags of the commands that run tables, and the runs that follow from them."""
+"""The flags of the commands that run tables, and the runs that follow from them.
+
+A row's *grid* holds the values that it tunes, and a *choice* is one combination of them. A *trial* is
+the run of one choice with `TUNING_SEED`. A *branch* is a row that starts from the runs of its *parent*
+row.
+"""
 
 import dataclasses
 import functools
@@ -29,7 +34,7 @@ MAX_JOBS = 256
 MAX_RUNS = 20_000
 """The number of rows times the number of seeds."""
 
-_SPAN = re.compile(r" *(\d+)(?:-(\d+))? *")
+_SPAN = re.compile(r" *(\d+)(?:-(\d+))? *")  # one seed, such as 2, or a range, such as 5-9
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -111,9 +116,9 @@ class SweepOptions:
                     f"table: {flag('seeds')} must be a number of runs, {listed}; got {text}"
                 )
             spans.append((int(match[1]), int(match[2] or match[1])))
-        count = sum(last - first + 1 for first, last in spans)
-        if count > MAX_SEEDS:
-            raise ValueError(f"table: {flag('seeds')} must be {MAX_SEEDS} or less; got {count}")
+        num_seeds = sum(last - first + 1 for first, last in spans)
+        if num_seeds > MAX_SEEDS:
+            raise ValueError(f"table: {flag('seeds')} must be {MAX_SEEDS} or less; got {num_seeds}")
         largest = max(last for _, last in spans)
         if largest >= 2**32:
             raise ValueError(f"table: {flag('seeds')} must be below 2^32; got {largest}")
@@ -213,18 +218,21 @@ class SweepOptions:
     def _start_step(self, row: Row, parent: Resolved) -> int | None:
         """Returns the step of its parent run at which a row starts, or None for the last step.
 
-        The parent may end before that step if the flags shorten it. Otherwise this raises ValueError.
+        If the flags shorten the parent run, the row may start from its end instead. If the parent run
+        is too short as the table gives it, this raises ValueError.
         """
         _, step = split_step(row.config["init_from"])
-        length = parent.training.steps
-        is_beyond = bool(step and length and step > length)
+        parent_steps = parent.training.steps
+        is_beyond = bool(step and parent_steps and step > parent_steps)
         if is_beyond and self.steps is None:
-            raise ValueError(f"row {row.label} starts from step {step} of a run of {length} steps")
+            raise ValueError(
+                f"row {row.label} starts from step {step} of a run of {parent_steps} steps"
+            )
         return None if is_beyond or self.epochs is not None else step
 
     @functools.cached_property
     def _cached_template(self) -> Callable[[Table, Row], PlannedRun]:
-        """`_template` with a cache. Resolving is slow, and a sweep often asks for its runs."""
+        """`_template` with a cache, since resolving is slow and a sweep often asks for its runs."""
         return functools.cache(self._template)
 
     def _template(self, table: Table, row: Row) -> PlannedRun:
@@ -256,7 +264,11 @@ class SweepOptions:
         )
 
     def folders_of(self, table: Table, row: Row) -> tuple[str, ...]:
-        """Returns the folders with the one checkpoint that a row's `init_from` stands for."""
+        """Returns the folders with the one checkpoint that a row's `init_from` stands for.
+
+        The checkpoint of a run outside the table is first copied to OUT/sources, so that all runs start
+        from the same one.
+        """
         folders = table.folders_of(row)
         if not folders or table.parent_of(row):
             return folders

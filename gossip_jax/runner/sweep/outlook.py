@@ -1,4 +1,8 @@
-"""The events by which a sweep reports, and what follows: its progress, failures and remaining time."""
+"""The events by which a sweep reports, and what follows: its progress, failures and remaining time.
+
+A *sweep* trains the missing runs of one or more tables. In this module, a run's *group* is the folder
+of its table.
+"""
 
 import collections
 import datetime
@@ -18,7 +22,7 @@ from gossip_jax.runner.util.xla import is_out_of_memory, is_runtime_failure
 
 RESUME_HINT = "run the same command to resume"
 
-_MAX_LABELS = 5  # that one message names
+_MAX_LABELS = 5  # the most labels of runs that one message names
 
 
 class Entry(NamedTuple):
@@ -46,7 +50,7 @@ class Training(NamedTuple):
 class Ended(NamedTuple):
     """The process has stopped training the runs of its last `Training`."""
 
-    is_finished: bool = False  # it has written their records
+    is_finished: bool = False  # whether the process has written their records
 
 
 class Note(NamedTuple):
@@ -69,7 +73,8 @@ class Failure(NamedTuple):
     @classmethod
     def of(cls, error: Exception, label: str = "", runs: Sequence[Entry] = ()) -> Failure:
         """Describes an exception in one line. It keeps no frame, since frames hold arrays."""
-        if is_runtime_failure(error) and "Traceback" in brief(error):  # of a callback in a program
+        if is_runtime_failure(error) and "Traceback" in brief(error):
+            # A Python callback in a compiled program has raised; the last line gives its error.
             return cls(label, runs, str(error).strip().splitlines()[-1], 1)
         if is_out_of_memory(error):
             return cls(label, runs, explain_out_of_memory(error), 2)
@@ -83,7 +88,7 @@ class Failure(NamedTuple):
 
     @classmethod
     def before_training(cls, error: Exception, label: str = "") -> Failure:
-        """Like `of`, but the failure is final if the error `is_bad_input`."""
+        """Describes an exception from before the first step. Bad input makes the failure final."""
         return cls.of(error, label)._replace(is_final=is_bad_input(error))
 
     def warning(self, place: str = "") -> str:
@@ -102,9 +107,9 @@ def is_bad_input(error: BaseException) -> bool:
     errors = [error]
     if error.__cause__ is not None:  # An error in a user's code is wrapped.
         errors.append(error.__cause__)
-    is_of_device = any(is_runtime_failure(raised) or is_out_of_memory(raised) for raised in errors)
+    is_device_error = any(is_runtime_failure(raised) or is_out_of_memory(raised) for raised in errors)
     is_too_large = any(isinstance(raised, DoesNotFitError) for raised in errors)
-    return isinstance(error, ValueError | OSError) and not (is_of_device or is_too_large)
+    return isinstance(error, ValueError | OSError) and not (is_device_error or is_too_large)
 
 
 class Failed(Stopped):
@@ -201,7 +206,10 @@ class Outlook:
         return bool(self._missing)
 
     def look_for_records(self, asks_server: bool = False) -> None:
-        """Notes which runs have finished, also in other commands. See `exists_on_server`."""
+        """Notes which runs have finished, also in other commands.
+
+        `asks_server` bypasses the cache of a network file system.
+        """
         exists = exists_on_server if asks_server else os.path.exists
         self._missing = [run for run in self._missing if not exists(run.record)]
 
@@ -231,20 +239,20 @@ class Outlook:
 
     def _time_left(self) -> tuple[float | None, collections.Counter[str]]:
         """Returns the seconds left for the runs with an estimate, and counts the others by group."""
-        timed: dict[tuple[str, ...], list[float]] = {}
+        seconds_by_key: dict[tuple[str, ...], list[float]] = {}
         for run, seconds in self._seconds.items():
             for key in ((run.group, run.row), (run.group,)):
-                timed.setdefault(key, []).append(seconds)
-        means = {key: statistics.fmean(values) for key, values in timed.items()}
-        remaining = list[float]()
-        untimed = collections.Counter[str]()
+                seconds_by_key.setdefault(key, []).append(seconds)
+        means = {key: statistics.fmean(values) for key, values in seconds_by_key.items()}
+        remaining_seconds: list[float] = []
+        untimed: collections.Counter[str] = collections.Counter()
         for run in self._missing:
             mean_seconds = means.get((run.group, run.row), means.get((run.group,)))
             if mean_seconds is None:
                 untimed[run.group] += 1
             else:
-                remaining.append(self._seconds_left.get(run, mean_seconds))
-        if not remaining:
+                remaining_seconds.append(self._seconds_left.get(run, mean_seconds))
+        if not remaining_seconds:
             return None, untimed
         # The processes share the work, but cannot end before the longest run does.
-        return max(sum(remaining) / self.processes, max(remaining)), untimed
+        return max(sum(remaining_seconds) / self.processes, max(remaining_seconds)), untimed

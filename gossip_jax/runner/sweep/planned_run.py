@@ -1,4 +1,8 @@
-"""`PlannedRun`: one run of a table, with the places of its record and checkpoints."""
+"""`PlannedRun`: one run of a table, with the places of its record and checkpoints.
+
+A row's *grid* holds the values that it tunes, and a *choice* is one combination of them. A *claim* is
+the file by which a process reserves a run. `results` is always the results folder.
+"""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -21,15 +25,13 @@ Key = tuple[str, str, int]
 class PlannedRun(NamedTuple):
     """One seed of one row, with one choice from its grid."""
 
-    label: str  # of its row
-    group: str  # of its table
+    label: str  # the label of its row
+    group: str  # the folder of its table
     name: str  # the folder of its record, shared by all seeds
     config: Resolved
     choice: str = ""  # the values from the grid, for progress messages
     old_names: tuple[str, ...] = ()  # other folders that may hold its record
-    parent_record: Path | None = (
-        None  # the record of the run that it starts from, if that is of its table
-    )
+    parent_record: Path | None = None  # the record of the run in its table that it starts from
     is_parent: bool = False  # whether other rows start from it
 
     @property
@@ -94,16 +96,19 @@ def model_path(record: Path) -> Path:
 def expected_settings(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings that a `stored` run must have to count as a run of `config`.
 
-    It may differ in `on_nan`, which the report marks, in its `origin` and `task_info`, which `versions`
-    compares, in settings that the run does not read, and in those that only a user's code can compare.
-    A stored run may have its `kept_defaults`.
+    The stored run may differ in:
+
+    - `on_nan`, which the report marks;
+    - `origin` and `task_info`, which `versions.py` compares;
+    - settings that the run does not read, or that only a user's code can compare;
+    - defaults of an earlier release, which it keeps.
     """
     may_differ = ("on_nan", "origin", "task_info", *config.left_to_factories)
     expected = config.settings() | {name: stored[name] for name in may_differ}
     earlier_defaults = kept_defaults(config, stored) | outer.derived_earlier(config, stored)
     expected.update(earlier_defaults)
     different = {name for name, value in stored.items() if expected.get(name, value) != value}
-    if different:  # Resolving is slow.
+    if different:  # Resolving is slow, so it is done only if needed.
         unused = resolve(config.replace(**earlier_defaults)).unused
         for name in different & unused:
             expected[name] = stored[name]

@@ -1,7 +1,9 @@
 """The jobs of a command: their processes, and what becomes of one that fails.
 
-The processes divide the runs by claims, as separate commands do. They are forked, which saves their
-imports, so the parent must have no JAX backend and no thread.
+A *job* is a share of the host's devices, on which one process after another trains. The processes
+divide the runs by *claims*, which are files in the results folder, as separate commands do. They are
+forked, which saves their imports, so the parent must have no JAX backend and no thread. A failure is
+*final* if it would happen on any device.
 
 An error does not tell whether the run or the device has caused it. So a job ends after three failures
 in a row, and a broken device cannot fail a whole table. The last job continues, so that broken runs
@@ -89,10 +91,10 @@ class Pool:
         self._console = console
         self._deadline = deadline
         self._request = StopRequest()
-        self._signals = list[int]()
-        self._common_lines = set[str]()
+        self._signals: list[int] = []
+        self._common_lines: set[str] = set()
         self._jobs = jobs
-        self._running = dict[Job, Process]()
+        self._running: dict[Job, Process] = {}
         self._skipped: set[Path] = set()  # the records of the runs that no new process tries
         self._killed: set[Path] = set()  # the records of the runs whose process has died once
         self._ended: dict[Job, Failure] = {}  # the jobs that get no more runs, with the reason
@@ -103,7 +105,7 @@ class Pool:
 
         Raises:
           Interrupted: a signal arrived, and all have saved their runs.
-          Failed: a second one arrived.
+          Failed: a second signal arrived.
         """
         with children.noting_signals(self._signals), RunsProgress(self._console) as display:
             try:
@@ -137,15 +139,16 @@ class Pool:
     def _poll(self, job: Job) -> None:
         """Handles the events of a job's process. If that has ended, the job ends or starts another."""
         process = self._running[job]
-        number = self._jobs.index(job)
-        code = process.exitcode  # before the pipes are read, so that nothing is missed
+        job_index = self._jobs.index(job)
+        # The exit code is read before the pipes, so that no event of an ended process is missed.
+        code = process.exitcode
         for event in process.read():
             self._handle_event(job, event)
         if code is None:
             return
         self._running.pop(job).close()
-        training = self._outlook.training.get(number)
-        self._outlook.add(Ended(), number)
+        training = self._outlook.training.get(job_index)
+        self._outlook.add(Ended(), job_index)
         if self._request.signal or job in self._ended:
             return
         if not job.has_failed:
@@ -221,15 +224,15 @@ class Pool:
     def _pass_signals_on(self) -> None:
         """Asks the processes to save and stop at the first signal, and raises Failed at a second."""
         while self._signals:
-            number = self._signals.pop(0)
+            signal_number = self._signals.pop(0)
             is_first = self._request.signal is None
-            if self._request.add(number):
+            if self._request.add(signal_number):
                 lost = "stopped at once: progress since the last checkpoints is lost"
-                raise Failed([Failure("", (), f"{lost}; {RESUME_HINT}", 128 + number)])
+                raise Failed([Failure("", (), f"{lost}; {RESUME_HINT}", 128 + signal_number)])
             if is_first:
                 self._say(SAVING)
                 for process in self._running.values():
-                    process.terminate()  # it then saves its run
+                    process.terminate()  # SIGTERM makes the process save its run
 
 
 class Process(ForkProcess):
@@ -278,7 +281,7 @@ class Process(ForkProcess):
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, set(numbers) - {signal.SIGINT})
-        for descriptor in (1, 2):
+        for descriptor in (1, 2):  # standard output and standard error
             os.dup2(self._output.writer.fileno(), descriptor)
         sys.stdout = sys.stderr = os.fdopen(1, "w", buffering=1, encoding="utf-8", closefd=False)
         lock = threading.Lock()  # the steps report from a thread of their own

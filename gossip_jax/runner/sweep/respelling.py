@@ -2,6 +2,9 @@
 
 A folder's name and a record hold the text of the arguments. So a row whose arguments have the values of
 a stored run takes that run's text, and everything else can compare texts.
+
+The *arguments* are the NAME=VALUE lists in settings such as `task_args`. A *choice* is one combination
+of the values that a row tunes.
 """
 
 import dataclasses
@@ -21,7 +24,7 @@ class _Folder(NamedTuple):
     arguments: dict[str, tuple[str, ...]]
 
     def holds(self, row: Row, config: Resolved) -> bool:
-        """Returns whether its runs are the row's with these settings, at any length or version."""
+        """Returns whether this folder has the row's runs with `config`, at any length or version."""
         if self.arguments != config.select(ARGUMENTS):
             return False
         stem = LENGTH_IN_NAME.sub("", dataclasses.replace(row, version="").name(config))
@@ -32,8 +35,8 @@ def respelled(table: Table, stored: Iterable[tuple[str, Mapping[str, Any]]]) -> 
     """Returns a table whose rows spell their arguments as their stored runs do.
 
     Args:
-      table: as its file spells them.
-      stored: the name of each folder in its group, with the settings of a run in it.
+      table: the table, with the arguments as its file spells them.
+      stored: the name of each folder of its stored runs, with the settings of a run in it.
     """
     if not any(row.config[name] for row in table.rows for name in ARGUMENTS):
         return table
@@ -56,7 +59,7 @@ def respelled(table: Table, stored: Iterable[tuple[str, Mapping[str, Any]]]) -> 
 
 
 def _respelled_row(row: Row, folders: Sequence[_Folder], unmatched: Sequence[_Folder]) -> Row:
-    """Gives each choice without a folder the spelling of an `unmatched` one, which no row has yet."""
+    """Respells each choice that has no folder, if that makes it match an `unmatched` folder."""
 
     @functools.cache
     def configure(choice: Choice) -> Resolved:

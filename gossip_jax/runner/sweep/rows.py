@@ -1,4 +1,11 @@
-"""Makes rows from a table's settings: which of them reach a row, which are tuned, which expanded."""
+"""Makes rows from a table's settings: which of them reach a row, which are tuned, which expanded.
+
+A setting with a list of values is *tuned*: those values form the row's *grid*, and a *choice* is one
+combination of them. A list under `expand` makes a separate row for each *entry*; a *coupled* entry sets
+several settings at once. Entries are either *sizes*, at which methods are compared, or *variants* of a
+method. *Shared* settings are those under `[settings]`. A row's *origin* is its label in the table's
+file, before expansion. A table's *copy* is the version stored in the results folder.
+"""
 
 import contextlib
 import dataclasses
@@ -104,6 +111,7 @@ def expansions(expand: Settings, row: Settings) -> list[Expansion]:
     row replaces the table's list with the same settings.
     """
     row_lists = _parse_expand(row.get("expand", {}))
+    # All entries of a list have the same settings, so the first one stands for the list.
     row_arguments = _flatten_arguments({name: _arguments_of(row, name) for name in ARGUMENTS})
     set_by_row = {*row, *row_arguments}
     for entries in row_lists:
@@ -143,16 +151,18 @@ def values_of(lists: Sequence[Expansion], entries: Sequence[Entry]) -> Values:
 
 def placed(row: Row, lists: Sequence[Expansion], entries: Sequence[Entry]) -> Row:
     """Returns a row with the variant and the size that one entry of each of its lists gives it."""
-    size: list[Entry] = []
-    variant: list[Entry] = []
+    size_entries: list[Entry] = []
+    variant_entries: list[Entry] = []
     for expansion, entry in zip(lists, entries, strict=True):
         if expansion.is_size:
-            size.append(entry)
+            size_entries.append(entry)
         elif set(expansion.applied) & dict(row.expanded).keys():
-            variant.append(entry)
-    sizes = dict.fromkeys([*row.sizes, tuple(size)]) if size else ()
+            variant_entries.append(entry)
+    sizes = dict.fromkeys([*row.sizes, tuple(size_entries)]) if size_entries else ()
     coupled = tuple(expansion.applied for expansion in lists if len(expansion.applied) > 1)
-    return dataclasses.replace(row, variant=name_of(variant), sizes=tuple(sizes), coupled=coupled)
+    return dataclasses.replace(
+        row, variant=name_of(variant_entries), sizes=tuple(sizes), coupled=coupled
+    )
 
 
 def _parse_expand(expand: object) -> list[list[Entry]]:
@@ -237,7 +247,7 @@ def _described(values: Values) -> str:
 
 
 def grid_of(settings: Settings) -> dict[str, Choice]:
-    """Returns the values to choose from, by names as in `Values`, or raises ValueError."""
+    """Returns the tuned values by name, such as "p" or "task_args.width". Raises ValueError."""
     grid: dict[str, Choice] = {}
     for name, values in sorted(_flatten_arguments(settings).items()):
         if not isinstance(values, list) or name.partition(".")[0] not in SETTINGS:
@@ -287,9 +297,11 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     merged |= _protocol_args(protocol, shared, row_settings, place)
     merged = {key: value for key, value in merged.items() if key not in expanded_values}
     grid = {name: values for name, values in grid_of(merged).items() if name not in expanded_values}
-    count = math.prod(len(values) for values in grid.values())
-    if count > MAX_CHOICES:
-        raise ValueError(f"its grid has {count:,} combinations of values; the limit is {MAX_CHOICES:,}")
+    num_choices = math.prod(len(values) for values in grid.values())
+    if num_choices > MAX_CHOICES:
+        raise ValueError(
+            f"its grid has {num_choices:,} combinations of values; the limit is {MAX_CHOICES:,}"
+        )
 
     # Build the arguments of `Config` for the first choice of the grid.
     settings = {key: _typed(key, value) for key, value in merged.items() if key not in grid}
@@ -378,7 +390,10 @@ def with_warnings(rows: Sequence[Row], shared: Settings, given: Mapping[str, Set
 
 
 def with_distinct_names(rows: list[Row]) -> tuple[Row, ...]:
-    """Gives a suffix to rows whose folder is taken, as by en/train.txt and de/train.txt."""
+    """Adds a suffix to the folder name of a row if a different row already has that name.
+
+    For example, the texts en/train.txt and de/train.txt give the same name.
+    """
     first_by_name: dict[str, Row] = {}
     distinct: list[Row] = []
     for row in rows:
@@ -391,9 +406,10 @@ def with_distinct_names(rows: list[Row]) -> tuple[Row, ...]:
 
 
 def require_whole_label(label: str, row: Settings) -> None:
-    """Raises ValueError if TOML has read a label with a point as a table within a table."""
+    """Raises ValueError if TOML has read a label with a dot as a table within a table."""
     known = (*SETTINGS, *KEYS, "published")
     for key, value in row.items():
+        # A key that resembles a known one is more likely misspelt, which `require_known` reports.
         if isinstance(value, dict) and not difflib.get_close_matches(str(key)[:100], known, cutoff=0.8):
             whole = escaping.one_line(f"{label}.{key}")
             raise ValueError(
@@ -441,7 +457,10 @@ def _flatten_arguments(settings: Settings) -> dict[str, Any]:
 
 
 def _typed(key: str, value: Any) -> Any:
-    """Like `typed`, also for a table of arguments. Only those of a protocol are sorted."""
+    """Converts a value from a table's file to its setting's type.
+
+    A table of arguments becomes a tuple of NAME=VALUE. Only the arguments of a protocol are sorted.
+    """
     if key in ARGUMENTS and isinstance(value, dict):
         names = sorted(value) if key == "protocol_args" else value
         return tuple(keywords.argument(name, _argument_text(value[name])) for name in names)

@@ -52,7 +52,8 @@ def upgrade_leaves(
         # Release 0.1.0, which had only SGD, kept a momentum buffer that it multiplied by 0.
         return {name: leaf for name, leaf in stored.items() if not _SGD_MOMENTUM.match(name)}
     if number == 1 and settings.get("protocol") == "streaming_diloco":
-        return leaves.by_name(upgrade_state(stored, like))  # it had an outer state for each fragment
+        # This protocol had a separate outer state for each fragment of the parameters.
+        return leaves.by_name(upgrade_state(stored, like))
     if number == 4 and settings.get("balance") and not settings["overlap"]:
         spurious = ".opt_state[1].correction"  # this format added it by mistake when a worker returned
         return {name: leaf for name, leaf in stored.items() if not name.startswith(spurious)}
@@ -72,14 +73,14 @@ def upgrade_leaves(
 def upgrade_notes(
     notes: dict[str, Any], number: int, previous: Callable[[], Position]
 ) -> dict[str, Any]:
-    """Adds the notes that a format lacks. `previous` finds the checkpoint before this one."""
+    """Adds the notes that format `number` lacks. `previous` finds the checkpoint before this one."""
     if number <= 5:
         notes = {"decisions": [], "other_bytes": None, "bytes_unneeded": None} | notes
     if number > 4:
         return notes
-    lacking = {"faults": [], "isolated": {}, "lost": {}, "exchange": None, "shares": None}
+    defaults = {"faults": [], "isolated": {}, "lost": {}, "exchange": None, "shares": None}
     # Up to format 3 nothing was marked as confirmed, but each save waited for the one before it.
-    return lacking | {"confirmed": previous(), "loss": msgspec.to_builtins(EpochLoss())} | notes
+    return defaults | {"confirmed": previous(), "loss": msgspec.to_builtins(EpochLoss())} | notes
 
 
 def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any]) -> Progress:
@@ -95,15 +96,18 @@ def upgrade_progress(setup: RunSpec, progress: Progress, notes: Mapping[str, Any
         progress = progress._replace(shares=Shares(history, weigh_mean=False))
     step = setup.engine.steps_done(progress)
     delay = setup.config.communication.overlap
+    # With --overlap, "exchanged" is the step of the last exchange, which arrives `delay` steps later.
     if delay and cursor["is_pending"]:
         return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
     if delay and step > cursor["exchanged"]:
         rounds = drawn_rounds.of_single_run(setup, progress)
         if rounds.communicates_at(step):  # format 4 counted this exchange before it had started
             total = progress.traffic
-            early = drawn_rounds.sent(setup, rounds, [step])
+            unstarted_traffic = drawn_rounds.sent(setup, rounds, [step])
             sent = Traffic(
-                total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
+                total.exchanges - unstarted_traffic.exchanges,
+                total.bytes_sent - unstarted_traffic.bytes_sent,
+                np.nan,
             )
             return progress._replace(exchange=Scheduled(step), traffic=sent)
     return progress
@@ -123,7 +127,8 @@ def orbax_leaves(path: Path, prefixes: tuple[str, ...]) -> dict[str, np.ndarray]
 
 
 def _restore(path: Path, selection: dict[str, Any]) -> dict[str, Any]:
-    import orbax.checkpoint as ocp  # which takes seconds
+    """Reads the entries that `selection` names, as NumPy arrays. Only its keys are used."""
+    import orbax.checkpoint as ocp  # the import takes seconds
 
     as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), selection)
     arguments = ocp.args.PyTreeRestore(item=selection, restore_args=as_numpy, partial_restore=True)

@@ -1,6 +1,9 @@
 """Reads what earlier releases stored of a run: its config, result, claims and provenance.
 
-Up to 0.8.0, a provenance entry holds samples and digests of source code, and no identity.
+The provenance has an entry for each *start*: the first one, and each resumption. Today an entry holds
+an *identity*, the digests of all that the result depends on. Up to 0.8.0, it holds digests of source
+code and a sample of the frozen parameters instead. A *claim* is the file by which a process reserves a
+table's run. A protocol's *revision* increases when a correction changes its results.
 """
 
 import collections
@@ -29,8 +32,8 @@ from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.errors import prefixed
 
 _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
-_CORNER = 32  # the values along each axis of a frozen array that were summed
-_TOLERANCE = 1e-5
+_CORNER = 32  # the number of values along each axis of a frozen array that were summed
+_TOLERANCE = 1e-5  # relative to the sum of the sample's absolute values
 _ONLY_SOURCE = "a release before 0.9.0 did not record what it computes"
 
 
@@ -78,7 +81,12 @@ def upgrade_claim(content: bytes) -> bytes:
 def changes(
     starts: Sequence[Mapping[str, Any]], config: Resolved, frozen: Callable[[], PyTree]
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
-    """Returns the fields of the `Changes` since the last start, as far as its samples can tell."""
+    """Compares a run with its last start, which recorded no identity.
+
+    Returns:
+      The fields of `Changes`: the names of what has changed, and the name of each edited piece of code
+      with the reason why the effect of that edit is unknown.
+    """
     last = starts[-1]
     is_users_task = not registry.is_built_in(config.data.task)
     has_other_frozen = is_users_task and "frozen" in last and not has_frozen(last, frozen())
@@ -114,7 +122,7 @@ def _matches_sample(stored: Mapping[str, Any], frozen: PyTree) -> bool:
         if jnp.issubdtype(array.dtype, jnp.number):
             corner = array[(slice(_CORNER),) * array.ndim]
             sample = np.real(np.asarray(corner)).astype(np.float64)
-            sample = sample[np.abs(sample) < 1e30]  # not the infinities and extremes of masks
+            sample = sample[np.abs(sample) < 1e30]  # attention masks hold infinite or extreme values
             total += sample.sum()
             magnitude += np.abs(sample).sum()
     if stored["shapes"] != shapes.hexdigest()[:16]:
@@ -161,7 +169,7 @@ def is_outdated(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, A
 
     Args:
       settings: the run's settings, in the current form.
-      provenance: an entry for each start and resumption: a record's, or `changes.starts_in` notes.
+      provenance: an entry for each start and resumption, from a record or from `changes.starts_in`.
     """
     protocol = settings["protocol"]
     if protocol not in SPECS:  # a user's protocol has a digest of its code instead
@@ -196,15 +204,17 @@ def _has_missed_workers(settings: Mapping[str, Any], provenance: Sequence[Mappin
 def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the settings, such as "task", whose code differs between some provenance entries.
 
-    Digests of the form TEXT-SYNTAX count by their SYNTAX. Release 0.6.0 stored only TEXT.
+    A digest has the form TEXT-SYNTAX, with a hash of the source text and a hash of its syntax, and only
+    SYNTAX is compared. Release 0.6.0 stored only TEXT; another entry with that TEXT then gives its
+    SYNTAX.
     """
-    digests = list[tuple[str, str, str]]()
+    digests: list[tuple[str, str, str]] = []
     for start in starts:
         for name, digest in start.get("code", {}).items():
             text, _, syntax = digest.partition("-")
             digests.append((name, text, syntax))
     syntax_by_text = {text: syntax for _, text, syntax in digests if syntax}
-    versions = collections.defaultdict[str, set[str]](set)
+    versions: collections.defaultdict[str, set[str]] = collections.defaultdict(set)
     for name, text, syntax in digests:
         versions[name].add(syntax or syntax_by_text.get(text, text))
     return sorted(name for name in versions if len(versions[name]) > 1)

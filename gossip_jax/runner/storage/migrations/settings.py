@@ -53,6 +53,7 @@ EARLIER = {
 
 _FINETUNE_UP_TO_0_8_0 = "gossip_jax.runner.tasks.pretrained.task:finetune"
 _ARGUMENTS_OF_0_3_0 = {"lora_rank", "lora_alpha", "context", "dtype", "remat", "sample_tokens"}
+# The Boolean arguments by which the fine-tuning task chose the behaviour of an earlier release.
 _SWITCHES = ("legacy_reader", "literal_reader", "padded_reader", "legacy_weights")
 
 
@@ -93,7 +94,7 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
     # Below, a setting that `stored` lacks shows that the run is older than that setting.
     settings = with_moved_task(settings, is_before_0_5_0="overlap" not in stored)
     if settings["task"] is None:
-        settings["plain_task"] = True  # it changes nothing for a built-in task
+        settings["plain_task"] = True  # this setting changes nothing for a built-in task
     if registry.is_built_in(settings["task"]):
         settings["strict_task"] = True
     if "holds_out_tenth" not in stored:
@@ -102,9 +103,9 @@ def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
         settings["reader"] = Reader.PARTIAL.value
         # Only a config.json has a backend. Its run continues on the same bytes.
         if "backend" in stored and settings["text_file"] is not None:
-            if "text_encoding" not in stored:  # 0.2.0
+            if "text_encoding" not in stored:  # the run is from 0.2.0
                 settings["text_encoding"] = "raw"
-            if stored.get("legacy_reader", settings["task"] is None):  # up to 0.3.0
+            if stored.get("legacy_reader", settings["task"] is None):  # the run is from 0.3.0 or before
                 settings["reader"] = Reader.JSON_OR_TEXT.value
     settings.pop("legacy_reader", None)
     if "layerwise" not in stored and settings["optimizer"] in LAYERWISE:
@@ -136,10 +137,11 @@ def with_moved_task(settings: dict[str, Any], is_before_0_5_0: bool = False) -> 
     arguments = keywords.by_name(typed("task_args", settings.get("task_args", [])))
     is_of_0_3_0 = arguments.keys() >= _ARGUMENTS_OF_0_3_0 and "loss_on" not in arguments
     # Since 0.4.0, the command has stored each switch that its release knew.
-    if_absent = str(is_of_0_3_0 or "legacy_reader" in arguments)
-    is_on = dict[str, bool]()
+    # So a missing switch is newer than the run, which must keep the earlier behaviour.
+    switch_default = str(is_of_0_3_0 or "legacy_reader" in arguments)
+    is_on: dict[str, bool] = {}
     for name in _SWITCHES:
-        is_on[name] = arguments.pop(name, if_absent) == "True"
+        is_on[name] = arguments.pop(name, switch_default) == "True"
     if is_on["legacy_reader"]:
         reader = Reader.JSON_OR_TEXT
     elif is_on["literal_reader"] or is_before_0_5_0:
@@ -173,14 +175,16 @@ def kept_defaults(
             earlier[name] = _THESIS[name]
         if config.spec.is_of_every_update:
             earlier["p"] = 1 / 32
-        if config.spec.defaults.get("momentum") == 0:  # a table's shared momentum reached it
+        if config.spec.defaults.get("momentum") == 0:
+            # A momentum that a table set for all rows also applied to such a protocol.
             earlier["momentum"] = stored["momentum"]
     kept = {
         name: value
         for name, value in earlier.items()
         if stored[name] == value and config[name] != value and name not in {*config.named, *given}
     }
-    is_ignored = config["protocol"] == "all_reduce" and stored["wire_dtype"] is None  # before 0.11.0
+    # Before 0.11.0, All-reduce ignored `wire_dtype`.
+    is_ignored = config["protocol"] == "all_reduce" and stored["wire_dtype"] is None
     if is_ignored and config["wire_dtype"] is not None and "wire_dtype" not in given:
         kept["wire_dtype"] = None
     # Before 0.9.0, Adam had b1=0.9 where the default is now b1=0.0; see `_implied_before_0_9_0`.
@@ -220,6 +224,7 @@ def describe_kept(
 
 
 def _may_hold_out_unscored(start: Mapping[str, Any]) -> bool:
+    """Returns whether `holds_out_tenth` may have withheld examples that no validation scores."""
     return start.get("validation_examples") == MOST_VALIDATED or "validated_on_test" in start
 
 
@@ -258,7 +263,11 @@ def once_in_names(unused: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
 
 
 def table_directory(text_file: Path | None, directory: Path | None) -> Path | None:
-    """Returns where a row's paths start. Release 0.2.0 looked for a text in the working directory."""
+    """Returns the directory to which the paths of a table's row are relative.
+
+    That is the table's `directory`, unless the text file exists only in the working directory, where
+    release 0.2.0 looked for it.
+    """
     if text_file and directory and text_file.exists() and not (directory / text_file).exists():
         return Path.cwd()
     return directory

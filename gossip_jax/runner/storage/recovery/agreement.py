@@ -1,4 +1,8 @@
-"""Compares the processes' models before training, and decides which processes exit on a mismatch."""
+"""Compares the processes' models before training, and decides which processes exit on a mismatch.
+
+Arrays are first compared by checksums. If those differ, they are compared by *sketches*: a few random
+projections, from which the distance between two arrays can be estimated without sending them.
+"""
 
 from collections.abc import Collection, Mapping
 from typing import NoReturn
@@ -15,10 +19,10 @@ from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.interrupts import Stopped
 
-_TOLERANCE = 1e-5  # relative to an array's norm; for narrow dtypes, their resolution
+_TOLERANCE = 1e-5  # relative to an array's norm; a dtype's epsilon replaces it if that is larger
 _PROJECTIONS = 8
-_BLOCK = 1 << 14
-_EXTREME = 1e30  # masks hold such values, which would hide all others
+_BLOCK = 2**14  # the number of values that are projected at a time
+_EXTREME = 1e30  # attention masks hold such values, which would hide all others
 _MISSING = ("missing", 0)  # the summary of an array that a process lacks
 
 Leaf = ArrayLike | jax.ShapeDtypeStruct
@@ -33,12 +37,13 @@ class RefusedError(Stopped, ValueError):
 def refuse(processes: ProcessGroup, message: str, culprits: Collection[int]) -> NoReturn:
     """Raises ValueError in all processes, or only in the `culprits` that are joining a live run.
 
-    In the second case, the others wait until the coordinator restarts them without the culprits.
+    The `culprits` are process IDs. In the second case, the other processes wait until the coordinator
+    restarts them without the culprits.
     """
-    leaving = set(culprits) & set(processes.newcomers)
-    if not leaving:
+    joining_culprits = set(culprits) & set(processes.newcomers)
+    if not joining_culprits:
         raise RefusedError(message)
-    while processes.ids[processes.rank] not in leaving:
+    while processes.ids[processes.rank] not in joining_culprits:
         processes.barrier("the refusal of a process")
     raise ValueError(message)
 
@@ -119,11 +124,12 @@ def _sketch(array: np.ndarray) -> tuple[float, list[float]]:
     rng = np.random.RandomState(0)  # unlike a Generator's, its stream is the same in every NumPy
     directions = rng.standard_normal((_PROJECTIONS, min(flat.size, _BLOCK)))
     projections = np.zeros(_PROJECTIONS)
-    squares = 0.0
+    squared_norm = 0.0
     for start in range(0, flat.size, _BLOCK):
         block = flat[start : start + _BLOCK].astype(np.float64)
-        block[~(np.abs(block) < _EXTREME)] = -1.0
+        block[~(np.abs(block) < _EXTREME)] = -1.0  # the negation also selects NaN
+        # All blocks share the directions, so each block gets its own random factors.
         projections += rng.standard_normal(_PROJECTIONS) * (directions[:, : block.size] @ block)
-        squares += float(block @ block)
+        squared_norm += float(block @ block)
     relative_tolerance = max(_TOLERANCE, float(jnp.finfo(flat.dtype).eps))
-    return relative_tolerance * squares**0.5, projections.tolist()
+    return relative_tolerance * squared_norm**0.5, projections.tolist()

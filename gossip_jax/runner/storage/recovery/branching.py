@@ -32,9 +32,10 @@ from gossip_jax.runner.util.messages import log
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 """The stored leaves of a part of the new run's state, by name."""
 
+# The pieces of a leaf's name that give its position in a chain or in a wrapper.
 _POSITION = re.compile(r"\[\d+\]|\.state\b")  # `state` is a field of `Trained` or `SeparateState`
 _LAST_FIELD = re.compile(r"(\.\w+|\['[^']*'\])$")
-# These fields of a protocol follow a schedule or hold a message in flight, and start anew.
+# These fields of a protocol follow a schedule or hold a message in flight, so they start again.
 _RESTARTED = re.compile(r"\.(hyperparams|hyperparams_states|gradient_step|periods|flight)\b")
 _OF_THE_PROTOCOL = ("protocol", "peers", "graph")  # the settings that give its state a meaning
 # These settings are left out of the list of differences from the parent run.
@@ -70,9 +71,11 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     parent = ParentCheckpoint(config, engine.processes)
     divided = optimizer_state.divided(setup)
     params = leaves.by_name(engine.worker_state.params)
-    lasting = [name for name in divided.protocol if not _RESTARTED.search(_fields_of(name, params))]
+    lasting_names = [
+        name for name in divided.protocol if not _RESTARTED.search(_fields_of(name, params))
+    ]
     optimizer_shapes = _shapes_of(engine, divided.optimizer)
-    protocol_shapes = _shapes_of(engine, lasting)
+    protocol_shapes = _shapes_of(engine, lasting_names)
 
     # Each worker starts from its stored state if it can, and otherwise from the mean state.
     # All-reduce never brings replicas together, so it must start from equal ones.
@@ -84,22 +87,22 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     needs_mean = bool(protocol_shapes) or continuing != list(engine.workers)
     continued_states, mean = _collect(setup, parent, continuing, needs_mean)
     stored = {worker: continued_states.get(worker, mean) for worker in engine.local_workers}
-    sample = stored[engine.local_workers[0]]
-    _require_same_model(engine, parent, sample)
+    sample_state = stored[engine.local_workers[0]]
+    _require_same_model(engine, parent, sample_state)
 
     # The other state is initialised for these models, and then replaced where the stored state fits.
     initialised = _initialised(setup, stored)
     matches: dict[str, dict[str, str]] = {}
     if optimizer_shapes or divided.restarted:
-        matches["optimizer"] = _match(optimizer_shapes, sample, params)
+        matches["optimizer"] = _match(optimizer_shapes, sample_state, params)
     if protocol_shapes:
         # Outer parameters must be equal on all workers, even if their replicas are not.
         for worker, arrays in _initialised(setup, dict.fromkeys(stored, mean)).items():
             for name in protocol_shapes:
                 initialised[worker][name] = arrays[name]
-        matches["protocol"] = _match_protocol(setup, parent, protocol_shapes, sample)
+        matches["protocol"] = _match_protocol(setup, parent, protocol_shapes, sample_state)
     stored_names = matches.get("optimizer", {}) | matches.get("protocol", {})
-    started: states.States = {}
+    first_states: states.States = {}
     for worker, arrays in initialised.items():
         for name, stored_name in stored_names.items():
             arrays[name] = stored[worker][stored_name].astype(arrays[name].dtype)
@@ -107,9 +110,9 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
         # A random key that does not continue this worker's stream must be made distinct.
         copied_paths = engine.per_worker_keys
         if worker in continuing:
-            copied_paths = copied_paths.difference(stored_names, _of_model(sample))
+            copied_paths = copied_paths.difference(stored_names, _of_model(sample_state))
         copied_keys = worker_keys.select(state, copied_paths)
-        started[worker] = worker_keys.replaced(state, worker_keys.derived(copied_keys, worker))
+        first_states[worker] = worker_keys.replaced(state, worker_keys.derived(copied_keys, worker))
     note = {
         "folder": parent.folder,
         "replicas": "own" if keeps_replicas else "mean",
@@ -119,7 +122,7 @@ def start(setup: RunSpec, initial: Progress) -> tuple[Progress, dict[str, Any]]:
     }
     for line in _describe(config, parent, note):
         log.info(line)
-    return initial._replace(state=states.to_devices(setup, started)), note
+    return initial._replace(state=states.to_devices(setup, first_states)), note
 
 
 def _shapes_of(engine: Engine, names: Collection[str]) -> Shapes:
@@ -131,7 +134,10 @@ def _shapes_of(engine: Engine, names: Collection[str]) -> Shapes:
 
 
 def _fields_of(name: str, params: Collection[str]) -> str:
-    """Returns a leaf's name without the path of its parameter, whose fields the user has named."""
+    """Returns a leaf's name without its parameter's path, whose keys the user has chosen.
+
+    For example, `.opt_state[0].mu['kernel']` gives `.opt_state[0].mu`.
+    """
     suffixes = [path for path in params if name.endswith(path)]
     return name.removesuffix(max(suffixes, key=len, default=""))
 
@@ -153,7 +159,7 @@ def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str,
     """Returns the stored name of each wanted leaf; empty unless all of them fit."""
 
     def fits(new: Mapping[str, str], old: Mapping[str, str]) -> bool:
-        # The stored component may have further fields, if they are scalars or would restart anyway.
+        # The stored component may have extra fields, if they are scalars or would restart anyway.
         for field in old.keys() - new.keys():
             if not _RESTARTED.search(field) and stored[old[field]].ndim != 0:
                 return False
@@ -176,16 +182,17 @@ def _match(wanted: Shapes, stored: Arrays, params: Collection[str]) -> dict[str,
 def _match_protocol(
     setup: RunSpec, parent: ParentCheckpoint, wanted: Shapes, stored: Arrays
 ) -> dict[str, str]:
-    """Like `_match`, for the state of the protocol."""
+    """Returns the stored name of each leaf of the protocol's state that the new run may keep."""
     config = setup.config
     is_same = portable(config.select(_OF_THE_PROTOCOL)) == portable(
         parent.config.select(_OF_THE_PROTOCOL)
     )
-    # An invariant need not hold for other workers or weights, and a momentum would carry on the rate.
+    # A sum that the protocol conserves need not hold for other workers or weights, and a momentum that
+    # follows the learning rate would carry the parent's rate into the new run.
     if not is_same or config.spec.conserved or config.spec.follows_learning_rate:
         return {}
     params = leaves.by_name(setup.engine.worker_state.params)
-    # The point of the gradients, in `Trained`, has the name that outer parameters have in a chain.
+    # `Trained.params`, at which gradients are taken, would be mistaken for outer parameters.
     candidates = {
         name: leaf for name, leaf in stored.items() if not name.startswith(".opt_state.params")
     }
@@ -197,6 +204,7 @@ def _match_protocol(
 
 
 def _fits(stored: np.ndarray, wanted: jax.ShapeDtypeStruct) -> bool:
+    """Returns whether a stored leaf has the wanted shape and dtype. Floats may differ in width."""
     are_floats = jnp.issubdtype(stored.dtype, jnp.floating) and jnp.issubdtype(
         wanted.dtype, jnp.floating
     )
@@ -212,17 +220,21 @@ def _model_shapes(engine: Engine) -> Shapes:
 
 
 def _require_same_model(engine: Engine, parent: ParentCheckpoint, stored: Arrays) -> None:
-    there = _of_model(stored)
-    here = _model_shapes(engine)
+    parent_leaves = _of_model(stored)
+    new_shapes = _model_shapes(engine)
 
     def described(leaf: np.ndarray | jax.ShapeDtypeStruct | None) -> str:
         return "missing" if leaf is None else f"{leaf.dtype}{list(leaf.shape)}"
 
-    for name in sorted(there.keys() | here.keys()):
-        if name in there and name in here and _fits(there[name], here[name]):
+    for name in sorted(parent_leaves.keys() | new_shapes.keys()):
+        if (
+            name in parent_leaves
+            and name in new_shapes
+            and _fits(parent_leaves[name], new_shapes[name])
+        ):
             continue
-        old = described(there.get(name))
-        new = described(here.get(name))
+        old = described(parent_leaves.get(name))
+        new = described(new_shapes.get(name))
         message = (
             f"{flag('init_from')}: the run in {parent.folder} has another model: {name} is {old} "
             f"there, and {new} here. Give the task and the model of that run"
@@ -252,6 +264,7 @@ def _collect(
 
     The first process adds up the states one at a time, so it never holds all of them.
     """
+    # A worker's home is the rank of the process that trains it in the new run.
     homes = {worker: setup.engine.rank_of(worker) for worker in continuing}
     weights = np.array(parent.notes.get("mean_weights") or [1] * parent.config["workers"], np.float32)
     if not weights[parent.active].any():
@@ -293,12 +306,12 @@ def _collect(
 
 def _is_averaged(parent: ParentCheckpoint, name: str, leaf: np.ndarray) -> bool:
     """Returns whether the mean state has the mean of a leaf, and not the first worker's."""
-    is_of_first = name.startswith(MODEL_STATE) and not parent.config.averages_statistics
-    return jnp.issubdtype(leaf.dtype, jnp.inexact) and not is_of_first
+    uses_first_worker = name.startswith(MODEL_STATE) and not parent.config.averages_statistics
+    return jnp.issubdtype(leaf.dtype, jnp.inexact) and not uses_first_worker
 
 
 def _difference(leaf: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Returns `leaf - other` in float32 or wider. It is 0 for equal infinities, as in a mask."""
+    """Returns `leaf - other` in float32 or wider. It is 0 for equal infinities, as in a logit mask."""
     wide = jnp.promote_types(leaf.dtype, np.float32) if leaf.dtype.itemsize < 4 else leaf.dtype
     zeros = np.zeros(leaf.shape, wide)
     return np.subtract(leaf.astype(wide), other.astype(wide), out=zeros, where=leaf != other)
@@ -313,27 +326,27 @@ def _describe(config: Resolved, parent: ParentCheckpoint, note: Mapping[str, Any
             replicas += f", but the lost or isolated ones ({', '.join(map(str, gone))}) get the mean"
     else:
         replicas = "all workers start from the mean replica"
-    taken = [replicas]
+    clauses = [replicas]
     for part in note["kept"]:
         clause = f"the {part}'s state is kept"
         if part == "optimizer" and note["restarted"]:
             clause += f", except for {', '.join(note['restarted'])}, which may change the learning rate"
-        taken.append(clause)
-    taken += [f"the {part}'s state starts anew" for part in note["new"]]
-    data = "the training data is not that of the source, and is read from its start"
+        clauses.append(clause)
+    clauses += [f"the {part}'s state starts anew" for part in note["new"]]
+    data_line = "the training data is not that of the source, and is read from its start"
     if config.cursor is not None:
-        data = "the data continues in the source's order, with its validation split"
-        division = ("workers", "shards", "dirichlet_alpha", "train_examples")
-        if config.select(division) != parent.config.select(division):
-            data += f", and is divided anew among {config['workers']} workers"
-    lines = [f"starting from step {parent.step} of {parent.folder}: {'; '.join(taken)}", data]
-    old = portable(parent.config.settings())
-    new = portable(config.settings())
+        data_line = "the data continues in the source's order, with its validation split"
+        division_settings = ("workers", "shards", "dirichlet_alpha", "train_examples")
+        if config.select(division_settings) != parent.config.select(division_settings):
+            data_line += f", and is divided anew among {config['workers']} workers"
+    lines = [f"starting from step {parent.step} of {parent.folder}: {'; '.join(clauses)}", data_line]
+    old_settings = portable(parent.config.settings())
+    new_settings = portable(config.settings())
     hidden = _NOT_SHOWN | config.unused
     changed = [
-        f"{flag(name)} {new[name]} (was {old[name]})"
-        for name in new
-        if name not in hidden and new[name] != old[name]
+        f"{flag(name)} {new_settings[name]} (was {old_settings[name]})"
+        for name in new_settings
+        if name not in hidden and new_settings[name] != old_settings[name]
     ]
     if changed:
         lines.append(f"other settings than the source's: {', '.join(changed)}")

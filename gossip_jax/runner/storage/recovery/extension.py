@@ -1,4 +1,7 @@
-"""Checks that a run can be made longer. `run/resume.py` checks the settings."""
+"""Checks that a run can be made longer. `run/resume.py` checks the settings.
+
+With `--steps`, an *interval* is the steps between two validations, and takes the place of an epoch.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,7 +18,7 @@ from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.util import retracing
 from gossip_jax.runner.util.flag_names import flag
 
-_SAMPLED_STEPS = 2**16
+_SAMPLED_STEPS = 2**16  # the most added steps at which the learning-rate schedule is evaluated
 
 
 def cut_short(setup: RunSpec, parts: Mapping[Part, Mapping[str, Any]]) -> list[Part]:
@@ -53,18 +56,21 @@ def is_extended(setup: RunSpec, stored: Mapping[str, Any]) -> bool:
 def refusal(setup: RunSpec, stored: Mapping[str, Any]) -> str | None:
     """Returns why it is useless to extend a run beyond its `stored` settings, or None if it is not."""
     config = setup.config
-    before = _stored_num_steps(setup.engine, stored)
-    after = setup.batches.num_steps
-    if after <= before or config["schedule"] != OWN:
+    old_num_steps = _stored_num_steps(setup.engine, stored)
+    new_num_steps = setup.batches.num_steps
+    if new_num_steps <= old_num_steps or config["schedule"] != OWN:
         return None
     schedule = config.task.import_task().schedule
     if schedule is None:
         return None
-    counts = np.linspace(before, min(after, 2**31) - 1, min(after - before, _SAMPLED_STEPS))
+    # The schedule takes int32 step counts, which are below 2**31.
+    counts = np.linspace(
+        old_num_steps, min(new_num_steps, 2**31) - 1, min(new_num_steps - old_num_steps, _SAMPLED_STEPS)
+    )
     with user_code("the task's schedule"), retracing.anew():
         if np.any(jax.vmap(schedule)(counts.round().astype(np.int32))):
             return None
     return (
-        f"the task's schedule gives a learning rate of 0 after step {before}, so a longer run would "
-        "learn nothing more"
+        f"the task's schedule gives a learning rate of 0 after step {old_num_steps}, so a longer run "
+        "would learn nothing more"
     )

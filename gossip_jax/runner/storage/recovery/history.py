@@ -2,7 +2,9 @@
 
 Each start of the trainers has a random name. A state's history lists the starts that trained it, so two
 states either lie on one history or have forked. Each state also says how much of its history is
-confirmed. A run never gives up confirmed work, unless the user names it with `--abandon`.
+*confirmed*: known to be held by all processes. A run never gives up confirmed work, unless the user
+names it with `--abandon`. A state is stored in *parts*: folders of checkpoints, and *snapshots* in
+memory.
 """
 
 import re
@@ -38,7 +40,7 @@ class Mark(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Mark:
-        """Inverts `text`, or raises ValueError."""
+        """Reads the form that `--abandon` takes, or raises ValueError."""
         match = re.fullmatch(r"([\w-]+)@([0-9]{1,18})(?:\+([0-9]{1,18}))?", text)
         if not match:
             raise ValueError(
@@ -55,11 +57,11 @@ class Part(NamedTuple):
     """A snapshot or a checkpoint's folder, as one process can read it."""
 
     process: int
-    name: str | None  # of the checkpoint's part; None for a snapshot
-    run: str
+    name: str | None  # the name of the checkpoint's part; None for a snapshot
+    run: str  # the run's name
     history: History
     confirmed: Position  # up to here, all processes were known to hold the history
-    workers: tuple[int, ...]  # whose states it holds
+    workers: tuple[int, ...]  # the workers whose states it holds
     members: tuple[int, ...]  # the workers that were not lost
     num_starts: int  # the starts in its notes, including those that have not trained yet
 
@@ -107,9 +109,9 @@ class OtherRuns(NamedTuple):
 
 
 class Undecided(NamedTuple):
-    """Every way to continue gives up confirmed work."""
+    """Every way to continue gives up confirmed work, so the user must choose."""
 
-    options: list[tuple[State, list[Mark]]]  # each with what it abandons
+    options: list[tuple[State, list[Mark]]]  # each state, with the marks for `--abandon` that select it
     incomplete: State | None = None  # the newest state, if it lacks workers; None if histories forked
 
 
@@ -162,27 +164,27 @@ def choose(
     states = states_of(part for part in parts if is_candidate(part))
     if not states:
         return State()
-    confirmed = _longest(state.confirmed for state in states)
-    viable = [state for state in states if not _beyond(state.history, confirmed)]
+    confirmed_histories = _longest(state.confirmed for state in states)
+    viable = [state for state in states if not _beyond(state.history, confirmed_histories)]
     if not viable:  # the confirmed histories have forked, so the user must choose a branch
         heads: list[State] = []
         for state in sorted(states, key=lambda state: end_of(state.confirmed), reverse=True):
             if not any(has_passed(head.history, state.confirmed) for head in heads):
                 heads.append(state)
-        return Undecided([(head, _beyond(head.history, confirmed)) for head in heads])
+        return Undecided([(head, _beyond(head.history, confirmed_histories)) for head in heads])
 
     newest = viable[0]
     # If nothing is confirmed, the first save was interrupted, and the run may start again. That is
     # certain only if no disk or machine with the other parts of that save can be absent.
     is_everyone_here = len(runs) > 1 and all(runs.values()) and newest.missing <= present
-    if not newest.history or (is_everyone_here and not confirmed):
+    if not newest.history or (is_everyone_here and not confirmed_histories):
         viable.append(State())
-    wanted = present & set(newest.parts[0].members)
+    wanted_workers = present & set(newest.parts[0].members)
 
     def num_wanted_workers(state: State) -> int:
         if not state.parts:  # at the start, every worker has its initial state
-            return len(wanted)
-        return len(wanted & state.workers)
+            return len(wanted_workers)
+        return len(wanted_workers & state.workers)
 
     usable = [state for state in viable if is_usable(state)]
     if usable:
@@ -213,7 +215,7 @@ def states_of(parts: Iterable[Part]) -> list[State]:
     by_history: dict[History, list[Part]] = {}
     for part in sorted(parts, key=preference):
         by_history.setdefault(part.history, []).append(part)
-    states = [State(history, tuple(its_parts)) for history, its_parts in by_history.items()]
+    states = [State(history, tuple(state_parts)) for history, state_parts in by_history.items()]
     return sorted(states, key=lambda state: state.position, reverse=True)
 
 
@@ -228,9 +230,9 @@ def has_passed(history: History, other: History) -> bool:
 
 
 def _beyond(history: History, others: Iterable[History]) -> list[Mark]:
-    """Returns the points at which other histories leave this one."""
+    """Returns the marks after which the `others` hold work that `history` lacks."""
     ends = dict(history)
-    forks = set[Mark]()
+    forks: set[Mark] = set()
     for other in others:
         began = Position()
         for start, end in other:
@@ -260,8 +262,9 @@ def on_disk(
 ) -> dict[Part, dict[str, Any]]:
     """Returns the parts of a process's `own` workers or, for the owner of a disk, all parts.
 
-    Each part maps to its `own_notes`. The arrays are not verified. It raises like `Checkpoints.open`,
-    except for damage, and for a part that its run deletes meanwhile.
+    Each part maps to its notes, without the earlier metrics. The arrays are not verified. A damaged
+    part is reported to `on_damage`, and a part that its run deletes meanwhile is skipped. Other errors
+    are those of `Checkpoints.open`.
     """
     workers_by_name = {parts.of_worker(worker): [worker] for worker in range(num_workers)}
     workers_by_name[WHOLE] = list(range(num_workers))
@@ -288,7 +291,7 @@ def on_disk(
 
 
 def left_behind(checkpoints: Checkpoints, own: Iterable[Part], history: History) -> list[Path]:
-    """Returns the folders of those parts that a history has not passed."""
+    """Returns the folders of those of a process's `own` parts that hold work which a history lacks."""
     return [
         checkpoints.path / folder_name(end_of(part.history), part.name)
         for part in own
@@ -304,6 +307,7 @@ def _part(
     workers: Sequence[int],
     num_workers: int,
 ) -> Part:
+    """Describes a snapshot or a checkpoint's folder, from its notes."""
     starts = notes["provenance"]
     return Part(
         process=process,

@@ -5,6 +5,10 @@ run returns to the pause before, from its snapshot or by training again from its
 then replays the steps and checks each one. Rounds are values, so the replay repeats the same
 computation. A worker is excluded from its first non-finite step on, and keeps the state that it had
 before that step, so that it affects nobody.
+
+A *pause* is a point at which the loop returns to the host: the end of an epoch, a signal, or a
+checkpoint that is due. A *snapshot* is the copy of the states that a run of several processes holds in
+memory. A *donor* is the healthy worker whose state a restarted worker copies.
 """
 
 from collections.abc import Sequence
@@ -84,7 +88,7 @@ def recover(
 
 
 def _are_all_healthy(group: RunGroup, runs: Sequence[Progress]) -> bool:
-    """Checks the workers of all runs of a group at once. See `_nonfinite_workers`."""
+    """Returns whether no worker of any run holds NaN, or an infinity that its initial state lacked."""
     state = run_groups.stacked(group.engine, runs)
     if not _unhealthy(group.engine, state, measurements.Infinite()):
         return True
@@ -103,8 +107,8 @@ def _recover_run(journal: Journal, after: Progress, began: Position) -> Progress
         before, is_unsaved = _at_last_pause(journal, began, after.shares)
         replay = _Replay(journal, before, is_unsaved, step)
         return replay.run(diverged)._replace(diverged=False)
-    known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
-    for worker in sorted(set(diverged) - known):
+    reported_workers = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
+    for worker in sorted(set(diverged) - reported_workers):
         # There is no replay to find the step, so the last one is recorded.
         journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
         _log_for_run(journal, f"worker {worker} is NaN or infinite since epoch {epoch}")
@@ -120,7 +124,7 @@ def _log_for_run(journal: Journal, text: str) -> None:
 def _at_last_pause(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
     """Returns the run as it was at its last pause, and whether that state still has to be saved.
 
-    It gets the `shares` that have been recorded since, so that a replay takes the same steps.
+    The run gets the `shares` of `--balance` recorded since then, so that a replay takes the same steps.
 
     Raises:
       Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
@@ -135,9 +139,11 @@ def _at_last_pause(journal: Journal, began: Position, shares: Shares | None) -> 
     saved = restore.before(journal, just_after)._replace(shares=shares)
     saved_step = setup.engine.steps_done(saved)
     # The set of workers may have changed at each start, and at each fault since that checkpoint.
-    changes = [parts.began_at(start) for start in journal.provenance]
-    changes += [Position(fault["epoch"]) for fault in journal.faults if fault["update"] > saved_step]
-    last_change = max(changes)
+    change_positions = [parts.began_at(start) for start in journal.provenance]
+    change_positions += [
+        Position(fault["epoch"]) for fault in journal.faults if fault["update"] > saved_step
+    ]
+    last_change = max(change_positions)
     if saved.position < last_change:
         raise Diverged(
             f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
@@ -156,7 +162,9 @@ def _at_last_pause(journal: Journal, began: Position, shares: Shares | None) -> 
 def watched_epoch(
     setup: RunSpec, progress: Progress, step: int | None = None, muted: Muted | None = None
 ) -> tuple[Progress, np.ndarray]:
-    """Like `loop.train_to`, within one epoch, and checks the states after every step.
+    """Trains up to `step`, within one epoch, and checks the states after every step.
+
+    `muted` names workers that do not communicate at one step.
 
     Returns:
       The run, and int32 [W]: the step at which each worker became NaN or infinite, or 0.
@@ -191,7 +199,7 @@ def _unhealthy(engine: Engine, state: WorkerState, expected: measurements.Infini
 
 
 class _Replay:
-    """Repeats some steps until no further worker diverges, excluding those that do."""
+    """Repeats some steps until no other worker diverges, excluding those that do."""
 
     def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, end: int):
         """Replays from `before` to the step `end`. A stop saves `before` if it `is_unsaved`."""
@@ -242,13 +250,13 @@ class _Replay:
 
     def _origins(self, steps: dict[int, int]) -> dict[int, int]:
         """Returns the workers that diverged first and by themselves, not through a peer's values."""
-        first = min(steps.values())
-        earliest = {worker: step for worker, step in steps.items() if step == first}
+        first_step = min(steps.values())
+        earliest = {worker: step for worker, step in steps.items() if step == first_step}
         if len(earliest) == 1 or not self._setup.config.spec.tolerates_dropout:
             return earliest
         # A value can be produced and sent in one step, so try that step without communication.
-        _, steps_alone = self._train(Muted(earliest.keys(), first))
-        origins = {worker: first for worker in earliest if steps_alone.get(worker) == first}
+        _, steps_alone = self._train(Muted(earliest.keys(), first_step))
+        origins = {worker: first_step for worker in earliest if steps_alone.get(worker) == first_step}
         return origins if origins else earliest
 
     def _exclude(self, steps: dict[int, int]) -> None:
@@ -269,6 +277,7 @@ class _Replay:
         return faults
 
     def _report_transient(self, observed: Sequence[int]) -> None:
+        """Warns, or stops the run, because a divergence did not occur again in the replay."""
         noun = "workers" if len(observed) > 1 else "worker"
         who = f"{noun} {', '.join(map(str, observed))}"
         text = (
@@ -280,6 +289,7 @@ class _Replay:
         log.warning(f"{text}; continuing from the replay")
 
     def _stop(self, reason: str) -> NoReturn:
+        """Makes sure that the state from before the replay is saved, and raises `Diverged`."""
         if self._is_unsaved:
             journal = self._journal
             state = states.to_devices(self._setup, self._states)
@@ -293,7 +303,10 @@ class _Replay:
 
 
 def _restart_workers(journal: Journal, progress: Progress) -> Progress:
-    """Restarts the workers that wait for it, at the epoch's end: other pauses depend on timing."""
+    """Gives the workers that `--on-nan restart` has excluded the state of a donor.
+
+    This happens only at the end of an epoch, because the other pauses depend on timing.
+    """
     setup = journal.setup
     faults = [Fault(**fault) for fault in journal.faults if fault["epoch"] == progress.epoch]
     waiting = {fault.worker for fault in faults if fault.action.startswith("restarted")}

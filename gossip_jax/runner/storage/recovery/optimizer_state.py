@@ -1,5 +1,6 @@
 """Divides a branch's optimizer state into what it may take from its parent, and what restarts.
 
+A *branch* is a new run that starts from a checkpoint of another run, its parent.
 A branch has the learning rate that its settings name, so it takes no **clock**: a number in the state
 that is not computed from gradients or parameters, such as a step count or a factor that decays. If a
 clock steers the updates, the rest of its transformation's state starts again with it. A count that only
@@ -43,7 +44,7 @@ _UNSCHEDULED = (
 class Divided(NamedTuple):
     """The names of the leaves that a branch may keep."""
 
-    optimizer: list[str]  # of the local optimizer and the wrapper
+    optimizer: list[str]  # the leaves of the local optimizer and of the `Trained` wrapper
     protocol: list[str]
     restarted: list[str]  # the types of the states that start again, other than plain schedules
 
@@ -60,7 +61,7 @@ def divided(setup: RunSpec) -> Divided:
     step = setup.engine.program.step
     # This tree, and those that are taken from it, have each leaf's name in place of the leaf.
     whole = jax.tree.map_with_path(lambda path, _: keystr(path), like).opt_state
-    value = jax.ShapeDtypeStruct((), step.usage.value_dtype or jnp.float32)
+    value = jax.ShapeDtypeStruct((), step.usage.value_dtype or jnp.float32)  # the loss
 
     def local_optimizer(value: Array) -> Optimizer:
         stand_ins = optimizer_needs.stand_ins(value)
@@ -78,6 +79,7 @@ def divided(setup: RunSpec) -> Divided:
         return local_optimizer(value).update(grads, state, params, round=silent_round(1, count))
 
     def without_protocol(bare: PyTree, named: PyTree) -> PyTree:
+        """Narrows a node of the named state to the local optimizer's, where `bare` marks that."""
         if not isinstance(bare, _Local):
             return named
         structure = jax.tree.structure(bare.state)
@@ -86,6 +88,7 @@ def divided(setup: RunSpec) -> Divided:
         matches = nodes_of(named, lambda node: jax.tree.structure(node) == structure)
         return _Local(matches[0])
 
+    # `bare` has the shapes of the state without a protocol, and `named` the names of those leaves.
     bare = jax.eval_shape(lambda value, params: local_optimizer(value).init(params), value, like.params)
     if isinstance(whole, Trained):
         trained, joined = whole
@@ -99,15 +102,15 @@ def divided(setup: RunSpec) -> Divided:
     restarted = _restarted(trace, named, shapes)
 
     separate_states = nodes_of(joined, lambda node: isinstance(node, SeparateState))
-    pending = [state.correction for state in separate_states]
+    pending_corrections = [state.correction for state in separate_states]
     counts = [state.step_count for state in optimizer.schedule_free_states(named)]
     schedules = nodes_of(joined, _is_schedule)
-    left_out = set(jax.tree.leaves((pending, counts, schedules))) | set(restarted)
-    of_optimizer = set(jax.tree.leaves((trained, named)))
-    lasting = [name for name in jax.tree.leaves(whole) if name not in left_out]
+    left_out = set(jax.tree.leaves((pending_corrections, counts, schedules))) | set(restarted)
+    optimizer_names = set(jax.tree.leaves((trained, named)))
+    lasting_names = [name for name in jax.tree.leaves(whole) if name not in left_out]
     return Divided(
-        optimizer=[name for name in lasting if name in of_optimizer],
-        protocol=[name for name in lasting if name not in of_optimizer],
+        optimizer=[name for name in lasting_names if name in optimizer_names],
+        protocol=[name for name in lasting_names if name not in optimizer_names],
         restarted=list(dict.fromkeys(restarted.values())),
     )
 
@@ -151,6 +154,7 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
         return jax.tree.structure(node) == params_structure
 
     def is_child(state: PyTree, node: PyTree) -> bool:
+        """Returns whether a node below `state` is a nested state, a leaf or a tree of parameters."""
         return node is not state and (isinstance(node, tuple | str) or is_like_params(node))
 
     restarted: dict[str, str] = {}
@@ -178,7 +182,10 @@ def _restarted(trace: Trace, named: PyTree, shapes: dict[str, jax.ShapeDtypeStru
 
 
 def _without_bias_corrections(trace: Trace) -> Trace:
-    """Returns a trace in which 1 - β ** count does not depend on the count. It is not for running."""
+    """Returns a trace in which each bias correction, 1 - decay ** count, ignores the count.
+
+    The trace computes wrong values, and serves only to find dependencies.
+    """
     equations = trace.jaxpr.eqns
     powers_of_constants = {
         id(equation.outvars[0])

@@ -5,6 +5,10 @@ processes must call these functions. They never change the parent run.
 
 A parent run that still trains deletes its older checkpoints. So the chosen one is **held**: linked or
 copied into a folder of the new run or of its table, which then stands for the parent run.
+
+A table's folder of held checkpoints is its **shelf**. A run's **origin** records which checkpoint it
+started from, and its **cursor** the place in the parent's order of the data. Messages call the parent
+run the *source*.
 """
 
 import contextlib
@@ -41,7 +45,7 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
 _HELD = "source.json"  # beside a held checkpoint: the parent's folder and number of workers
-_ATTEMPTS = 10  # to hold a checkpoint before its run deletes it
+_ATTEMPTS = 10  # the number of attempts to hold a checkpoint before its run deletes it
 
 
 class _Offer(NamedTuple):
@@ -60,8 +64,8 @@ class ParentCheckpoint:
 
     Attributes:
       folder: the run's folder, as the first process names it.
-      run: see `Origin`.
-      start: see `Origin`.
+      run: the name of the stored run.
+      start: the name of the start or resumption that trained the checkpoint's last step.
       step: the steps that the run had trained.
       notes: the notes of the checkpoint.
       config: the settings of the stored run.
@@ -120,8 +124,8 @@ class ParentCheckpoint:
         for worker in self.active:
             holding = [part for part in self._state.parts if worker in part.workers]
             home = process_ids[homes.get(worker, 0)]
-            at_home = [part for part in holding if part.process == home]
-            part = at_home[0] if at_home else holding[0]
+            home_parts = [part for part in holding if part.process == home]
+            part = home_parts[0] if home_parts else holding[0]
             is_here = part.process == self._process
             if is_here and worker not in loaded:
                 checkpoints, _ = self._local_parts[part]
@@ -221,7 +225,7 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
       OSError: the checkpoint cannot be copied.
     """
     config = Resolved.unchecked(config, init_folders=given)
-    partial = shelf / f".{secrets.token_hex(8)}"
+    staging = shelf / f".{secrets.token_hex(8)}"
     try:
         names, step = _named(given)
     except ValueError, OSError:
@@ -235,9 +239,9 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
     folder = shelf.absolute() / name
     try:
         if not exists(folder):
-            _hold(config, partial)
-            sync(partial)
-            partial.rename(folder)
+            _hold(config, staging)
+            sync(staging)
+            staging.rename(folder)
         elif step is None:
             held_step = ParentCheckpoint(Resolved.unchecked(config, init_folders=(str(folder),))).step
             latest = ParentCheckpoint(config).step
@@ -251,7 +255,7 @@ def held_for_table(config: Resolved, given: tuple[str, ...], shelf: Path) -> tup
         if isinstance(error, OSError) and not exists(folder):
             raise
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
     return (str(folder),) if exists(folder) else given
 
 
@@ -266,7 +270,7 @@ def _held_of_deleted(config: Resolved, given: tuple[str, ...], shelf: Path) -> t
     notes = shelf.absolute().glob(f"[!.]*/{_HELD}")  # a hidden folder is still being filled
     for note in sorted(notes, key=os.path.getmtime, reverse=True):
         held = (str(note.parent),)
-        with contextlib.suppress(ValueError, OSError):  # a damaged one may be of another row
+        with contextlib.suppress(ValueError, OSError):  # a damaged folder may belong to another row
             parent = ParentCheckpoint(Resolved.unchecked(config, init_folders=held))
             is_of_step = note.parent.name.startswith(_name_on_shelf([parent.run], step))
             if is_of_step and os.path.realpath(parent.folder) in wanted:
@@ -288,17 +292,20 @@ def _steps_per_epoch(notes: Mapping[str, Any]) -> int:
 def _choose(
     steps: Mapping[Part, int], folders: Sequence[str], step: int | None, origin: Origin | None
 ) -> history.State:
-    """Returns the complete checkpoint of the origin, of a step, or else the last. Raises ValueError."""
-    where = " and ".join(folders) or "the folders of the present processes"
+    """Returns the complete checkpoint of the `origin`, or of `step`, or else the latest one.
+
+    `steps` gives the step of each part that was found in the `folders`. Raises ValueError.
+    """
+    folders_text = " and ".join(folders) or "the folders of the present processes"
     if len({part.run for part in steps}) > 1:
-        raise ValueError(f"{where} hold different runs; give the folders of one run")
+        raise ValueError(f"{folders_text} hold different runs; give the folders of one run")
     saved = history.states_of(steps)
     if not saved:
-        raise ValueError(f"there is no checkpoint in {where}")
+        raise ValueError(f"there is no checkpoint in {folders_text}")
     wanted = saved
     if origin is not None:
         if saved[0].parts[0].run != origin.run:
-            raise ValueError(f"{where} now holds another run than this one has started from")
+            raise ValueError(f"{folders_text} now holds another run than this one has started from")
         wanted = [state for state in saved if state.history[-1].start == origin.start]
         step = origin.step
     if step is not None:
@@ -306,16 +313,16 @@ def _choose(
     if not wanted:
         listed = ", ".join(map(str, sorted(set(steps.values()))))
         raise ValueError(
-            f"{where} has no checkpoint of step {step} to start from, but of the steps {listed}. "
-            f"{flag('keep_every')} makes a run keep more"
+            f"{folders_text} has no checkpoint of step {step} to start from, but of the steps "
+            f"{listed}. {flag('keep_every')} makes a run keep more"
         )
-    newest = f"the checkpoint of step {steps[wanted[0].parts[0]]} in {where}"
-    lacking = f"{newest} lacks the workers {', '.join(map(str, sorted(wanted[0].missing)))}"
+    newest = f"the checkpoint of step {steps[wanted[0].parts[0]]} in {folders_text}"
+    problem = f"{newest} lacks the workers {', '.join(map(str, sorted(wanted[0].missing)))}"
     complete = [state for state in wanted if not state.missing]
     if not complete:
-        raise ValueError(f"{lacking}: let each host give its own folder, or give the folders of all")
+        raise ValueError(f"{problem}: let each host give its own folder, or give the folders of all")
     if complete[0].position != wanted[0].position:
-        log.warning(f"{lacking}, so the run starts from an earlier one")
+        log.warning(f"{problem}, so the run starts from an earlier one")
     return complete[0]
 
 
@@ -391,8 +398,8 @@ def _has_same_data(
     """Returns whether any process has the training data that the parent's worker had there."""
     first_local_worker = processes.local_workers(config.training.workers)[0]
     worker = min(first_local_worker, parent.config.training.workers - 1)
-    with_parent_order = Resolved.unchecked(config, **parent.config.select(OF_THE_ORDER))
-    identity = Identity(with_parent_order, dataset, lambda: None)
+    reordered_config = Resolved.unchecked(config, **parent.config.select(OF_THE_ORDER))
+    identity = Identity(reordered_config, dataset, lambda: None)
     is_same = changes.has_same_training_data(changes.starts_in(parent.notes), identity, worker)
     return any(processes.barrier("the data of the source", is_same))
 
@@ -400,27 +407,36 @@ def _has_same_data(
 def _cursor(parent: ParentCheckpoint, config: Resolved, dataset: Dataset) -> Cursor:
     """Returns the place in the parent's order of the data at which a run with `config` continues."""
     parent_config = parent.config
-    first = parent_config.cursor
-    if first is None:
-        length = _steps_per_epoch(parent.notes)
-        epoch = (length, length * parent_config["batch_size"]) if has_epochs(parent_config) else None
-        first = Cursor(
+    initial_cursor = parent_config.cursor
+    if initial_cursor is None:
+        epoch_steps = _steps_per_epoch(parent.notes)
+        # The length of the parent's epoch, in steps and in examples.
+        epoch = (
+            (epoch_steps, epoch_steps * parent_config["batch_size"])
+            if has_epochs(parent_config)
+            else None
+        )
+        initial_cursor = Cursor(
             parent_config["seed"], epoch=epoch, holds_out_tenth=parent_config["holds_out_tenth"]
         )
-    steps = first.steps + parent.step
-    examples = first.examples + parent.step * parent_config["batch_size"]
-    if isinstance(dataset.train, Stream):  # whether it counts steps or examples, it repeats none
-        steps_to_skip = -(-examples // config["batch_size"])  # rounded up
+    steps = initial_cursor.steps + parent.step
+    examples = initial_cursor.examples + parent.step * parent_config["batch_size"]
+    if isinstance(dataset.train, Stream):
+        # A stream may find its place by steps or by examples. Neither count may fall, or data repeats.
+        steps_to_skip = (examples + config["batch_size"] - 1) // config["batch_size"]  # rounded up
         steps = max(steps, steps_to_skip)
         examples = steps * config["batch_size"]
-    held_out = parent_config["validation_examples"] or first.validation_examples
-    cursor = dataclasses.replace(first, validation_examples=held_out, steps=steps, examples=examples)
+    held_out = parent_config["validation_examples"] or initial_cursor.validation_examples
+    cursor = dataclasses.replace(
+        initial_cursor, validation_examples=held_out, steps=steps, examples=examples
+    )
     is_stream = isinstance(dataset.train, Stream)
     are_iid = parent_config["shards"] == config["shards"] == "iid" and not is_stream
     if not are_iid or parent_config["train_examples"] != config["train_examples"]:
         return dataclasses.replace(cursor, resized=None)
     if parent_config["workers"] == config["workers"]:
         return cursor
+    # The IID shards are divided again among another number of workers, from the parent's cursor on.
     return dataclasses.replace(
         cursor, examples=0, epoch=None, resized=(parent_config["workers"], cursor)
     )

@@ -2,6 +2,10 @@
 
 A worker's state is read by its own process if that has it, and is sent to it otherwise. A worker whose
 state no process has copies a peer's. All processes must call these functions, which change no file.
+
+A *part* is a checkpoint's folder or, if its `name` is None, a process's snapshot in memory. Work is
+*confirmed* once all processes are known to hold it. A *newcomer* is a process that joins a live run,
+and a *culprit* is a process that a refusal blames.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -42,7 +46,7 @@ class Restored(NamedTuple):
     """A run that is ready to train, and what this process holds beside its history."""
 
     progress: Progress
-    left_behind: list[Path]  # the checkpoints that the run has not passed
+    left_behind: list[Path]  # the checkpoints with work that the run does not continue
     has_snapshot: bool  # whether this process's snapshot holds `progress`
 
 
@@ -74,7 +78,7 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
 
 
 def latest(journals: Sequence[Journal]) -> list[Progress]:
-    """Like `one_run`, for runs that train together: they continue at their last common checkpoint."""
+    """Continues the runs of a group at their last common checkpoint, or starts them."""
     surveys = [_Survey(journal) for journal in journals]
     chosen = [survey.choose(plain_hint) for survey in surveys]
     # The positions differ if the process was stopped between the saves of two runs.
@@ -189,7 +193,8 @@ class _Survey:
         for gap in notes.get("gaps", ()):
             log.warning(gap)
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
-        num_on_disk = sum(part.name is not None for part in self._parts_to_read(chosen).values())
+        parts_to_read = self._parts_to_read(chosen).values()
+        num_on_disk = len([part for part in parts_to_read if part.name is not None])
         journal.is_unsaved = bool(chosen.position) and num_on_disk < len(self._setup.engine.workers)
         return self.load(chosen, progress)
 
@@ -249,40 +254,40 @@ class _Survey:
             start_over = f"{extension.how_to_branch(checkpoints.path.parent)}; or {start_over}"
         is_survivor = any(part.name is None for part in self.local(self.parts))
         starts = changes.starts_in(notes)
-        local = changes.since(
+        local_changes = changes.since(
             starts, setup.identity, setup.engine.local_workers, replays=not is_survivor
         )
         if processes.has_restarted or any(part.name is None for part in chosen.parts):
-            local = local._replace(
-                unknown=()
-            )  # a live run must not end over a change that is uncertain
+            # A live run must not end over a change that is uncertain.
+            local_changes = local_changes._replace(unknown=())
         answers = processes.gather(
-            (local, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"
+            (local_changes, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"
         )
-        combined = Changes.of_all(differences for differences, _ in answers)
+        all_changes = Changes.of_all(differences for differences, _ in answers)
         culprits = [
             processes.ids[rank]
             for rank, (differences, is_accepted) in enumerate(answers)
             if differences and not is_accepted
         ]
         if culprits:
-            message = combined.refusal(f"the run in {checkpoints.path.parent}", start_over)
-            if "controller" in combined.changed and extension.is_extended(setup, notes["settings"]):
+            message = all_changes.refusal(f"the run in {checkpoints.path.parent}", start_over)
+            if "controller" in all_changes.changed and extension.is_extended(setup, notes["settings"]):
                 message += (
                     ". A controller that reads the run's length decides otherwise in a longer run"
                 )
             agreement.refuse(processes, message, culprits)
-        if combined and any(
+        # The stored validations show whether an accepted change has altered the length of an epoch.
+        if all_changes and any(
             row["updates"] != setup.engine.steps_after(row["epoch"]) for row in notes["metrics"]
         ):
             agreement.refuse(
-                processes, f"{combined}, and with it the length of an epoch: {start_over}", ()
+                processes, f"{all_changes}, and with it the length of an epoch: {start_over}", ()
             )
-        if combined:
-            log.warning(f"{combined}; the run continues, and records that")
+        if all_changes:
+            log.warning(f"{all_changes}; the run continues, and records that")
         elif is_outdated(setup.config.settings(), starts):
             log.warning(f"{setup.config.spec.name} was changed since this run began; {start_over}")
-        return combined
+        return all_changes
 
     def _decide(self, process_ids: Collection[int]) -> State | OtherRuns | Undecided:
         """Applies `history.choose` to what these processes hold."""
@@ -303,8 +308,8 @@ class _Survey:
             home = self._processes.ids[self._setup.engine.rank_of(worker)]
             holding = [part for part in state.parts if worker in part.workers]
             if holding:
-                at_home = [part for part in holding if part.process == home]
-                by_worker[worker] = at_home[0] if at_home else holding[0]
+                home_parts = [part for part in holding if part.process == home]
+                by_worker[worker] = home_parts[0] if home_parts else holding[0]
         return by_worker
 
     def _verify(self, state: State) -> bool:
@@ -314,20 +319,21 @@ class _Survey:
         }
         if not folders:
             return True
-        failed = []
+        failed_indices = []
         for part in self.local(folders):
             try:
                 if part not in self._opened:
                     self._opened[part] = self._journal.checkpoints.open(state.position, folders[part])
             except DamagedCheckpointError as error:
                 self._warn(error)
-                failed.append(self.parts.index(part))
-        failed_by_rank = self._processes.barrier(f"the checksums of {state.position}", failed)
+                failed_indices.append(self.parts.index(part))
+        failed_by_rank = self._processes.barrier(f"the checksums of {state.position}", failed_indices)
         damaged = {index for indices in failed_by_rank for index in indices}
         self.parts = [part for index, part in enumerate(self.parts) if index not in damaged]
         return not damaged
 
     def _read(self, part: Part, like: WorkerState) -> states.States:
+        """Returns the states in a verified part, by worker. `like` has the shapes of one state."""
         if part.name is None:
             return snapshots.read(self._journal)
         if part.name != WHOLE:
@@ -393,8 +399,8 @@ def _refusal(
     lines = [f"{problem}. Nothing was changed."]
     for state, marks in outcome.options:
         lines.append(f"To continue from {_describe(setup, state)},")
-        to_abandon = sorted({*abandoned, *marks})
-        command = hint(tuple(mark.text for mark in to_abandon))
+        all_marks = sorted({*abandoned, *marks})
+        command = hint(tuple(mark.text for mark in all_marks))
         lines.append(f"  {command}")
     lines.append(
         f"What you abandon is set aside, not deleted. One process with {flag('abandon')} is enough."
@@ -403,16 +409,16 @@ def _refusal(
 
 
 def _warnings(setup: RunSpec, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
-    """Yields a line if the run goes back behind a checkpoint, and one if workers lose their state."""
+    """Yields a line if the run skips a newer checkpoint, and one if workers lose their state."""
     where = _describe_position(setup, chosen)
     saved = history.states_of(part for part in parts if part.name is not None)
     if saved and saved[0].position > chosen.position:
         newest = saved[0]
         why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
         yield f"the checkpoint of {_describe_position(setup, newest)} {why}; resuming from {where}"
-    behind = chosen.missing & set(setup.engine.workers)
-    if chosen.position and behind:
-        yield f"no process holds {_listed('worker', behind)} at {where}: copying another worker's state"
+    absent = chosen.missing & set(setup.engine.workers)
+    if chosen.position and absent:
+        yield f"no process holds {_listed('worker', absent)} at {where}: copying another worker's state"
 
 
 def _describe(setup: RunSpec, state: State) -> str:

@@ -2,6 +2,9 @@
 
 At every pause, each process takes a snapshot of its own workers. Checkpoints are written from it: by
 the trainer, or by the supervisor if the trainer cannot.
+
+Each process of a cluster is a *supervisor* with one child, the *trainer*, which can be killed and
+forked again. A *pause* is the end of an epoch, a signal, or a checkpoint that is due.
 """
 
 import contextlib
@@ -18,7 +21,8 @@ from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.snapshots import BARRIER, SnapshotStore, surviving_aborts
 
-_PATIENCE = 5.0  # seconds; a preemption notice may give only 30
+# The seconds that training has to pause after a signal. A preemption notice may give only 30 seconds.
+_PATIENCE = 5.0
 
 
 def take(journal: Journal, progress: Progress) -> None:
@@ -49,8 +53,10 @@ def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
 
 
 def _metadata(journal: Journal, progress: Progress, previous: Position | None) -> dict[str, Any]:
+    """Returns the notes and the workers of a snapshot that replaces the one of position `previous`."""
     notes = journal.notes(progress)
-    # With any other protocol, the run goes back to a checkpoint after the loss of a process.
+    # All processes held the previous snapshot. That counts as confirmed only if the protocol survives
+    # the loss of a process; with any other protocol, the run then goes back to a checkpoint.
     if previous and journal.setup.config.spec.survives_process_loss:
         notes["confirmed"] = max(journal.confirmed, previous)
     return {"notes": notes, "workers": journal.setup.engine.local_workers}
