@@ -50,7 +50,10 @@ def find(name: str, data_dir: Path) -> Path | None:
 
 
 def version_in(folder: Path) -> Path | None:
-    """Like `find`, given the folder of a dataset, of one of its configs or of a version."""
+    """Returns the folder of the prepared version to read, or None if there is none.
+
+    `folder` is the folder of a dataset, of one of its configs or of a version. Raises like `find`.
+    """
     if not (exists(folder) and folder.is_dir()):
         return None
     if exists(folder / _INFO) and _VERSION.fullmatch(folder.resolve().name):
@@ -95,7 +98,8 @@ class Prepared:
 
     def __init__(self, name: str, folder: Path):
         extras.require("tensorflow_datasets", "tfds", "a prepared dataset")
-        logging.getLogger("absl").setLevel(logging.CRITICAL)  # it lists optional packages it misses
+        # The library would log every optional package that is missing.
+        logging.getLogger("absl").setLevel(logging.CRITICAL)
         import tensorflow_datasets
 
         self._name = name
@@ -160,13 +164,13 @@ def order(split: str, num_examples: int) -> list[int]:
 def _tf_records(file: Path) -> Iterator[bytes]:
     """Yields the records of a TFRecord file, without verifying their checksums.
 
-    A record is a uint64 length, a checksum, the data and another checksum.
+    A record is a uint64 length, a checksum, the data and another checksum. Each checksum has 4 bytes.
     """
-    size = file.stat().st_size
+    file_bytes = file.stat().st_size
     with file.open("rb") as stream:
         while header := stream.read(12):
             (length,) = struct.unpack_from("<Q", header.ljust(12))
-            if stream.tell() + length + 4 > size:
+            if stream.tell() + length + 4 > file_bytes:
                 raise ValueError(f"{file.name} ends within a record")
             yield stream.read(length + 4)[:length]
 

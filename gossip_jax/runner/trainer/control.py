@@ -1,4 +1,8 @@
-"""p and α at each step of a run: by their schedules, or as a controller decides from measurements."""
+"""Gives each step its communication probability p and its moving rate α.
+
+They follow their schedules, or the decisions of a *controller*: a function on the host that gets
+measurements of the run at regular intervals.
+"""
 
 import functools
 import math
@@ -21,13 +25,13 @@ from gossip_jax.runner.util.messages import log
 SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one bucket
 
 # Random exchanges make the distance jump. So p aims well below the target, and falls slowly.
-_AIM = 0.6
-_LEAST_FACTOR = 0.85
+_AIM = 0.6  # as a fraction of the target distance
+_LEAST_FACTOR = 0.85  # One decision multiplies p by a factor between these two.
 _LARGEST_FACTOR = 4.0
-_LEAST_P = 2**-10  # from which p can grow again
-_ROUNDING = 1e-6  # by which a schedule that ends at 0 or 1 may miss it
+_LEAST_P = 2**-10  # The floor is positive, so that multiplying p can raise it again.
+_ROUNDING = 1e-6  # A schedule may overshoot 0 or 1 by this much, and is then clipped.
 _CHECKED_AT_FIRST = 2**20  # steps, spread over the run; the others are checked with their epoch
-_MOST_STEPS = 2**31 - 1  # they are int32
+_MOST_STEPS = 2**31 - 1  # Steps are counted in int32.
 
 
 class Decision(NamedTuple):
@@ -40,8 +44,8 @@ class Decision(NamedTuple):
     p: float
     alpha: float
     epoch_loss: float  # the sum over the epoch so far, from which the next `loss` is counted
-    epoch_steps: int  # of all workers, in that sum
-    costs: tuple[tuple[float, float], ...] = ()  # each p for which it asked, and the cost that it got
+    epoch_steps: int  # the number of losses in that sum, over all workers
+    costs: tuple[tuple[float, float], ...] = ()  # each p that the controller priced, with its cost
 
 
 class Measurement(NamedTuple):
@@ -98,17 +102,17 @@ def consensus_control(now: Measurement, target: float, budget: float | None = No
     p = min(max(now.p * factor if now.step else now.p, _LEAST_P), 1.0)
     if budget is None:
         return {"p": p}
-    intervals = math.ceil((now.num_steps - now.step) / now.every)  # until the run's end
-    measuring = now.cost(0.0)
-    bytes_left = budget - now.bytes_sent - intervals * measuring
+    intervals_left = math.ceil((now.num_steps - now.step) / now.every)  # until the run's end
+    measurement_bytes = now.cost(0.0)
+    bytes_left = budget - now.bytes_sent - intervals_left * measurement_bytes
     if math.isnan(bytes_left):
         raise ValueError("a budget needs a protocol whose bytes can be counted in advance")
     if bytes_left < 0 and not now.step:
         raise ValueError(
-            f"the measurements alone take {intervals * measuring:,.0f} bytes, more than the budget: "
-            f"raise it, or {flag('control_every')}"
+            f"the measurements alone take {intervals_left * measurement_bytes:,.0f} bytes, more than "
+            f"the budget: raise it, or {flag('control_every')}"
         )
-    while p and now.cost(p) - measuring > bytes_left * min(2 / intervals, 1):
+    while p and now.cost(p) - measurement_bytes > bytes_left * min(2 / intervals_left, 1):
         p = p / 2 if p > _LEAST_P else 0.0
     return {"p": p}
 
@@ -124,7 +128,7 @@ class Control:
         """Imports the user's schedules and controller. Raises ValueError if a value is out of range."""
         self._config = config
         self._num_steps = num_steps
-        self.decisions = list[Decision]()
+        self.decisions: list[Decision] = []
         names = [
             name for name in user_objects.RATES if isinstance(config[name], str) and config.varies(name)
         ]
@@ -139,10 +143,12 @@ class Control:
             budget = config.communication.byte_budget
             self._controller = functools.partial(consensus_control, target=target, budget=budget)
         self._checked = dict.fromkeys(names, (math.inf, -math.inf))  # the least and the largest value
-        last = min(num_steps, _MOST_STEPS)
+        last_step = min(num_steps, _MOST_STEPS)
         for name in names:
-            steps = np.linspace(1, last, min(last, _CHECKED_AT_FIRST)).round().astype(np.int64)
-            self.at(name, steps)  # which checks the values
+            steps = (
+                np.linspace(1, last_step, min(last_step, _CHECKED_AT_FIRST)).round().astype(np.int64)
+            )
+            self.at(name, steps)  # This raises if a value is out of range.
 
     def at(self, name: str, steps: np.ndarray) -> Float32[np.ndarray, " T"] | None:
         """Returns "p" or "alpha" at steps that count from 1; None if it is constant.
@@ -152,8 +158,9 @@ class Control:
         """
         if not self._config.varies(name):
             return None
-        last = min(self._num_steps, _MOST_STEPS)
-        counts = np.clip(steps - 1, 0, last - 1).astype(np.int32)  # spare rounds lie beyond the ends
+        last_step = min(self._num_steps, _MOST_STEPS)
+        # Spare rounds are drawn for steps beyond the run's ends, which get the nearest step's value.
+        counts = np.clip(steps - 1, 0, last_step - 1).astype(np.int32)
         if name in self._schedules:
             with user_code(flag(name, self._config[name])):
                 values = np.asarray(self._schedules[name](counts), np.float32).reshape(counts.shape)
@@ -169,7 +176,7 @@ class Control:
         return math.inf if self._controller is None else (step // every + 1) * every
 
     def is_due(self, step: int) -> bool:
-        """Returns whether the controller is asked after so many steps."""
+        """Returns whether the controller is asked after this number of steps."""
         return self.next_decision(step - 1) == step
 
     def decide(
@@ -184,11 +191,11 @@ class Control:
         """Records the decision after a step. A replay that measures the same keeps the recorded one.
 
         Args:
-          step: see `Measurement`.
-          distance: likewise. If it is not finite, nothing changes: the run's recovery comes first.
+          step: the number of steps done.
+          distance: the consensus distance. If it is not finite, p and α stay: recovery comes first.
           epoch_loss: the sum of the epoch's losses, their number, and the step before the epoch.
-          bytes_sent: see `Measurement`.
-          cost: likewise.
+          bytes_sent: the bytes sent so far, as a mean over workers.
+          cost: maps a p to the bytes that a worker would send up to the next decision.
           agreed: returns the values of the first process.
 
         Raises:
@@ -208,7 +215,7 @@ class Control:
         measured = Decision(
             step, distance, loss, bytes_sent, p=0, alpha=0, epoch_loss=total, epoch_steps=count
         )
-        costs = dict[float, float]()
+        costs: dict[float, float] = {}
         answer = self._answer(measured, earlier, lambda p: costs.setdefault(float(p), cost(p)))
         p, alpha = agreed(answer)
         self.decisions.append(measured._replace(p=p, alpha=alpha, costs=tuple(costs.items())))
@@ -303,14 +310,16 @@ class Control:
                 self._checked[name] = min(least, value), max(largest, value)
 
     def _check(self, name: str, what: str, value: object) -> float:
+        """Returns a value of "p" or "alpha" as a float. Raises ValueError if it is not allowed."""
         config = self._config
         number = checks.in_range("train", what, value, "[0, 1]")
-        if name == "alpha" and number:  # it may make replicas diverge
+        if name == "alpha" and number:  # The protocol may refuse an α that makes replicas diverge.
             round = jax.eval_shape(config.draw, keys.run_key(0), 1)
             config.spec.check(round, **config.protocol_options | {name: number})
         return number
 
     def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
+        """Returns the schedule of "p" or "alpha", as a function of an array of counts of steps done."""
         text = self._config[name]
         if user_objects.is_own(text):
             function = user_objects.function(name, text, self._config.data.task_dir)
@@ -327,7 +336,8 @@ def sketch(params: PyTree, key: Array) -> Array:
     real_parts = []
     for leaf in leaves:
         real_parts += [leaf.real, leaf.imag] if jnp.iscomplexobj(leaf) else [leaf]
-    lowest = float(jnp.finfo(jnp.bfloat16).min)  # masks are at or below this
+    # Entries at or below this value are masks, such as -inf, and count as 0.
+    lowest = float(jnp.finfo(jnp.bfloat16).min)
     rows = []
     for part in real_parts:
         wide = part.astype(jnp.float32)
@@ -338,6 +348,7 @@ def sketch(params: PyTree, key: Array) -> Array:
     offset = 0
     for row, row_key in zip(rows, jax.random.split(key, len(rows)), strict=True):
         signed = row * jax.random.rademacher(row_key, row.shape, jnp.float32)
+        # Each array starts in the bucket after the previous one's end, and is padded to whole rows.
         padded = jnp.pad(signed, (offset, -(offset + len(row)) % SKETCH_SIZE))
         total += padded.reshape(-1, SKETCH_SIZE).sum(0)
         offset = (offset + len(row)) % SKETCH_SIZE

@@ -1,4 +1,8 @@
-"""What happens at each step of an epoch, which the host knows in advance."""
+"""What happens at each step of an epoch, which the host knows in advance.
+
+A worker is *lost* if its process has gone, and otherwise *present*. An *isolated* worker takes no part
+from some step on (`Progress.isolated`). *Masking* a worker removes its contacts from a round.
+"""
 
 import collections
 import dataclasses
@@ -121,38 +125,38 @@ def _signature(schedule: gj.CommunicationSchedule) -> Hashable:
 def _draw_each(
     engine: Engine, setups: Sequence[RunSpec], first_step: int, num_steps: int, p: float | None = None
 ) -> list[gj.Round]:
-    """Like `draw` for each run. Runs that differ only in their seed and p are drawn together."""
+    """Returns each run's stacked rounds. Runs that differ only in seed and p are drawn together."""
     if not engine.settings.needs_schedule:
         silent = _shapes_of_silence(engine.settings.num_workers)
         steps = (first_step + np.arange(num_steps)).astype(np.int32)
         routes = np.zeros((num_steps, *silent.routes.shape), bool)
         return [silent.replace(step=steps, routes=routes)] * len(setups)
 
-    length = max(_FEWEST_DRAWN, min(engine.updates_per_epoch + 1, _MOST_DRAWN))
-    steps = first_step + np.arange(math.ceil(num_steps / length) * length)
+    rounds_per_call = max(_FEWEST_DRAWN, min(engine.updates_per_epoch + 1, _MOST_DRAWN))
+    steps = first_step + np.arange(math.ceil(num_steps / rounds_per_call) * rounds_per_call)
     programs = engine.program.drawings
-    runs_by_program = collections.defaultdict[Hashable, list[int]](list)
-    p_by_run = dict[int, np.ndarray]()  # for the runs whose schedule does not hold their p
+    runs_by_program: dict[Hashable, list[int]] = collections.defaultdict(list)
+    p_by_run: dict[int, np.ndarray] = {}  # for the runs whose schedule does not hold their p
     for run, setup in enumerate(setups):
         schedule, p_at_steps = _schedule_of(setup, steps, p)
         if p_at_steps is not None:
             p_by_run[run] = p_at_steps
         # Each run has another `OwnSchedule` around a user's function.
         identity = id(schedule.function) if isinstance(schedule, OwnSchedule) else schedule
-        key = (identity, length, p_at_steps is None)
+        key = (identity, rounds_per_call, p_at_steps is None)
         runs_by_program[key].append(run)
         if key not in programs:
-            programs[key] = _drawing(schedule, length)
+            programs[key] = _drawing(schedule, rounds_per_call)
 
-    rounds_by_run = dict[int, gj.Round]()
+    rounds_by_run: dict[int, gj.Round] = {}
     for key, runs in runs_by_program.items():
         seeds = np.array([setups[run].config.training.seed for run in runs], np.uint32)
         given_p = [p_by_run[run] for run in runs if run in p_by_run]  # for all of these runs, or none
         parts = []
-        for start in range(0, num_steps, length):
+        for start in range(0, num_steps, rounds_per_call):
             p_of_part = None
             if given_p:
-                p_of_part = np.stack([values[start : start + length] for values in given_p])
+                p_of_part = np.stack([values[start : start + rounds_per_call] for values in given_p])
             parts.append(programs[key](p_of_part, seeds, first_step + start))
         rounds = jax.tree.map(lambda *leaves: np.concatenate(leaves, axis=1), *jax.device_get(parts))
         for row, run in enumerate(runs):
@@ -195,13 +199,16 @@ def _check_own_peers(config: Resolved, rounds: gj.Round) -> None:
 
 @functools.lru_cache(maxsize=8)  # for later calls; a run's `Program` holds all that it needs
 def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., gj.Round]:
-    """Returns the program that draws so many rounds for each seed, with each step's p or its own."""
+    """Returns the program that draws `length` rounds for each of several runs.
+
+    It takes p [runs, length] or None for the schedule's own p, the seeds [runs], and the first step.
+    """
 
     def rounds(p: Array | None, seed: Array, first: Array) -> gj.Round:
         drawn = schedule
         if p is not None:
             drawn = dataclasses.replace(cast(Any, schedule), p=lambda count: p[count + 1 - first])
-        # Without its own jit, whose cache would keep the traced p.
+        # `unwrap` removes the jit of `draw_rounds`, whose cache would keep the traced p.
         return inspect.unwrap(training.draw_rounds)(drawn, keys.run_key(seed), first, length)
 
     return jax.jit(jax.vmap(rounds, (0, 0, None)), compiler_options=xla.for_small_program())
@@ -230,7 +237,7 @@ def of_next_epoch(
     # The lost workers do not count, since they have no rows.
     has_isolated = any(progress.isolated.keys() & workers for progress in runs)
 
-    of_runs = list[EpochRounds]()
+    epoch_rounds: list[EpochRounds] = []
     drawn = _draw_each(engine, setups, first_step, 1 + length)
     for setup, progress, rounds in zip(setups, runs, drawn, strict=True):
         steps = np.asarray(rounds.step)
@@ -253,7 +260,7 @@ def of_next_epoch(
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, isolated_rows))
         rounds = jax.device_get(rounds)
         active = [worker for worker in workers if progress.isolated.get(worker, math.inf) > epoch_start]
-        of_runs.append(
+        epoch_rounds.append(
             EpochRounds(
                 rounds=rounds,
                 absent=absent,
@@ -264,11 +271,11 @@ def of_next_epoch(
                 varying=_varying(setup, progress, steps),
             )
         )
-    return GroupRounds(of_runs, epoch, first_step, last_step)
+    return GroupRounds(epoch_rounds, epoch, first_step, last_step)
 
 
 def of_single_run(setup: RunSpec, progress: Progress) -> EpochRounds:
-    """Like `of_next_epoch`, for a single run."""
+    """Draws the rounds of a single run's next steps, without the workers that do not take part."""
     return of_next_epoch(setup.engine, [setup], [progress]).only
 
 
@@ -284,7 +291,10 @@ def communicates(setup: RunSpec, rounds: gj.Round) -> np.ndarray:
 
 
 def own_steps(engine: Engine, shares: Shares | None, steps: np.ndarray) -> np.ndarray:
-    """Returns int [n, W]: how many of the run's first `steps` each present worker has read."""
+    """Returns int [n, W]: the batches that each present worker has read after each of n `steps`.
+
+    The workers differ only under `--balance`, where `shares` gives their relative numbers of steps.
+    """
     if shares is None:
         return np.broadcast_to(steps[:, None], (len(steps), len(engine.workers)))
     return shares.own_steps(steps)[:, list(engine.workers)]
@@ -296,7 +306,7 @@ def trains(
     """Returns bool [runs, steps, W]: which present worker takes which step from `start` to `stop`."""
     reads = np.diff(own_steps(engine, shares, np.arange(start, stop + 1)), axis=0) > 0
     part = slice(1 + start - rounds.first_step, 1 + stop - rounds.first_step)
-    absences = [of_run.absent for of_run in rounds.of_runs]
+    absences = [run_rounds.absent for run_rounds in rounds.of_runs]
     return np.array([reads if absent is None else reads & ~absent[part] for absent in absences])
 
 
@@ -311,7 +321,7 @@ def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str,
     """Returns the value at each step of the traced settings that may change."""
     config = setup.config
     control = setup.log.control
-    values = dict[str, np.ndarray]()
+    values: dict[str, np.ndarray] = {}
     alpha = control.at("alpha", steps)
     if alpha is not None:
         values["alpha"] = alpha
@@ -325,8 +335,8 @@ def _varying(setup: RunSpec, progress: Progress, steps: np.ndarray) -> dict[str,
         full_gain = gain.derive(config, p, config["alpha"] if alpha is None else alpha)
     # Contacts with lost and isolated workers are dropped, so the others exchange less often.
     num_gone = (steps[:, None] >= list(progress.isolated.values())).sum(axis=1)
-    remaining = 1 - num_gone / max(config.training.workers - 1, 1)
-    values["gain"] = (full_gain * remaining).astype(np.float32)
+    remaining_fraction = 1 - num_gone / max(config.training.workers - 1, 1)
+    values["gain"] = (full_gain * remaining_fraction).astype(np.float32)
     return values
 
 
@@ -337,6 +347,6 @@ def _absent(setup: RunSpec, progress: Progress, steps: np.ndarray) -> np.ndarray
     is_dropped = draw_absences(setup.key, steps[0], len(steps), num_workers, faults.drop_rate)
     pace = np.array(faults.pace or (1,) * num_workers)
     is_off_pace = steps[:, None] % pace != 0
-    never = 2**31 - 1
+    never = 2**31 - 1  # the largest int32 step
     isolated_since = np.array([progress.isolated.get(worker, never) for worker in range(num_workers)])
     return np.asarray(is_dropped) | is_off_pace | (steps[:, None] >= isolated_since)

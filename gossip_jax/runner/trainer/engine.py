@@ -22,7 +22,7 @@ from gossip_jax.runner.trainer.progress.timesheet import Timesheet
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
 
-_LARGE_STATE = 2**29  # bytes
+_LARGE_STATE = 2**29  # From this many bytes of state in a process, a run counts as large.
 
 
 class SharedSettings(NamedTuple):
@@ -46,7 +46,7 @@ class SharedSettings(NamedTuple):
     is_controlled: bool
     control_every: int
     skips_steps: bool
-    exchanges_apart: bool
+    exchanges_apart: bool  # whether exchanges run in a program of their own, outside the steps
     overlap: int
     balance: bool
     participation: float

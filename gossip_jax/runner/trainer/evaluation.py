@@ -2,6 +2,9 @@
 
 Each process scores its own workers, and only the scores travel. Equal replicas share one score, and
 processes with the same data divide that work.
+
+A model's *sums* are one vector: its scores added up over the batches, and last the number of examples
+or other units. The *active* workers are those that are neither lost nor isolated.
 """
 
 import math
@@ -97,7 +100,7 @@ def measure(
         worker_largest_loss=[largest for _, largest in worker_losses] or None,
         speed=_speed(setup, progress, scored),
     )
-    # Forming the mean again is costly across processes. In a single one, its memory counts for more.
+    # Forming the mean again is costly across processes. A single process saves its memory instead.
     is_last = progress.epoch == engine.settings.epochs
     holds_mean = engine.program.placement.has_several_processes or is_last
     progress = progress._replace(mean=mean if holds_mean else None, scores=None if reported else scored)
@@ -116,8 +119,8 @@ def _validation_scores(scored: Scores, active_rows: list[int]) -> dict[str, floa
         scores[f"validation_{name}_mean"] = float(average)
         scores[f"validation_{name}_min"] = float(active.min())
         scores[f"validation_{name}_max"] = float(active.max())
-    of_mean = scored.of_mean or dict.fromkeys(scored.by_metric, math.nan)
-    for name, score in of_mean.items():
+    mean_replica_scores = scored.of_mean or dict.fromkeys(scored.by_metric, math.nan)
+    for name, score in mean_replica_scores.items():
         scores[f"validation_{name}_aggregate"] = score
     return scores
 
@@ -136,16 +139,16 @@ def _speed(setup: RunSpec, progress: Progress, scored: Scores) -> Speed | None:
 def _of_state(setup: RunSpec, progress: Progress, has_mean: bool) -> dict[str, float]:
     """Returns the measurements that are taken at a validation, as means over the active workers."""
     engine = setup.engine
-    measured = dict[str, float]()
+    measured: dict[str, float] = {}
     reporting = None if progress.state is None else measurements.reporting(progress.state.opt_state)
     if reporting:
         stacked = jax.vmap(measurements.reported)(engine.program.to_local(reporting))
         local = {name: values.tolist() for name, values in stacked.items()}
-        of_processes = engine.processes.barrier("the protocol's values", local)
-        for name in of_processes[0]:
-            rows = [value for of_process in of_processes for value in of_process[name]]
-            of_workers = layout.for_each_worker(np.array(rows, float), len(engine.workers))
-            measured[name] = float(of_workers[engine.rows(progress.workers)].mean())
+        values_by_rank = engine.processes.barrier("the protocol's values", local)
+        for name in values_by_rank[0]:
+            rows = [value for process_values in values_by_rank for value in process_values[name]]
+            worker_values = layout.for_each_worker(np.array(rows, float), len(engine.workers))
+            measured[name] = float(worker_values[engine.rows(progress.workers)].mean())
     for name in user_objects.RATES:
         rate = setup.log.control.at(name, np.array([engine.steps_done(progress)]))
         if rate is not None:
@@ -155,14 +158,15 @@ def _of_state(setup: RunSpec, progress: Progress, has_mean: bool) -> dict[str, f
     return measured
 
 
-def _of_all_workers(engine: Engine, of_present: np.ndarray | float) -> list[float]:
+def _of_all_workers(engine: Engine, present_scores: np.ndarray | float) -> list[float]:
     """Returns a score for each of the W workers, with NaN for the lost ones."""
     scores = np.full(engine.settings.num_workers, np.nan)
-    scores[list(engine.workers)] = of_present
+    scores[list(engine.workers)] = present_scores
     return scores.tolist()
 
 
 def _exchanges(progress: Progress) -> float:
+    """Returns the number of exchanges so far as an int, or NaN if it is unknown."""
     count = progress.traffic.exchanges
     return count if math.isnan(count) else int(count)
 
@@ -211,10 +215,10 @@ def _test_scores(
     """Returns the scores on the test set by their names in `Result.scores`."""
     scores: dict[str, Any] = {}
     for name, score in of_mean.items():
-        of_all_workers = _of_all_workers(setup.engine, of_workers.get(name, np.nan))
-        scores[f"rank0_{name}"] = of_all_workers[0]
+        all_scores = _of_all_workers(setup.engine, of_workers.get(name, np.nan))
+        scores[f"rank0_{name}"] = all_scores[0]
         scores[f"aggregate_{name}"] = score
-        scores[f"worker_{name}"] = of_all_workers
+        scores[f"worker_{name}"] = all_scores
     if setup.scores_initial:
         for name, score in _of_initial_model(setup, setup.test).items():
             scores[f"aggregate_initial_{name}"] = score
@@ -235,6 +239,7 @@ def sample(setup: RunSpec, progress: Progress) -> bytes | None:
 
 
 def _of_initial_model(setup: RunSpec, examples: PyTree) -> dict[str, float]:
+    """Initialises the model again, and returns its scores. All processes must call it."""
     program = setup.engine.program
     stacked = program.to_local(program.init_model(*init_arguments(setup)))
     params, model_state = mean_replica.row_of(setup.engine, stacked, 0)
@@ -254,7 +259,7 @@ def _score(
     engine = setup.engine
     scorer = engine.program.scorer
     processes = engine.processes
-    has_own_data = setup.has_own_data
+    has_own_data = setup.has_own_data  # whether the processes have different examples
     equal_to_mean = () if mean is None or state is None else mean.equals
     are_all_equal = len(equal_to_mean) == len(engine.workers)
     local_sums = []  # for each worker of this process
@@ -263,7 +268,7 @@ def _score(
     try:
         if state is not None and not are_all_equal:
             models = engine.program.to_local((state.params, state.model_state))
-            examples = data.read_if_small(examples)  # once, for the mean too
+            examples = data.read_if_small(examples)  # The mean replica reuses this reading.
             local_sums = scorer.of_workers(models, examples).tolist()
         if mean is not None and (are_all_equal or has_own_data or not equal_to_mean):
             batches = slice(None) if has_own_data else slice(processes.rank, None, processes.size)
@@ -293,13 +298,13 @@ def scores_of(setup: RunSpec, of_workers: Iterable[np.ndarray], of_mean: np.ndar
 
     Workers with equal sums share one call of a task's `finish`.
     """
-    by_sums = dict[bytes, dict[str, float]]()
+    scores_by_sums: dict[bytes, dict[str, float]] = {}
     rows = []
     for sums in of_workers:
         key = sums.tobytes()
-        if key not in by_sums:
-            by_sums[key] = finished(setup, sums)
-        rows.append(by_sums[key])
+        if key not in scores_by_sums:
+            scores_by_sums[key] = finished(setup, sums)
+        rows.append(scores_by_sums[key])
     return Scores(by_name(rows), of_mean=None if of_mean is None else finished(setup, of_mean))
 
 

@@ -50,25 +50,29 @@ def evaluate(
         return [None] * len(runs)
 
     program = engine.program
-    size = common(data.number_of(examples) for examples in sets)
-    start_of_set = {key: index * size for index, key in enumerate(distinct)}
+    set_size = common(data.number_of(examples) for examples in sets)
+    start_of_set = {key: index * set_size for index, key in enumerate(distinct)}
     starts = np.array([start_of_set[id(examples)] for examples in sets], np.int32)
     options = xla.compiler_options(program.placement.devices[0].platform)
     launch = program.jit(_evaluate, program.scorer, static_argnums=(4, 5), compiler_options=options)
     states = run_groups.stacked(engine, runs)
     models = (states.params, states.model_state)
-    of_group = launch(models, rows, starts, program.frozen, size, engine.settings.averages_statistics)
+    group_result = launch(
+        models, rows, starts, program.frozen, set_size, engine.settings.averages_statistics
+    )
     if position_of(runs).epoch < engine.settings.epochs:  # only the final mean replica is kept
-        of_group = of_group._replace(mean=of_group.mean._replace(model=(None, None)))
-    of_group = jax.device_get(of_group)
+        group_result = group_result._replace(mean=group_result.mean._replace(model=(None, None)))
+    group_result = jax.device_get(group_result)
 
     evaluated = []
     for run, setup in enumerate(group.members):
-        of_run: _Evaluation = jax.tree.map(operator.itemgetter(run), of_group)
-        mean_sums = program.scorer.sums_in(of_run.of_mean)
-        worker_sums = mean_sums if of_run.mean.are_equal else program.scorer.sums_in(of_run.of_workers)
-        params, model_state = of_run.mean.model
-        mean = MeanReplica(params, model_state, float(of_run.mean.distance))
+        run_result: _Evaluation = jax.tree.map(operator.itemgetter(run), group_result)
+        mean_sums = program.scorer.sums_in(run_result.of_mean)
+        worker_sums = (
+            mean_sums if run_result.mean.are_equal else program.scorer.sums_in(run_result.of_workers)
+        )
+        params, model_state = run_result.mean.model
+        mean = MeanReplica(params, model_state, float(run_result.mean.distance))
         scores = evaluation.scores_of(setup, worker_sums, mean_sums[0])
         evaluated.append(Evaluated(mean, scores))
     return evaluated
@@ -87,8 +91,10 @@ def _joined_on_devices(engine: Engine, sets: Sequence[PyTree]) -> Rows | None:
     if is_lazy or engine.settings.devices_per_worker > 1:
         return None
     program = engine.program
-    used = sum(program.memory[0]) if program.memory else 0
-    if not resident.fits(capacity.num_bytes(sets), capacity.free(program.local, engine.host, used)):
+    used_bytes = sum(program.memory[0]) if program.memory else 0
+    if not resident.fits(
+        capacity.num_bytes(sets), capacity.free(program.local, engine.host, used_bytes)
+    ):
         return None
     joined = jax.tree.map(lambda *parts: np.concatenate(parts), *sets)
     rows = program.local.share(Rows.of(joined, 1))
@@ -105,7 +111,11 @@ def _evaluate(
     size: int,
     averages_statistics: bool,
 ) -> _Evaluation:
-    """Evaluates one run at a time, so that a group needs no more memory for it than a single run."""
+    """Evaluates one run at a time, so that a group needs no more memory for it than a single run.
+
+    The leaves of `models` are [W, runs, ...]. `rows` holds all sets end to end, and each run is scored
+    on the `size` examples from its entry of `starts`, int [runs].
+    """
 
     def of_run(run: Array) -> _Evaluation:
         workers = jax.tree.map(

@@ -6,6 +6,10 @@ within an epoch. Where the loop pauses has no effect on the result.
 
 Between two pauses, `Loop.prepare` draws the communication rounds and finds or compiles the steps. Then
 `Loop._take_steps` gets blocks of batches from the feed, and launches the steps on them.
+
+A *block* holds the batches of consecutive steps. The *carry* passes from one launch to the next: it
+holds the workers' state, the step, and the *tally*, which adds up each worker's losses. The *present*
+workers are those whose process has not been lost.
 """
 
 import contextlib
@@ -182,6 +186,7 @@ def end(setup: RunSpec, progress: Progress) -> Epoch:
 
 
 def _validate(group: RunGroup, runs: Sequence[Progress]) -> list[Epoch]:
+    """Scores the runs on their validation sets, if that is due after this epoch."""
     if not group.engine.is_validated(position_of(runs).epoch):
         return [Epoch(progress, None) for progress in runs]
     members = group.members
@@ -251,24 +256,24 @@ class Loop:
 
         Raises:
           ValueError: the task's source or stream failed, or the programs do not fit in memory.
-          ReadingStopped: see `epochs`.
+          ReadingStopped: a stop came before the first of these steps, so the states are intact.
         """
         engine = self._engine
         runs = [progress.resumable for progress in runs]
-        first = engine.steps_done(position_of(runs))
-        last = engine.steps_after(position_of(runs).epoch + 1)
+        first_step = engine.steps_done(position_of(runs))
+        last_step = engine.steps_after(position_of(runs).epoch + 1)
         if until:
-            last = min(last, until)
+            last_step = min(last_step, until)
 
         def must_stop_reading() -> bool:
             return self.feed.is_stoppable and self._hooks.must_stop()
 
-        step = first
+        step = first_step
         request = PauseRequest.NONE
-        while request is PauseRequest.NONE and step < last:
+        while request is PauseRequest.NONE and step < last_step:
             # A controller's decision and a worker's departure change a run between two steps.
-            ready = list[Progress]()
-            end = last
+            ready: list[Progress] = []
+            end = last_step
             for setup, progress in zip(self._group.members, runs, strict=True):
                 progress = controller.after_decision(setup, progress)
                 progress = corrections.after_departure(setup, progress)
@@ -278,8 +283,8 @@ class Loop:
             try:
                 with stoppable(must_stop_reading, engine.settings.local_batch):
                     runs, request = self._train_to(ready, end, watch)
-            except ReadingStopped:  # while the steps were prepared
-                if step == first:
+            except ReadingStopped:  # The stop came while the steps were being prepared.
+                if step == first_step:
                     raise
                 break
             step = engine.steps_done(position_of(runs))
@@ -300,8 +305,8 @@ class Loop:
         traffic_before = list(map(reported_traffic.counts, members, runs))
         steps, carry, compiled = self.prepare(runs, watch)
         rounds = self.feed.rounds
-        epoch = f"epoch {rounds.epoch}"
-        with engine.processes.synchronised_epoch(compiled, rounds.of_runs, epoch):
+        epoch_name = f"epoch {rounds.epoch}"
+        with engine.processes.synchronised_epoch(compiled, rounds.of_runs, epoch_name):
             hooks.on_phase("training")
             engine.timesheet.enter(COMPUTING)
             began = awake_clock.seconds()
@@ -311,8 +316,9 @@ class Loop:
             engine.timesheet.enter(COMPUTING)
             self._read_after = ended - steps_ended
             seconds = self._read_before + ended - began
+            # The totals travel as text, since JSON has no infinity.
             local_totals = _local_totals(engine, carry).astype(str).tolist()
-            collect = engine.processes.post([local_totals, seconds], f"the losses of {epoch}")
+            collect = engine.processes.post([local_totals, seconds], f"the losses of {epoch_name}")
         request = max(request, PauseRequest.agreed(self._polls.read()))
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
         engine.trim(engine.program.temporary_bytes)
@@ -349,23 +355,24 @@ class Loop:
         with engine.timesheet.during(DATA):
             self.feed.seek(rounds, runs)
         prepared = self._with_options(_carry_of(self._group, runs, is_watched=watch is not None))
-        if self._has_prepared or not engine.is_in_memory:  # the first shuffle mostly compiles
+        # The first shuffle of arrays is mostly compilation, so its time does not count as reading.
+        if self._has_prepared or not engine.is_in_memory:
             self._read_before = engine.timesheet.spent[DATA] - waited_before
         self._has_prepared = True
         return prepared
 
     def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
-        """Compiles the steps, and adds a wrapper for each option, such as --overlap. See `prepare`."""
+        """Compiles the steps, and adds a wrapper for each option, such as --overlap, for `prepare`."""
         engine = self._engine
         settings = engine.settings
         program = engine.program
         feed = self.feed
         rounds = feed.rounds
         state = carry.state
-        separate = None
+        separate_exchanges = None
         if settings.exchanges_apart:
             replicas, protocol_state = program.from_steps(exchanges.split(program, state))
-            separate = exchanges.Exchanges(
+            separate_exchanges = exchanges.Exchanges(
                 self._group.only, rounds.only, replicas, protocol_state, carry.shares
             )
             opt_state = (state.opt_state[0], program.for_steps(replicas.drift))
@@ -378,21 +385,23 @@ class Loop:
         ):
             averager = statistics.Averager(program, program.from_steps(state.model_state))
 
-        exchange_memory = None if separate is None else separate.memory
+        exchange_memory = None if separate_exchanges is None else separate_exchanges.memory
         compiled = peers.until_matched(lambda: self._compile(carry, exchange_memory))
         steps: Steps = compiled
         if engine.processes.size > 1:
             steps = Observed(compiled, engine.timesheet)
         if settings.participation < 1:
             steps = participation.Sampling(steps, program.cohorts, feed.for_cohort)
-        has_absences = any(of_run.absent is not None for of_run in rounds.of_runs)
+        has_absences = any(run_rounds.absent is not None for run_rounds in rounds.of_runs)
         if compiled.may_skip and (has_absences or carry.shares is not None):
             steps = balance.Skipping(steps)
         is_timed = engine.processes.size > 1 or carry.shares is not None
         if is_timed:
             steps = balance.Timed(steps, self._balancer, self._polls)
-        if separate is not None:
-            steps = exchanges.Exchanging(steps, engine, rounds.only, self._exchanging, separate)
+        if separate_exchanges is not None:
+            steps = exchanges.Exchanging(
+                steps, engine, rounds.only, self._exchanging, separate_exchanges
+            )
         if averager is not None:
             steps = exchanges.Sharing(steps, self._group, rounds, self._exchanging, averager)
         if is_timed:
@@ -418,7 +427,10 @@ class Loop:
         raise AssertionError("the last plan has no fallback, so it is compiled or raises")
 
     def _arguments(self, carry: Carry) -> Arguments:
-        """Returns the next launch's arguments. With --participation, those of the first cohort."""
+        """Returns the next launch's arguments.
+
+        With --participation, they are for the first cohort: the subset of workers that trains at once.
+        """
         block = self.feed.next(carry)
         cohorts = self._engine.program.cohorts
         if block.inputs is not None:
@@ -438,7 +450,7 @@ class Loop:
     ) -> tuple[Carry, float, PauseRequest]:
         """Launches steps until the step `end`, a requested pause, or `stopped` is set.
 
-        With a source or a stream, this runs in a second thread: see `ReadAhead`.
+        With a source or a stream, this runs in a second thread, while the calling thread reads.
 
         Returns:
           The last carry, the time at which the steps ended, and the request for a pause, if any.
@@ -470,7 +482,8 @@ class Loop:
         with self._exchanging():
             carry = steps.close(carry)
         polls.vote(carry.step)
-        self._engine.timesheet.enter(DATA)  # until the feed has finished the piece that it is reading
+        # The process now waits until the feed has finished the batches that it is reading.
+        self._engine.timesheet.enter(DATA)
         return carry, awake_clock.seconds(), request
 
 
@@ -567,14 +580,14 @@ def _progress_of(
     trains = drawn_rounds.trains(engine, rounds, carry.shares, start, carry.step)
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
 
-    after = list[Progress]()
+    after: list[Progress] = []
     for run, (setup, before) in enumerate(zip(group.members, runs, strict=True)):
-        earlier = _loss_before(engine, before)
-        of_all_workers = _totals(engine, earlier)  # a lost worker keeps its row
-        of_all_workers[list(engine.workers)] = totals[:, run]
+        earlier_loss = _loss_before(engine, before)
+        all_totals = _totals(engine, earlier_loss)  # a lost worker keeps its row
+        all_totals[list(engine.workers)] = totals[:, run]
         worker_steps = int(trains[run].sum())
         examples = worker_steps * number_of(engine.batch)
-        units = float(of_all_workers[:, Column.UNITS].sum())
+        units = float(all_totals[:, Column.UNITS].sum())
         work = Work(carry.step - start, examples, units, seconds / len(runs))
         setup.log.speed.add(work)
         after.append(
@@ -582,7 +595,7 @@ def _progress_of(
                 state=states[run],
                 epoch=reached.epoch,
                 offset=reached.offset,
-                loss=loss_of(engine, of_all_workers, earlier.steps + worker_steps),
+                loss=loss_of(engine, all_totals, earlier_loss.steps + worker_steps),
                 exchange=carry.exchange,
                 shares=carry.shares,
                 traffic=before.traffic + drawn_rounds.sent(setup, rounds.of_runs[run], exchanged),
@@ -600,8 +613,8 @@ def _loss_before(engine: Engine, progress: Progress) -> EpochLoss:
     """Returns the sums that the next steps add to. An epoch or a validation starts them again."""
     if progress.offset:
         return progress.loss
-    of_workers = () if engine.is_validated(progress.epoch) else progress.loss.of_workers
-    return EpochLoss(("0",) * engine.settings.num_workers, of_workers=of_workers)
+    worker_losses = () if engine.is_validated(progress.epoch) else progress.loss.of_workers
+    return EpochLoss(("0",) * engine.settings.num_workers, of_workers=worker_losses)
 
 
 def _totals(engine: Engine, loss: EpochLoss) -> np.ndarray:
@@ -611,8 +624,8 @@ def _totals(engine: Engine, loss: EpochLoss) -> np.ndarray:
     """
     num_workers = len(loss.sums)
     units = ("0",) * num_workers
-    of_workers = loss.of_workers or [WorkerLoss()] * num_workers
-    worker_columns = zip(*of_workers, strict=True)
+    worker_losses = loss.of_workers or [WorkerLoss()] * num_workers
+    worker_columns = zip(*worker_losses, strict=True)
     missing = ("nan" if loss.steps else "0",) * num_workers
     recorded = loss.measurements or {}
     measured = [recorded.get(name, missing) for name in engine.program.measured]
@@ -620,9 +633,9 @@ def _totals(engine: Engine, loss: EpochLoss) -> np.ndarray:
 
 
 def loss_of(engine: Engine, totals: np.ndarray, steps: int) -> EpochLoss:
-    """Returns the loss in the `Tally.totals` of all W workers, who together took so many steps."""
+    """Returns the loss in the `Tally.totals` of all W workers, who took `steps` steps in all."""
     columns = [tuple(column) for column in totals.T.astype(str).tolist()]
     measured = dict(zip(engine.program.measured, columns[len(Column) :], strict=True))
     worker_columns = columns[Column.OWN_LOSS : len(Column)]
-    of_workers = tuple(WorkerLoss(*row) for row in zip(*worker_columns, strict=True))
-    return EpochLoss(columns[Column.LOSS], steps, measured or None, of_workers)
+    worker_losses = tuple(WorkerLoss(*row) for row in zip(*worker_columns, strict=True))
+    return EpochLoss(columns[Column.LOSS], steps, measured or None, worker_losses)

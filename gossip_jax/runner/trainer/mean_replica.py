@@ -5,6 +5,9 @@ Forming it sends parameters, so across hosts a validation leaves it out if it co
 
 On the accelerators of one process, no replica leaves the devices. On CPUs, NumPy compares them, since
 it reads the same memory and compiles nothing. Several processes compare checksums.
+
+The *active* workers are those that are neither lost nor isolated. A *coded* mean travels in the lattice
+code of `--wire-bits`.
 """
 
 import math
@@ -38,7 +41,7 @@ from gossip_jax.runner.trainer.setup import RunSpec
 from gossip_jax.runner.trainer.update import measurements
 from gossip_jax.runner.util.packing import digest
 
-_PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
+_PART_BYTES = 2**26  # A replica with more bytes is averaged in parts, to bound temporary memory
 
 
 def of(setup: RunSpec, progress: Progress) -> MeanReplica:
@@ -89,7 +92,7 @@ def _form(setup: RunSpec, progress: Progress, is_final: bool) -> MeanReplica | N
     if weights is not None:
         weights = weights[progress.workers]
     model_state = state.model_state
-    if placement.has_several_processes:  # in a few messages, however many leaves it has
+    if placement.has_several_processes:  # Gathering takes few messages, however many leaves there are.
         model_state = placement.gather(model_state)
     takes_first_state = are_states_equal or not engine.settings.averages_statistics
     if takes_first_state or not jax.tree.leaves(model_state):
@@ -137,8 +140,8 @@ def count_bytes(setup: RunSpec, sent: WorkerState, is_coded: bool = False) -> No
     """Counts the bytes of a mean between hosts, given what it reads of one worker's state."""
     engine = setup.engine
     if engine.processes.spans_hosts:
-        size = bytes_of_mean(sent, len(engine.workers), engine.processes.size, is_coded)
-        setup.log.other_bytes.add(size)
+        sent_bytes = bytes_of_mean(sent, len(engine.workers), engine.processes.size, is_coded)
+        setup.log.other_bytes.add(sent_bytes)
 
 
 def distances_by_layer(setup: RunSpec, progress: Progress) -> dict[str, float]:
@@ -173,8 +176,8 @@ def _averaged(
     leaves, structure = jax.tree.flatten(progress.state.params)
     shapes = jax.tree.leaves(engine.worker_state.params)
     part_bytes = _buckets.part_bytes(leaves, _PART_BYTES * len(engine.workers))
-    means = dict[int, Array]()
-    distances = list[float]()
+    means: dict[int, Array] = {}  # by the index of the leaf
+    distances: list[float] = []  # one for each part; their squares add up
     is_coded = False
     for part in _buckets.parts(leaves, part_bytes):
         indices = sorted(part)
@@ -222,10 +225,13 @@ _in_one_program = jax.jit(_mean_and_distance, static_argnums=2)
 def _coded_mean(
     engine: Engine, stacked: list[Array], weights: np.ndarray | None
 ) -> tuple[list[Array], float] | None:
-    """Like `_exact_mean`, with fewer bytes. Returns None unless all workers decode the same bits."""
+    """Returns the coded mean of arrays [W, ...], and their consensus distance.
+
+    The result is None unless all workers decode the same bits.
+    """
     program = engine.program
-    count = len(engine.workers)
-    weights = np.ones(count, np.float32) if weights is None else weights / weights.mean()
+    num_workers = len(engine.workers)
+    weights = np.ones(num_workers, np.float32) if weights is None else weights / weights.mean()
     mapped = program.placement.map(program.step.portable(_estimate), in_axes=(0, None))
     estimates, distances = jax.block_until_ready(mapped(stacked, program.placement.share(weights)))
     mean, _ = _common_on_host(engine, (estimates, ()), engine.workers)
@@ -248,17 +254,22 @@ def _estimate(leaves: list[Array], weights: Array) -> tuple[list[Array], Array]:
 
 
 def _uses_host(engine: Engine) -> bool:
+    """Returns whether replicas are compared and indexed with NumPy, and not on the devices."""
     return axis.is_on_cpu() or engine.processes.size > 1
 
 
 def _placed(engine: Engine, placement: gj.Placement, tree: PyTree) -> PyTree:
+    """Puts one replica's values on the first local worker if `_uses_host`, and else on all workers."""
     if _uses_host(engine):
         return layout.on_local_worker(placement, tree)
     return layout.for_all_workers(placement, tree)
 
 
 def _common(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
-    """Returns the active workers' parameters if all are equal, and whether their model states are."""
+    """Returns the active workers' parameters if all are equal, and whether their model states are.
+
+    If the parameters differ or are not finite, the result is (None, False).
+    """
     rows = engine.rows(active)
     is_active = None
     if len(rows) < len(engine.workers):
@@ -268,9 +279,8 @@ def _common(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTre
     if not are_params_equal:
         return None, False
     params, _ = models
-    return _placed(engine, engine.program.local, row_of(engine, params, rows[0])), bool(
-        are_states_equal
-    )
+    common_params = _placed(engine, engine.program.local, row_of(engine, params, rows[0]))
+    return common_params, bool(are_states_equal)
 
 
 def _are_equal(models: Model, is_active: Array | None = None, first: int = 0) -> list[Array]:
@@ -299,13 +309,16 @@ def _row(stacked: PyTree, row: int) -> PyTree:
 
 
 def _common_on_host(engine: Engine, models: Model, active: Sequence[int]) -> tuple[PyTree, bool]:
-    """Like `_common`, with NumPy."""
+    """Returns the active workers' parameters if all are equal, and whether their model states are.
+
+    Unlike `_common`, it compares with NumPy, and by checksums between processes.
+    """
     rows = [row for row, worker in enumerate(engine.local_workers) if worker in active]
     params, model_state = (_equal_rows(engine, tree, rows) for tree in engine.program.to_local(models))
     if engine.processes.size > 1:
         digests = [None if leaves is None else digest(leaves) for leaves in (params, model_state)]
-        of_processes = engine.processes.barrier("the checksums of the replicas", digests)
-        params_digests, state_digests = zip(*of_processes, strict=True)
+        digests_by_rank = engine.processes.barrier("the checksums of the replicas", digests)
+        params_digests, state_digests = zip(*digests_by_rank, strict=True)
         if len(set(params_digests)) > 1:
             params = None
         if len(set(state_digests)) > 1:
@@ -322,8 +335,8 @@ def _common_on_host(engine: Engine, models: Model, active: Sequence[int]) -> tup
 def _equal_rows(engine: Engine, stacked: PyTree, rows: list[int]) -> list[np.ndarray] | None:
     """Returns the leaves that some rows have in common; None if they differ, or are not finite."""
     common_leaves = []
-    for on_devices in jax.tree.leaves(stacked):
-        leaf = _on_host(engine, on_devices)
+    for device_leaf in jax.tree.leaves(stacked):
+        leaf = _on_host(engine, device_leaf)
         if not (rows and isinstance(leaf, np.ndarray)):
             return None
         first = leaf[rows[0], ...]

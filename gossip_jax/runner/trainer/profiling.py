@@ -14,8 +14,8 @@ from gossip_jax.runner.trainer.setup import RunSpec, count_traffic, initial_prog
 from gossip_jax.runner.util.files import utf8_path
 from gossip_jax.schedules.rounds import in_contact
 
-_TRACED_STEPS = 3  # of the silent steps, and as many of the communicating steps
-_SEARCHED_STEPS = 1_000  # some protocols communicate once in hundreds
+_TRACED_STEPS = 3  # This many silent steps are traced, and as many communicating steps.
+_SEARCHED_STEPS = 1_000  # Some protocols communicate only once in hundreds of steps.
 
 
 def profile(setup: RunSpec, directory: Path) -> None:
@@ -34,7 +34,7 @@ def profile(setup: RunSpec, directory: Path) -> None:
     communicates = drawn_rounds.communicates(setup, rounds)
     chosen = [np.flatnonzero(mask)[:_TRACED_STEPS] for mask in (~communicates, communicates)]
     loop = Loop(RunGroup([setup]))
-    (warm,) = loop.train([initial_progress(setup)], until=1)
+    (progress,) = loop.train([initial_progress(setup)], until=1)
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest
     with utf8_path(directory) as path, contextlib.ExitStack() as traced:
@@ -45,14 +45,14 @@ def profile(setup: RunSpec, directory: Path) -> None:
             round = jax.tree.map(lambda leaf, index=index: leaf[index : index + 1], rounds)
             name = _name(round) if count_traffic(setup, round).exchanges else "silence"
             epoch, offset = divmod(index, engine.updates_per_epoch)
-            steps, carry, _ = loop.prepare([warm._replace(epoch=epoch, offset=offset)])
+            steps, carry, _ = loop.prepare([progress._replace(epoch=epoch, offset=offset)])
             block = loop.feed.next(carry)
             with (
                 jax.profiler.StepTraceAnnotation("update", step_num=index + 1),
                 jax.profiler.TraceAnnotation(name),
             ):
                 carry = steps.close(steps.take(carry, block, index + 1))
-            warm = warm._replace(state=engine.program.from_steps(carry.state))
+            progress = progress._replace(state=engine.program.from_steps(carry.state))
 
 
 def _name(round: gj.Round) -> str:

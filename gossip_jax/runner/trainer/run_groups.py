@@ -1,7 +1,8 @@
 """Groups of runs that train in one program: which runs may form one, and how their states are stacked.
 
 A group's runs share their compiled steps and their length. They may differ in their seeds, their
-traced settings, their rounds and their shards. While they train, their states are stacked [W, S, ...].
+traced settings, their rounds and their shards. While they train, their states are stacked [W, S, ...],
+where S is the number of runs.
 """
 
 from collections.abc import Hashable, Sequence
@@ -22,12 +23,13 @@ from gossip_jax.runner.trainer.tracing.traces import signature
 from gossip_jax.runner.trainer.update import measurements
 from gossip_jax.runner.util import xla
 
+# The runs of a group may differ in these settings, and in the traced ones.
 _MAY_DIFFER = {
     *("seed", "shards", "dirichlet_alpha", "init_from", "origin", "on_nan", "derived_defaults"),
     *("p", "alpha", "period", "peers", "graph", "routes"),  # as far as the rounds keep their signature
     *("momentum", "optimizer_args"),  # as far as the program stays the same
 }
-_MOST_BY_DEFAULT = 64  # larger groups would keep a first result waiting for little gain
+_MOST_BY_DEFAULT = 64  # runs in a group; more would delay the first result for little gain
 
 
 class RunGroup:
@@ -44,7 +46,7 @@ class RunGroup:
         if others:
             _require_agreement(first, others)
         self.engine = first.engine._replace(runs_at_once=len(setups))
-        self.members = list[RunSpec]()
+        self.members: list[RunSpec] = []
         for setup in setups:
             # A run initialises its state with its own program, which may have its seed compiled in.
             engine = self.engine._replace(program=setup.engine.program)
@@ -76,8 +78,8 @@ def _shared_traits(setup: RunSpec) -> dict[str, Hashable]:
     """Returns everything in which the runs of a group must be equal, by a name for messages."""
     config = setup.config
     engine = setup.engine
-    free = _MAY_DIFFER | config.traced.keys()
-    fixed = {name: value for name, value in config.settings().items() if name not in free}
+    free_names = _MAY_DIFFER | config.traced.keys()
+    fixed = {name: value for name, value in config.settings().items() if name not in free_names}
     return {
         "settings": (engine.settings, repr(fixed), config.varies("alpha")),
         "data": (config.data_key, signature(engine.batch), data.number_of(setup.validation)),
@@ -123,14 +125,14 @@ def stacked(engine: Engine, runs: Sequence[Progress]) -> WorkerState:
 
 def unstacked(engine: Engine, state: WorkerState) -> list[WorkerState]:
     """Returns the state of each run. This inverts `stacked`."""
-    count = engine.runs_at_once
-    if count == 1:
+    num_runs = engine.runs_at_once
+    if num_runs == 1:
         return [state]
     if axis.is_on_cpu():  # a program for all runs would take longer to compile than these launches take
         select = engine.program.jit(_of_run, compiler_options=xla.for_small_program())
-        return [select(state, run) for run in range(count)]
+        return [select(state, run) for run in range(num_runs)]
     unstack = engine.program.jit(_unstack, static_argnums=1, compiler_options=xla.quick_to_compile())
-    return unstack(state, count)
+    return unstack(state, num_runs)
 
 
 def _stack(states: list[WorkerState]) -> WorkerState:

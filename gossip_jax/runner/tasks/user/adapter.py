@@ -111,7 +111,11 @@ def spec(reference: TaskReference, info: TaskInfo | None) -> TaskSpec:
 def _load_data(
     reference: TaskReference, data_dir: Path | None, scored: str | None = None, **text_settings: Any
 ) -> Dataset:
-    """Calls the data function and checks its splits. See `Resolved.load` for `scored`."""
+    """Calls the task's data function, checks its splits, and adds their checksum to `Dataset.about`.
+
+    `scored` names the split to evaluate, or is None for training. An evaluation opens the training
+    set only if it must hold a validation set out of it.
+    """
     task = reference.load()
     data = task.data
     offered = {"data_dir": data_dir, **text_settings}
@@ -172,7 +176,7 @@ def _load_data(
 
 
 def _checksummed(leaf: np.ndarray | LazyExamples) -> PyTree:
-    """Returns the arrays that stand for a leaf of a split. A source is not read whole for that."""
+    """Returns the arrays to hash for a leaf of a split. A source gives only its length and a sample."""
     if not isinstance(leaf, LazyExamples):
         return leaf
     sample = leaf.sample if leaf.is_repeatable else None
@@ -199,7 +203,7 @@ def _as_arrays(examples: PyTree, what: str, may_hold_strings: bool) -> PyTree:
     # Strings are allowed only beside at least one column of numbers.
     numeric_leaves = jax.tree.leaves(without_strings(arrays)) if may_hold_strings else []
     for leaf in numeric_leaves or jax.tree.leaves(arrays):
-        if leaf.dtype.kind in "OSUM":
+        if leaf.dtype.kind in "OSUM":  # objects, bytes, strings or dates
             raise ValueError(
                 f"{what} must be arrays of numbers; got dtype {leaf.dtype}. Beside them, it may hold "
                 f"strings, none of them missing, for the task's groups or labels function"
@@ -208,6 +212,7 @@ def _as_arrays(examples: PyTree, what: str, may_hold_strings: bool) -> PyTree:
 
 
 def _load_frozen(reference: TaskReference, memory_limit: int | None = None) -> PyTree:
+    """Returns the task's frozen parameters, and computes them if the task gives a function."""
     frozen = reference.load().frozen
     what = f"the frozen function of {reference.text}"
     if callable(frozen):
@@ -343,7 +348,7 @@ def call_of(task: Task, frozen: PyTree, name: str, *arguments: Any, **offered: A
     offered["frozen"] = frozen
     if "state" in offered:  # Equinox invalidates the containers that a layer has read
         offered["state"] = jax.tree.map(lambda leaf: leaf, offered["state"])
-    # What the task does not have must not replace an argument's default.
+    # If the task has no frozen parameters or no state, that argument keeps its default.
     if frozen is None and keywords.has_default(function, "frozen"):
         del offered["frozen"]
     if not keywords.takes(task.loss, "state") and keywords.has_default(function, "state"):
@@ -369,6 +374,7 @@ def _learner(task: Task, frozen: PyTree) -> Learner:
     def forward(
         params: PyTree, state: PyTree, batch: PyTree, key: Array, step: Array | None = None
     ) -> tuple[PyTree, PyTree, PyTree]:
+        """Calls the task's loss, and returns (loss, state, auxiliary values) whatever its form."""
         result = call("loss", params, batch, key=key, state=state, **named.of_loss(task.loss, step))
         values = {}
         if has_state:
@@ -376,31 +382,33 @@ def _learner(task: Task, frozen: PyTree) -> Learner:
                 raise ValueError(
                     f"{_TAKES_STATE} loss function must return (loss, state), or (loss, state, values)"
                 )
-            value, state = result[:2]
+            loss_value, state = result[:2]
             if len(result) == 3:
                 values = result[2]
         elif isinstance(result, tuple) and len(result) == 2:
-            value, values = result
+            loss_value, values = result
         else:
-            value = result
-        checks.require_loss(value)
-        return value, state, values
+            loss_value = result
+        checks.require_loss(loss_value)
+        return loss_value, state, values
 
     def loss(
         params: PyTree, state: PyTree, batch: PyTree, key: Array, step: Array | None = None
     ) -> tuple[Array, PyTree]:
-        value, new_state, values = forward(params, state, batch, key, step)
+        """Returns the loss, and as auxiliary data the new state and the scalars to record."""
+        loss_value, new_state, values = forward(params, state, batch, key, step)
         checks.require_same_state(state, new_state)
         checks.require_values(values)
         recorded = {name: jnp.asarray(scalar, jnp.float32) for name, scalar in values.items()}
-        return value, (new_state, recorded)
+        return loss_value, (new_state, recorded)
 
     def score(params: PyTree, state: PyTree, batch: PyTree) -> PyTree:
+        """Returns a batch's scores, to be added over batches. Means are scaled by the batch's size."""
         if task.score in (None, task.loss):
-            value, _, values = forward(params, state, batch, jax.random.key(0))
+            loss_value, _, values = forward(params, state, batch, jax.random.key(0))
             checks.require_values(values)
             listed = {metric.name for metric in task.metrics}
-            scores = {"loss": value} | {
+            scores = {"loss": loss_value} | {
                 name: scalar for name, scalar in values.items() if name in listed
             }
         elif task.score is not None and named.needs_key(task.score):
@@ -455,6 +463,7 @@ def _require_metrics(task: Task, scores: object, function: str) -> None:
 
 
 def _count(task: Task, examples: Any) -> Array:
+    """Returns the number of units, such as tokens, that the task's `count` finds in some examples."""
     assert task.count is not None
     with user_code("the task's count function"):
         units = jnp.asarray(task.count(examples), jnp.float32)

@@ -60,7 +60,7 @@ def is_scalar(value: object) -> bool:
 
 
 def require_values(values: object) -> None:
-    """Raises ValueError unless the further values of a loss are named scalars."""
+    """Raises ValueError unless the auxiliary values that a loss returns are named scalars."""
     expected = (
         "the task's loss function must return a scalar, and any further values as a dict of scalars "
         "with names other than 'loss'"

@@ -1,4 +1,4 @@
-"""Lets the random maps of a Grain dataset draw anew in each pass over it.
+"""Lets the random maps of a Grain dataset draw new random numbers in each pass over it.
 
 Grain seeds a random map with the index, and its later epochs are the indices beyond its length. But
 there, `shuffle` and `mix` also give an index another example, which may be held out or be another
@@ -36,22 +36,22 @@ def in_pass(stage: Any, number: int, is_repeated: bool) -> Any:
 
     A dataset that `is_repeated` has already used the draws of later epochs, so it gets another seed.
     """
-    later = copy.copy(stage)
-    later._parents = tuple(in_pass(parent, number, is_repeated) for parent in stage.parents)
+    stage_copy = copy.copy(stage)
+    stage_copy._parents = tuple(in_pass(parent, number, is_repeated) for parent in stage.parents)
     if is_random(stage):
         if is_repeated:
-            later._rng_pool = _LaterPool(stage._rng_pool, shift=0, op_seed=number)
+            stage_copy._rng_pool = _LaterPool(stage._rng_pool, shift=0, op_seed=number)
         else:
-            later._rng_pool = _LaterPool(stage._rng_pool, shift=number * len(stage), op_seed=0)
-    return later
+            stage_copy._rng_pool = _LaterPool(stage._rng_pool, shift=number * len(stage), op_seed=0)
+    return stage_copy
 
 
 class _LaterPool(NamedTuple):
     """Replaces Grain's `RngPool`, and gives the generators of a later pass."""
 
     pool: Any
-    shift: int
-    op_seed: int
+    shift: int  # added to an example's index, which seeds its generator
+    op_seed: int  # Grain's additional seed
 
     def acquire_rng(self, index: int) -> np.random.Generator:
         return self.pool.acquire_rng(index + self.shift, op_seed=self.op_seed)

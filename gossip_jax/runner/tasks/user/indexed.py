@@ -1,4 +1,8 @@
-"""Reads indexed sources: objects with `__len__` and `__getitem__`, lists of examples, memory maps."""
+"""Reads indexed sources: objects with `__len__` and `__getitem__`, lists of examples, memory maps.
+
+A *column* is a leaf of an example, or of a split. A *visit* identifies an example in one pass over a
+source: it is the example's index plus the source's length times the number of the pass.
+"""
 
 import functools
 import itertools
@@ -25,9 +29,10 @@ from gossip_jax.runner.tasks.user.loading import UserCodeError, user_code
 from gossip_jax.runner.util import memory, numerics
 
 _SAMPLED = 16  # examples that are read twice, to find out whether a source is random
-_MAX_COLUMNS = 7  # a list of up to so many arrays holds columns, and a longer one holds examples
+_MAX_COLUMNS = 7  # a list of up to this many arrays holds columns, and a longer one holds examples
 _BYTES_PER_INDEX = 56  # at the peak, while the examples are shuffled and divided
 
+# The arguments of the enclosing `stoppable`.
 _stop = ContextVar[tuple[Callable[[], bool], int]]("stop")
 
 
@@ -79,18 +84,19 @@ class Readers:
         self._pool = ThreadPoolExecutor(num_threads, "gossip-jax-read") if num_threads > 1 else None
 
     def read[T](self, fetch: Callable[[list[int]], T], indices: np.ndarray) -> list[T]:
-        """Returns what `fetch` gives for consecutive parts of the indices. See `stoppable`.
+        """Returns what `fetch` gives for consecutive parts of the indices.
 
+        Within `stoppable`, a part is at most one batch, and a stop is checked before each part.
         With a single thread, the caller's thread reads, since a source may be bound to that thread.
         """
         must_stop, max_size = _stop.get((lambda: False, len(indices)))
-        size = min(max_size, math.ceil(len(indices) / self._num_threads))
-        starts = range(0, len(indices), size)
+        part_size = min(max_size, math.ceil(len(indices) / self._num_threads))
+        starts = range(0, len(indices), part_size)
 
         def read_part(start: int) -> T:
             if must_stop():
                 raise ReadingStopped
-            return fetch(indices[start : start + size].tolist())
+            return fetch(indices[start : start + part_size].tolist())
 
         if self._pool is not None:
             return list(self._pool.map(read_part, starts))
@@ -111,20 +117,21 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
     """
     is_mapped = not _is_list_of_examples(source) and _is_mapped(source)
     source = _Mapped(source) if is_mapped else source
-    size = _length(source, what)
+    num_examples = _length(source, what)
     stages = grain_passes.stages(source)
     redraws = any(grain_passes.is_random(stage) for stage in stages)
     repeats = any(grain_passes.repeats(stage) for stage in stages)
 
     @functools.lru_cache
-    def in_pass(number: int) -> Any:
-        return grain_passes.in_pass(source, number, repeats) if redraws and number else source
+    def in_pass(pass_number: int) -> Any:
+        return grain_passes.in_pass(source, pass_number, repeats) if redraws and pass_number else source
 
-    # A visit is an index plus `size` times the number of the pass over the source.
     def fetch(visits: list[int]) -> list[PyTree]:
         fetched = []
-        for number, pass_visits in itertools.groupby(visits, lambda visit: visit // size):
-            fetched += _fetch(in_pass(number), [visit % size for visit in pass_visits], what)
+        for pass_number, pass_visits in itertools.groupby(visits, lambda visit: visit // num_examples):
+            fetched += _fetch(
+                in_pass(pass_number), [visit % num_examples for visit in pass_visits], what
+            )
         return fetched
 
     def examples(visits: np.ndarray) -> list[PyTree]:
@@ -134,15 +141,17 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
 
     def read(visits: np.ndarray, is_batch: bool = True) -> PyTree:
         if not is_mapped:
-            return stack(examples(visits), visits % size, is_batch)
-        parts = readers.read(lambda part: data.take(source.arrays, np.array(part)), visits % size)
+            return stack(examples(visits), visits % num_examples, is_batch)
+        parts = readers.read(
+            lambda part: data.take(source.arrays, np.array(part)), visits % num_examples
+        )
         arrays = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
-        require_32_bits(arrays, stack.used, what, visits % size)
+        require_32_bits(arrays, stack.used, what, visits % num_examples)
         return data.without_strings(arrays) if is_batch else arrays
 
-    spread = np.linspace(0, size - 1, min(size, _SAMPLED)).astype(np.int64)
-    sampled = examples(spread)
-    sample = stack(sampled, spread)
+    sampled_indices = np.linspace(0, num_examples - 1, min(num_examples, _SAMPLED)).astype(np.int64)
+    sampled = examples(sampled_indices)
+    sample = stack(sampled, sampled_indices)
     if not jax.tree.leaves(sample):
         raise ValueError(
             f"the examples of {what} hold no numbers: tokenise their text, or convert them"
@@ -150,16 +159,18 @@ def opened(source: Any, what: str, readers: Readers) -> LazyExamples:
 
     def require(columns: set[KeyPath]) -> None:
         stack.used |= columns
-        stack(sampled, spread)  # this raises if one of the columns cannot be stacked
+        stack(sampled, sampled_indices)  # this raises if one of the columns cannot be stacked
 
-    is_repeatable = hashing.of_arrays(sample) == hashing.of_arrays(read(spread))
-    unfit = None
+    is_repeatable = hashing.of_arrays(sample) == hashing.of_arrays(read(sampled_indices))
+    unfit = None  # why no validation set can be held out of this source
     if redraws or not is_repeatable:
         unfit = "is random"
     elif repeats:
         unfit = "repeats its examples"
     in_memory = source.in_memory() if is_mapped else {}
-    return LazyExamples(read, require, range(size), sample, is_repeatable, redraws, unfit, in_memory)
+    return LazyExamples(
+        read, require, range(num_examples), sample, is_repeatable, redraws, unfit, in_memory
+    )
 
 
 class _Mapped:
@@ -187,17 +198,17 @@ def _length(source: Any, what: str) -> int:
             f"that has both, such as Grain's MapDataset. For training, a Stream will do too"
         )
     with user_code(f"the length of {what}"):
-        size = len(source)
-    if not size:
+        num_examples = len(source)
+    if not num_examples:
         raise ValueError(f"{what} has no examples")
-    max_size = memory.host_limit() // _BYTES_PER_INDEX
-    if size > max_size:
+    max_examples = memory.host_limit() // _BYTES_PER_INDEX
+    if num_examples > max_examples:
         raise ValueError(
-            f"{what} has {size:,} examples, but the memory holds the indices of only {max_size:,}. If "
-            f"it is endless, remove its repeat(): the trainer repeats it. Otherwise make fewer and "
-            f"longer examples, or give a Stream"
+            f"{what} has {num_examples:,} examples, but the memory holds the indices of only "
+            f"{max_examples:,}. If it is endless, remove its repeat(): the trainer repeats it. "
+            f"Otherwise make fewer and longer examples, or give a Stream"
         )
-    return size
+    return num_examples
 
 
 def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
@@ -222,6 +233,7 @@ def _fetch(source: Any, indices: list[int], what: str) -> list[PyTree]:
 
 
 def _copied(value: Any) -> Any:
+    """Returns an example, or a part of one, with its arrays copied into new NumPy arrays."""
     if isinstance(value, (int, float, str, bytes, np.generic)):
         return value
     if type(value) is dict:
@@ -259,7 +271,7 @@ class _Stacker:
         self._first = data.without_strings(jax.tree.map(_as_array, first, is_leaf=_is_array_as_list))
         self._what = what
         columns = {path for path, _ in jax.tree.leaves_with_path(self._first)}
-        self.used = columns if len(columns) == 1 else set[KeyPath]()
+        self.used: set[KeyPath] = columns if len(columns) == 1 else set()
 
     def __call__(
         self, examples: Sequence[PyTree], indices: np.ndarray, is_batch: bool = True
@@ -267,6 +279,7 @@ class _Stacker:
         """Stacks examples. Unless `is_batch`, what cannot be stacked becomes an array of objects."""
 
         def stacked(path: KeyPath, first: PyTree, values: Sequence[Any]) -> PyTree:
+            """Stacks the subtrees at `path`: `values` has one for each example, shaped like `first`."""
             name = f"{self._what}, example{keystr(path)},"
             try:
                 if isinstance(first, np.ndarray):
@@ -288,7 +301,7 @@ class _Stacker:
                 holds_used_column = any(column[: len(path)] == path for column in self.used)
                 if not path or holds_used_column:
                     raise
-            # The values are no numbers, or they cannot be stacked and the task does not read them.
+            # The values are not numbers, or they cannot be stacked and the task does not read them.
             if is_batch:
                 return jax.tree.map(lambda leaf: np.stack([leaf] * len(values)), first)
             return data.as_array(np.fromiter(values, object))
@@ -297,6 +310,7 @@ class _Stacker:
 
 
 def _children(name: str, node: Any, value: PyTree, index: int) -> list[PyTree]:
+    """Returns the children of a container in example `index`, which must have the treedef `node`."""
     try:
         return node.flatten_up_to(value)
     except ValueError as error:
@@ -337,6 +351,7 @@ def require_32_bits(
 def _require_range(
     values: np.ndarray, dtype: np.dtype, name: str, indices: np.ndarray | range, unit: str = "index"
 ) -> None:
+    """Raises UserCodeError if `values`, [examples, ...], overflow JAX's version of an integer dtype."""
     dtype = jax.dtypes.canonicalize_dtype(dtype)
     if dtype.kind not in "iu" or dtype == values.dtype or not values.size:
         return
@@ -351,7 +366,7 @@ def _require_range(
 
 def holds(dtype: np.dtype, other: np.dtype) -> bool:
     """Returns whether values of another dtype can be converted to `dtype` on the devices."""
-    if other.kind in "OSUTMm":
+    if other.kind in "OSUTMm":  # objects, bytes, strings, dates or durations
         return False
     dtype = jax.dtypes.canonicalize_dtype(dtype)
     other = jax.dtypes.canonicalize_dtype(other)

@@ -1,6 +1,9 @@
 """Imports the task, protocol, compressor or graph that FILE.py:NAME or MODULE:NAME names.
 
 It also digests the source files of that code, and tells a user's code from a library's.
+
+A *reference* is the whole text FILE.py:NAME or MODULE:NAME, and its *location* is the part before the
+colon.
 """
 
 import ast
@@ -34,7 +37,7 @@ class CodeFiles(NamedTuple):
     files: tuple[Path, ...]
     digest: str
     """The digest of their code without comments and layout, as TEXT-SYNTAX. Only SYNTAX is the same in
-    all versions of Python. TEXT is compared with runs that stored nothing else."""
+    all versions of Python. TEXT serves for runs that stored no SYNTAX."""
 
     @classmethod
     def of(cls, file: Path, root: Path) -> CodeFiles:
@@ -168,7 +171,7 @@ def digest_of(reference: str, directory: Path | None) -> str | None:
 def forget_edited() -> None:
     """Makes the user's code run again, since it may now read other files. Call it between runs.
 
-    A FILE.py is always imported anew. A MODULE stays, as in Python, unless it was edited. Modules that
+    A FILE.py is always imported again. A MODULE stays, as in Python, unless it was edited. Modules that
     the caller has imported always stay, since the caller may have set their variables.
     """
     _load.cache_clear()
@@ -210,7 +213,7 @@ def _forget(code_files: CodeFiles) -> None:
 
 @functools.cache
 def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
-    """Returns the task that a reference names. If it names a function, that is called for the task."""
+    """Returns the task that a reference names. If it names a function, that builds the task."""
     task = find(flag("task"), reference, directory, Task)
     if callable(task):
         settings = parse_arguments(flag("task_args"), parameters_of(task), arguments, reference)
@@ -276,7 +279,8 @@ def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, C
             with _importing(setting, location):  # from its source, since bytecode can be stale
                 sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look it up
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
-        except BaseException:  # also Ctrl-C, or the next call would use a module that ran only in part
+        except BaseException:
+            # Even after Ctrl-C, the next call must not use a module that ran only in part.
             _forget(code_files)
             raise
     return sys.modules[name], code_files
@@ -306,14 +310,15 @@ def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
     shadowed = set()
     top_level = {name for name in list(sys.modules) if "." not in name}
     for name in top_level - {"__main__", "gossip_jax", but}:
-        beside = importlib.machinery.PathFinder.find_spec(name, [str(directory)])
-        if not (beside and beside.origin):  # a folder without __init__.py, such as wandb/, is no module
+        local_spec = importlib.machinery.PathFinder.find_spec(name, [str(directory)])
+        # A folder without __init__.py, such as wandb/, does not count as a module.
+        if not (local_spec and local_spec.origin):
             continue
-        imported = getattr(sys.modules[name], "__spec__", None)
+        imported_spec = getattr(sys.modules[name], "__spec__", None)
         if (
-            imported
-            and imported.has_location
-            and Path(imported.origin).resolve() != Path(beside.origin).resolve()
+            imported_spec
+            and imported_spec.has_location
+            and Path(imported_spec.origin).resolve() != Path(local_spec.origin).resolve()
         ):
             shadowed.add(name)
 
@@ -363,7 +368,10 @@ def parse_arguments(
 
 
 def syntax(node: object) -> str:
-    """Like `ast.dump`, but equal in all versions of Python, which add fields and pad f-strings."""
+    """Returns a syntax tree as text that is the same in all versions of Python.
+
+    `ast.dump` is not, since versions add empty fields, and pad f-strings with empty strings.
+    """
     if isinstance(node, list):
         return f"[{','.join(map(syntax, node))}]"
     if not isinstance(node, ast.AST):
@@ -381,13 +389,13 @@ def is_library(filename: str) -> bool:
     if filename.startswith("<ipython-input"):  # a cell, in some kernels
         return False
     package = f"{Path(__file__).parents[3]}/"  # the folder of gossip_jax
-    python = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
+    python_folders = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
     is_installed = "/site-packages/" in filename or "/dist-packages/" in filename
-    return is_installed or filename.startswith(("<", package, *python))
+    return is_installed or filename.startswith(("<", package, *python_folders))
 
 
 def _imported_files(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:
-    """Yields the files that the import statements may mean."""
+    """Yields the paths that a file's imports may mean. Absolute imports start at `root`."""
     for node in ast.walk(tree):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue

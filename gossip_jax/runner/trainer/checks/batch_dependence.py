@@ -6,6 +6,9 @@ exempt.
 If two batches exchange half of their examples, the total of a mean stays the same. One of the two holds
 copies of a single example, since F1 or a root would differ too little between two random batches. Each
 example keeps its row and the compiled program, so only the last reductions round differently.
+
+The *sample* is one batch of random examples. `copied` lists the rows of the sample that each fill a
+batch of copies.
 """
 
 from collections.abc import Iterable
@@ -35,30 +38,33 @@ def dependent_scores(
     program: Program, model: Model, examples: PyTree, seed: int, copied: range = _COPIED
 ) -> list[str]:
     """Returns the names of the scores that depend on the grouping of several batches of examples."""
-    sample, smaller = _sample(program, examples, seed)
+    sample, smaller_size = _sample(program, examples, seed)
     rows = np.arange(data.number_of(sample))
 
-    # Each batch is a selection of the sample's rows. The sample itself comes first, and each further
+    # Each batch is a selection of the sample's rows. The sample itself comes first, and every other
     # kind of batch exists once for each copied row.
     copies = [np.full_like(rows, row) for row in _within(copied, len(rows))]
     is_first_half = rows < len(rows) // 2
     first_halves = [np.where(is_first_half, rows, copy) for copy in copies]
     second_halves = [np.where(is_first_half, copy, rows) for copy in copies]
-    fewer_copies = [copy[:smaller] for copy in copies] if smaller else []
+    fewer_copies = [copy[:smaller_size] for copy in copies] if smaller_size else []
     selections = [rows, *copies, *first_halves, *second_halves, *fewer_copies]
     batches = [data.take(sample, selection) for selection in selections]
-    sums = program.scorer.of_each(model, batches)  # The last column holds the number of units.
+    # The sums are [batches, scores + 1]. The last column counts the units, such as examples or tokens.
+    sums = program.scorer.of_each(model, batches)
 
-    count = len(copies)
+    num_copied = len(copies)
     is_dependent = np.zeros(sums.shape[1] - 1, bool)
-    for of_copies in range(1, 1 + count):
-        compared = [0, of_copies, of_copies + count, of_copies + 2 * count]
+    for copies_index in range(1, 1 + num_copied):
+        compared = [0, copies_index, copies_index + num_copied, copies_index + 2 * num_copied]
         roundings = (program.scorer.rounding(model, batches[index])[:-1] for index in compared)
         is_dependent |= _changes_by_exchange(sums[compared, :-1], roundings)
     if fewer_copies:
         units = sums[:, -1:]
         means = sums[:, :-1] / np.where(units, units, 1)
-        is_dependent |= _is_sum(means[1 : 1 + count], means[-count:], smaller / len(rows))
+        is_dependent |= _is_sum(
+            means[1 : 1 + num_copied], means[-num_copied:], smaller_size / len(rows)
+        )
 
     metrics = scoring.recorded(program.scorer.metrics, _shapes_of_score(program, sample))
     return [
@@ -74,27 +80,31 @@ def means_among_sums(
     """Returns the paths of the results for `finish` that do not grow with the copies of an example."""
     if _in_batch(program):  # It is unknown from which of the sums `finish` computes those metrics.
         return []
-    sample, smaller = _sample(program, examples, seed)
-    if not smaller:
+    sample, smaller_size = _sample(program, examples, seed)
+    if not smaller_size:
         return []
-    size = data.number_of(sample)
-    rows = _within(copied, size)
-    full_batches = [data.take(sample, np.full(size, row)) for row in rows]
-    smaller_batches = [data.take(sample, np.full(smaller, row)) for row in rows]
+    full_size = data.number_of(sample)
+    rows = _within(copied, full_size)
+    full_batches = [data.take(sample, np.full(full_size, row)) for row in rows]
+    smaller_batches = [data.take(sample, np.full(smaller_size, row)) for row in rows]
     full, part = np.split(program.scorer.of_each(model, full_batches + smaller_batches), 2)
     is_mean = np.isclose(part, full, rtol=0.01, atol=0).all(axis=0)
     is_mean &= (np.isfinite(full) & (full != 0)).any(axis=0)
-    by_path = jax.tree.leaves_with_path(scoring.totals_of(is_mean, _shapes_of_score(program, sample)))
-    return [f"score{jax.tree_util.keystr(path)}" for path, flags in by_path if flags.any()]
+    paths_and_flags = jax.tree.leaves_with_path(
+        scoring.totals_of(is_mean, _shapes_of_score(program, sample))
+    )
+    return [f"score{jax.tree_util.keystr(path)}" for path, flags in paths_and_flags if flags.any()]
 
 
 def _in_batch(program: Program) -> set[str]:
+    """Returns the names of the metrics that are declared to depend on the batch."""
     return {
         metric.name for metric in program.step.config.task.import_task().metrics if metric.is_in_batch
     }
 
 
 def _within(rows: range, size: int) -> set[int]:
+    """Returns the rows, wrapped around to fit a batch of `size` examples."""
     return {row % size for row in rows}
 
 
@@ -105,18 +115,18 @@ def _sample(program: Program, examples: PyTree, seed: int) -> tuple[PyTree, int]
     """
     batches = scoring.batches_of(program.learner(program.frozen), examples)
     spread = np.unique(np.linspace(0, len(batches) - 1, _SAMPLED_BATCHES).astype(int))
-    read = (data.read(batches[index]) for index in spread)
-    pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *read)
+    sampled_batches = (data.read(batches[index]) for index in spread)
+    pool = jax.tree.map(lambda *leaves: np.concatenate(leaves), *sampled_batches)
     chosen = np.random.default_rng(seed).permutation(data.number_of(pool))[: data.number_of(batches[0])]
     sample = data.take(pool, chosen)
     last_size = data.number_of(batches[-1])
-    # The size of the last batch is preferred, since it needs no further program.
-    smaller = last_size if last_size <= 0.9 * len(chosen) else len(chosen) // 2
+    # The size of the last batch is preferred, since it needs no additional program.
+    smaller_size = last_size if last_size <= 0.9 * len(chosen) else len(chosen) // 2
     try:
-        _shapes_of_score(program, data.batch_shapes(sample, smaller))
+        _shapes_of_score(program, data.batch_shapes(sample, smaller_size))
     except UserCodeError:
         return sample, 0
-    return sample, smaller
+    return sample, smaller_size
 
 
 def _shapes_of_score(program: Program, batch: PyTree) -> PyTree:
@@ -142,8 +152,9 @@ def _changes_by_exchange(totals: np.ndarray, roundings: Iterable[np.ndarray]) ->
 def _is_sum(full: np.ndarray, part: np.ndarray, fraction: float) -> np.ndarray:
     """Returns whether each score of some copies shrinks in proportion, given a fraction of the copies.
 
-    Another batch size needs another program, which may round each example differently. So a mere
-    difference would prove nothing.
+    `full` and `part` are [copied rows, scores], for full batches of copies and for batches that are
+    `fraction` times as large. Another batch size needs another program, which may round each example
+    differently. So a mere difference would prove nothing.
     """
     is_proportional = np.isclose(part / fraction, full, rtol=_NEGLIGIBLE, atol=0).all(axis=0)
     is_equal = np.isclose(part, full, rtol=100 * _NEGLIGIBLE, atol=0).all(axis=0)

@@ -1,4 +1,10 @@
-"""The part of a run's identity that concerns a user's data and frozen parameters."""
+"""The part of a run's identity that concerns a user's data and frozen parameters.
+
+The identity is a digest for each named *part*, such as "training data". A *sketch* summarises data so
+that a difference in the last bits of floats can be told from an edit; an *outline* also allows for
+the rounding of another kind of device. A *reading* records what a worker has read from a source or a
+stream, with the sketch of a sample of it.
+"""
 
 import functools
 import json
@@ -27,7 +33,7 @@ from gossip_jax.runner.trainer.tracing.lowering import INCOMPLETE
 FROZEN = "frozen parameters"
 
 IN_MEMORY = {f"{name} in memory": name for name in ("training data", "validation data", "test data")}
-"""The parts for the columns that lie in memory beside a memory map, each with the part of its split."""
+"""Maps the part for a split's columns that lie in memory, beside a memory map, to the split's part."""
 
 OF_THE_ORDER = (
     "seed",
@@ -48,7 +54,9 @@ OF_THE_ORDER = (
 
 
 class DataIdentity:
-    """Digests arrays whole, and a source or a stream by what is read from it. See `Identity`.
+    """Digests arrays whole, and a source or a stream by what is read from it.
+
+    The arguments are those of `Identity`, which holds this object as `data`.
 
     Attributes:
       has_version: whether the user vouches for all that cannot be compared, by `Dataset.about`.
@@ -133,7 +141,7 @@ class DataIdentity:
         """Returns whether a part is a source that differs between two readings."""
         if self.has_version or not isinstance(self._sets.get(name), LazyExamples):
             return False
-        return not sketches.are_close(self._sketch(name), self._sketch_anew(name))
+        return not sketches.are_close(self._sketch(name), self._compute_sketch(name))
 
     def has_read(self, worker: int, reading: Reading) -> bool | None:
         """Returns whether a worker would read the same again, or None if two readings differ.
@@ -206,10 +214,11 @@ class DataIdentity:
         if isinstance(examples, LazyExamples):
             return Floats(sketch)
         outline = self._once(f"outline of {name}", lambda: outlines.of(examples))
-        place = self._held_out if name == "validation data" else 0
-        return Floats(sketch, (hashing.of_text(place), *outline))
+        held_out_settings = self._held_out if name == "validation data" else 0
+        return Floats(sketch, (hashing.of_text(held_out_settings), *outline))
 
     def _digest(self, name: str) -> str:
+        """Hashes a part. A source is hashed by its shapes if it has a version, else by its sketch."""
         examples = self._sets[name]
         if not isinstance(examples, LazyExamples):
             digest = self._once(name, lambda: hashing.of_arrays(examples))
@@ -238,11 +247,12 @@ class DataIdentity:
         return any(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes)
 
     def _sketch(self, name: str) -> Sketch:
-        is_of_seed = name == "validation data" and self._dataset.validation is None
-        key = self._order if is_of_seed else None
-        return self._once(f"sketch of {name}", lambda: self._sketch_anew(name), key)
+        """Returns a part's cached sketch. A held-out set's is cached for each order of the data."""
+        is_held_out = name == "validation data" and self._dataset.validation is None
+        key = self._order if is_held_out else None
+        return self._once(f"sketch of {name}", lambda: self._compute_sketch(name), key)
 
-    def _sketch_anew(self, name: str) -> Sketch:
+    def _compute_sketch(self, name: str) -> Sketch:
         examples = self._sets[name]
         if isinstance(examples, LazyExamples):
             sketch = read_digests.of_held_out(examples)
@@ -272,6 +282,7 @@ class DataIdentity:
         return hashing.of_arrays(ranks)
 
     def _once[T](self, name: str, make: Callable[[], T], *key: Hashable) -> T:
+        """Calls `make` once for all runs with the same dataset, `name` and `key`."""
         full_key = (name, self._config.data_key, *key)
         if full_key not in self._known:
             self._known[full_key] = make()
@@ -279,5 +290,6 @@ class DataIdentity:
 
 
 def _shapes_of(examples: LazyExamples) -> str:
+    """Digests a source's length, and the dtypes and shapes of its columns."""
     shapes = jax.tree.leaves(data.batch_shapes(examples, len(examples)))
     return hashing.of_text([(shape.dtype.name, shape.shape) for shape in shapes])

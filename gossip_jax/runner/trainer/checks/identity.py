@@ -52,10 +52,10 @@ EXACT = (
 """The parts whose digests do not depend on the versions of JAX, Python or this package."""
 
 _NAMES = {"peers": "communication schedule", "p": "schedule of p", "alpha": "schedule of α"}
-_KEY = jax.ShapeDtypeStruct((2,), jnp.uint32)  # of which a typed key is made while tracing
-_COUNT = jax.ShapeDtypeStruct((), jnp.int32)
-_VALUE = jax.ShapeDtypeStruct((), jnp.float32)
-_COUNTED_STEPS = 64  # whose traffic stands for a protocol's own count
+_KEY = jax.ShapeDtypeStruct((2,), jnp.uint32)  # a key's raw data, which is wrapped while tracing
+_COUNT = jax.ShapeDtypeStruct((), jnp.int32)  # the number of a step
+_VALUE = jax.ShapeDtypeStruct((), jnp.float32)  # a loss
+_COUNTED_STEPS = 64  # A user's count of traffic is identified by its result for this many steps.
 
 
 class Identity:
@@ -70,6 +70,7 @@ class Identity:
 
     Attributes:
       data: the identity of the data and the frozen parameters.
+      is_own: whether the task is a user's, and not built in.
     """
 
     def __init__(
@@ -142,16 +143,16 @@ class Identity:
     def finish(self, totals: np.ndarray) -> dict[str, float]:
         """Returns the scores that the task's `finish` gives now. Raises ValueError if that fails."""
         scored = self._scored(self._task.eval_batch_size)
-        like = self._traces("score", self.frozen(), *self._initial_model, scored).result
+        score_shapes = self._traces("score", self.frozen(), *self._initial_model, scored).result
         finish = self._traces.learner(self.frozen()).finish
         if finish is None:
             raise ValueError("the task no longer has a finish function")
-        scores = finish(scoring.totals_of(totals, like))
+        scores = finish(scoring.totals_of(totals, score_shapes))
         return {name: float(score) for name, score in scores.items()}
 
     @property
     def scored_within(self) -> int | None:
-        """The size of the batches within which a score of a user's task is defined, if one is."""
+        """The size of a scored batch if a metric of a user's task depends on the batch, else None."""
         is_in_batch = self.is_own and any(metric.is_in_batch for metric in self._task.metrics)
         return int(self._task.eval_batch_size) if is_in_batch else None
 
@@ -161,7 +162,7 @@ class Identity:
 
     def _function(self, name: str) -> str:
         """Digests the user's function that the setting `name` refers to."""
-        if name == "controller":
+        if name == "controller":  # It runs on the host, so its answers are compared instead.
             return "replayed"
         if name != "peers":
             schedule = user_objects.function(name, self.config[name], self.config.data.task_dir)
@@ -178,7 +179,7 @@ class Identity:
         return self._known[key]
 
     def _digest(self, function: Callable[..., PyTree], *arguments: PyTree) -> str:
-        """Digests a worker's program."""
+        """Digests the program that one worker's function lowers to, for arguments of these shapes."""
 
         def of_workers(*arguments: PyTree) -> PyTree:
             def of_one() -> PyTree:
@@ -221,7 +222,7 @@ class Identity:
         return parts
 
     def _scored(self, size: int) -> PyTree:
-        """Returns the shapes of a batch to score, of at most so many examples."""
+        """Returns the shapes of a batch to score, of at most `size` examples."""
         return data.batch_shapes(self._dataset.test, min(size, data.number_of(self._dataset.test)))
 
     def _model(self, batch_size: int, eval_batch_size: int | None = None) -> Parts:
@@ -233,12 +234,12 @@ class Identity:
         is_loss_scored = task.score in (None, task.loss)
         paths = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
         loss = self._of_task("gradient", *model, batch, key)
-        size = eval_batch_size or task.eval_batch_size
-        score = "" if is_loss_scored else self._of_task("score", *model, self._scored(size))
+        scored_size = eval_batch_size or task.eval_batch_size
+        score = "" if is_loss_scored else self._of_task("score", *model, self._scored(scored_size))
         return {
             "initial model": _joined(self._of_task("init", key), paths),
             "loss": _joined(loss, self._of_task("count", batch) if task.count else ""),
-            "score": _joined(score, "replayed" if task.finish else "", size),
+            "score": _joined(score, "replayed" if task.finish else "", scored_size),
         }
 
     def of_optimizer(self) -> Parts:
@@ -296,10 +297,10 @@ class Identity:
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
         """Initialises the task's optimizer and takes a step. Returns the results of both."""
         rate = cast(float, self.config.optimization.learning_rate)
-        of_task = adapter.optimizer(self._task, rate, self.config.own_optimizer_args)
-        extra = {"value": value} if isinstance(of_task, optax.GradientTransformationExtraArgs) else {}
-        state = of_task.init(params)
-        return state, of_task.update(grads, as_unknown(state), params, **extra)
+        transform = adapter.optimizer(self._task, rate, self.config.own_optimizer_args)
+        extra = {"value": value} if isinstance(transform, optax.GradientTransformationExtraArgs) else {}
+        state = transform.init(params)
+        return state, transform.update(grads, as_unknown(state), params, **extra)
 
     def _protocol(self, names: list[str]) -> str:
         """Digests a step of SGD with the protocol. `names` are the settings that hold a user's code."""
@@ -311,11 +312,11 @@ class Identity:
         protocol = config.spec.build(**options)
 
         def step(params: PyTree, grads: PyTree, round: PyTree) -> PyTree:
-            joined = protocol.join(optax.sgd(0.5))
+            joined_optimizer = protocol.join(optax.sgd(0.5))
             worker = jax.lax.axis_index("workers")
             params, grads = jax.tree.map(lambda leaf: leaf[worker], (params, grads))
-            state = joined.init(params)
-            return state, joined.update(grads, as_unknown(state), params, round=round)
+            state = joined_optimizer.init(params)
+            return state, joined_optimizer.update(grads, as_unknown(state), params, round=round)
 
         num_workers = config.training.workers
         round = jax.eval_shape(config.draw, keys.run_key(0), 1)

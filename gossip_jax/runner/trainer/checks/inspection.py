@@ -1,4 +1,8 @@
-"""Traces a user's task and the protocol before anything is written, for their errors and needs."""
+"""Traces a user's task and the protocol before anything is written, for their errors and needs.
+
+*Own* code is a user's, and not built in. `streams` are the paths of the random keys in the model's
+state from which the loss draws; they are unrelated to a `Stream` of data.
+"""
 
 import contextlib
 from typing import NamedTuple
@@ -38,12 +42,12 @@ class Findings(NamedTuple):
 
     params: PyTree  # their shapes
     loss: jax.ShapeDtypeStruct
-    values: tuple[str, ...]  # the names of the loss's further values, sorted
+    values: tuple[str, ...]  # the names of the loss's auxiliary values, sorted
     sums: PyTree  # the shapes of the result of `score`
     streams: frozenset[str]  # the paths in the model's state of the keys from which the loss draws
-    shared: tuple[int, ...]  # see `Step`
+    shared: tuple[int, ...]  # the indices of the state's leaves that are averaged with the gradients
     warnings: tuple[str, ...]
-    once_a_step: OnceAStep
+    once_a_step: OnceAStep  # the state that advances with each step, and not with each micro-batch
 
 
 def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
@@ -76,11 +80,11 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
     if is_loss_default_score(task):
         scored_loss = traced
         if isinstance(task.score, LossAsScore):
-            size = min(task.eval_batch_size, data.number_of(evaluation_sets[0]))
-            scored = data.batch_shapes(evaluation_sets[0], size)
+            scored_size = min(task.eval_batch_size, data.number_of(evaluation_sets[0]))
+            scored = data.batch_shapes(evaluation_sets[0], scored_size)
             inputs = program.frozen, params, model_state, scored, keys.run_key(0)
-            first_of_state = len(jax.tree.leaves((program.frozen, params)))
-            scored_loss = TracedLoss(_in_evaluation_mode(task.score, *inputs), first_of_state)
+            first_state_index = len(jax.tree.leaves((program.frozen, params)))
+            scored_loss = TracedLoss(_in_evaluation_mode(task.score, *inputs), first_state_index)
         metric_names = {metric.name for metric in task.metrics}
         warnings += _check_loss_as_score(config, scored_loss.effects(metric_names))
         if arguments.takes_step(task.loss):
@@ -131,12 +135,13 @@ def score_shapes(config: Resolved, program: Program, *evaluation_sets: PyTree) -
 
 
 def _traced_loss(program: Program, gradient: Trace) -> TracedLoss:
+    """Prepares the gradient's trace for analysis, by locating the model's state among its inputs."""
     params, _ = program.initial_model.result
     takes_step = program.learner(program.frozen).loss_at is not None
-    first_of_state = len(jax.tree.leaves((program.frozen, params)))
+    first_state_index = len(jax.tree.leaves((program.frozen, params)))
     if takes_step:
-        first_of_state += 1
-    return TracedLoss(gradient, first_of_state)
+        first_state_index += 1
+    return TracedLoss(gradient, first_state_index)
 
 
 def _paths(tree: PyTree) -> list[str]:
@@ -168,18 +173,22 @@ def _once_a_step(
             f"the argument step"
         )
     # State that serves only the statistics of batches, such as their count, must advance with them.
-    with_each_batch = dependencies.upstream(depend_on_batch) - read_by_training
-    leaves = dependencies.of_leaf.keys() - with_each_batch
+    per_micro_batch = dependencies.upstream(depend_on_batch) - read_by_training
+    leaves = dependencies.of_leaf.keys() - per_micro_batch
     if not leaves:
         return OnceAStep()
-    drawn_from = {index for index, path in enumerate(paths) if path in streams} - with_each_batch
+    key_leaves = {index for index, path in enumerate(paths) if path in streams} - per_micro_batch
     # A count of examples reads only the batch's shape, which shows in the code for another size.
     reads_size = False
     with contextlib.suppress(UserCodeError):  # the loss may take only the size of a micro-batch
         shapes = data.batch_shapes(batch, data.number_of(batch))
-        whole = _traced_loss(program, program.trace("gradient", *model, shapes, keys.run_key(0)))
-        reads_size = any(whole.code_of_leaf(index) != traced.code_of_leaf(index) for index in leaves)
-    return OnceAStep(tuple(sorted(leaves | drawn_from)), tuple(sorted(drawn_from)), reads_size)
+        whole_batch_loss = _traced_loss(
+            program, program.trace("gradient", *model, shapes, keys.run_key(0))
+        )
+        reads_size = any(
+            whole_batch_loss.code_of_leaf(index) != traced.code_of_leaf(index) for index in leaves
+        )
+    return OnceAStep(tuple(sorted(leaves | key_leaves)), tuple(sorted(key_leaves)), reads_size)
 
 
 def is_loss_default_score(task: Task) -> bool:
@@ -198,7 +207,7 @@ def per_worker_keys(program: Program, streams: frozenset[str]) -> frozenset[str]
     step = program.step
     differing = {f".model_state{path}" for path in streams}
     paths = worker_keys.paths_of_keys(state.opt_state)
-    # Behind an all-reduce, other noise would make the replicas differ.
+    # After an all-reduce, an optimizer with different keys would make the replicas differ.
     if paths and not step.config.spec.averages_gradients:
         _, protocol = step.parts(optimizer.placeholders(step.config))
         init = protocol.join(optax.identity()).init
@@ -208,8 +217,8 @@ def per_worker_keys(program: Program, streams: frozenset[str]) -> frozenset[str]
             _, protocol_state = trace_init(step.exchanged(state.params))
         shared = worker_keys.paths_of_keys(protocol_state)
         # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
-        tails = tuple(path.partition("]")[2] or path for path in shared)
-        differing |= {f".opt_state{path}" for path in paths if not path.endswith(tails)}
+        shared_suffixes = tuple(path.partition("]")[2] or path for path in shared)
+        differing |= {f".opt_state{path}" for path in paths if not path.endswith(shared_suffixes)}
     return frozenset(differing)
 
 

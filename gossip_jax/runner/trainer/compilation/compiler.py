@@ -1,6 +1,9 @@
 """Chooses how steps are launched, and compiles them by the fastest plan that fits in memory.
 
 Measured times play no part, so a resumed run chooses the same.
+
+A *block* holds the inputs of consecutive steps, which go to the devices together. If the training set
+is *resident*, it stays on the devices. A *fused* program computes both the gradient and the update.
 """
 
 from collections.abc import Callable, Hashable
@@ -29,10 +32,10 @@ from gossip_jax.runner.util.errors import DoesNotFitError
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
-_SHORT = BlockLayout(max_steps=64, max_bytes=2**20)
-_LONG_STEPS = 1024  # in a block
-_LONG_BYTES = 2**25  # of a block, on each device
-_MANY_WORKERS = 16  # on one device
+_SHORT = BlockLayout(max_steps=64, max_bytes=2**20)  # the default limits of a block
+_LONG_STEPS = 1024  # the steps in a block, if the loop stays on the devices
+_LONG_BYTES = 2**25  # the limit of such a block, on each device
+_MANY_WORKERS = 16  # From this many workers on one device, light steps use long blocks even on a CPU.
 
 
 class LaunchPlan(NamedTuple):
@@ -40,7 +43,7 @@ class LaunchPlan(NamedTuple):
 
     implementation: type[Compiled]
     blocks: BlockLayout
-    length: int | None = 1  # see `Looped`
+    length: int | None = 1  # the most steps in a launch, or None for no fixed limit
     has_fallback: bool = False  # whether a slower plan follows, in case this one does not fit
     is_last_resort: bool = False  # whether it is used only if all faster plans do not fit
 
@@ -55,7 +58,7 @@ def choose(
     settings: SharedSettings, program: Program, workload: Workload, rounds: gj.Round, is_group: bool
 ) -> list[LaunchPlan]:
     """Returns the fastest plan, and then those to fall back on if it does not fit in memory."""
-    wanted = settings.steps_per_launch
+    wanted_steps = settings.steps_per_launch
     placement = program.cohorts.placement
     updates = list(program.step.update_variants(rounds, is_group))
     can_fuse = program.can_fuse
@@ -63,33 +66,39 @@ def choose(
     can_loop = can_fuse and not settings.balance
     has_several_replicas = placement.workers_per_device > 1 and not program.step.holds_one_model
     if workload.is_light and can_loop:
-        plain = LaunchPlan(compiled.Looped, _SHORT, _SHORT.max_steps if wanted == "auto" else wanted)
+        plain = LaunchPlan(
+            compiled.Looped, _SHORT, _SHORT.max_steps if wanted_steps == "auto" else wanted_steps
+        )
     elif program.step.usage.calls:  # the optimizer needs the batch
         plain = LaunchPlan(compiled.Single, _SHORT)
     elif not axis.is_on_cpu():
-        is_whole = updates == ["exchange"] and settings.accumulate == 1 and not is_group
-        plain = LaunchPlan(compiled.Single if can_fuse and is_whole else compiled.Split, _SHORT)
+        suits_one_program = updates == ["exchange"] and settings.accumulate == 1 and not is_group
+        plain = LaunchPlan(
+            compiled.Single if can_fuse and suits_one_program else compiled.Split, _SHORT
+        )
     elif has_several_replicas and (workload.has_convolution or program.frozen is not None):
         plain = LaunchPlan(cpu.ByRow, _SHORT)  # a language model's activations are much of the memory
     else:
         plain = LaunchPlan(cpu.InPlace, _SHORT)
 
     # Several processes would time their launches differently.
-    is_declined = wanted == "auto" and (workload.is_large or program.placement.has_several_processes)
+    is_declined = wanted_steps == "auto" and (
+        workload.is_large or program.placement.has_several_processes
+    )
     # Even on a CPU, cutting the batches of many workers on the host takes longer than light steps do.
     is_crowded = (
-        wanted == "auto" and workload.is_light and placement.workers_per_device >= _MANY_WORKERS
+        wanted_steps == "auto" and workload.is_light and placement.workers_per_device >= _MANY_WORKERS
     )
     if is_declined or not (can_loop and (stays_on_devices(settings) or is_crowded)):
         return [plain]
-    length = None if wanted == "auto" else wanted
+    length = None if wanted_steps == "auto" else wanted_steps
     max_bytes = max(_LONG_BYTES // placement.workers_per_device, _SHORT.max_bytes)
     blocks = BlockLayout(max_steps=max(_LONG_STEPS, length or 0), max_bytes=max_bytes)
     if program.placement.has_several_processes:  # they would not all fall back together
         return [LaunchPlan(compiled.Looped, blocks, length)]
-    sent = LaunchPlan(compiled.Looped, blocks, length, has_fallback=True)
-    resident = sent._replace(blocks=blocks._replace(is_resident=True))
-    return [resident, sent, plain._replace(is_last_resort=True)]
+    host_data_plan = LaunchPlan(compiled.Looped, blocks, length, has_fallback=True)
+    resident_plan = host_data_plan._replace(blocks=blocks._replace(is_resident=True))
+    return [resident_plan, host_data_plan, plain._replace(is_last_resort=True)]
 
 
 Arguments = tuple[WorkerState, Tally, Inputs]
@@ -111,7 +120,7 @@ class Compiler:
         self._num_runs = engine.runs_at_once
         self._budget = budget
         self._on_compile = on_compile
-        self._is_first = True
+        self._is_first = True  # whether `compile` has yet to return any steps
 
     def candidates(self, batch: PyTree, rounds: GroupRounds) -> list[LaunchPlan]:
         """Returns the plans to try for such batches and rounds, without those known not to fit."""
@@ -120,7 +129,8 @@ class Compiler:
         workload = program.workload(batch)
         is_group = self._num_runs > 1
         launches = common(
-            choose(settings, program, workload, of_run.rounds, is_group) for of_run in rounds.of_runs
+            choose(settings, program, workload, run_rounds.rounds, is_group)
+            for run_rounds in rounds.of_runs
         )
         return [launch for launch in launches if self._key_of(launch, batch) not in program.too_large]
 

@@ -1,4 +1,8 @@
-"""Checks that a run's steps and evaluations fit in memory. Only this module sets `Program.memory`."""
+"""Checks that a run's steps and evaluations fit in memory. Only this module sets `Program.memory`.
+
+*Held* bytes stay allocated between launches, and *temporary* bytes are needed only during one. A
+*cohort* is the set of workers that a compiled step takes at once.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -54,8 +58,8 @@ class MemoryBudget(NamedTuple):
         cohort = program.cohorts.placement
         if cohort is not program.stepping:  # the steps take a copy of some rows of the state
             worker_bytes = capacity.num_bytes(state) // cohort.num_workers
-            all_rows = worker_bytes * program.stepping.workers_per_device
-            needed = needed._replace(held=needed.held + all_rows)
+            state_bytes_per_device = worker_bytes * program.stepping.workers_per_device
+            needed = needed._replace(held=needed.held + state_bytes_per_device)
         if exchange is not None:
             needed = exchange.added_to(needed, settings.overlap > 0)
             host = host._replace(needed=host.needed + exchange.on_host)
@@ -76,11 +80,11 @@ class MemoryBudget(NamedTuple):
         if not self.evaluates or is_lazy or is_sharded or program.memory is None:
             return
         (held, temporary), host = program.memory
-        size = capacity.num_bytes(validation)
-        if resident.fits(size, capacity.free(program.local, host, held + temporary)):
+        validation_bytes = capacity.num_bytes(validation)
+        if resident.fits(validation_bytes, capacity.free(program.local, host, held + temporary)):
             if engine.resident.get(validation) is None:
                 engine.resident.put(program.scorer.place(validation), validation)
-            program.memory = (capacity.Memory(held + size, temporary), host)
+            program.memory = (capacity.Memory(held + validation_bytes, temporary), host)
 
     def _evaluation_bytes(self, held: int, host: capacity.Host) -> int:
         """Returns the bytes that evaluations need on a device, beside the `held` bytes of training.
@@ -91,18 +95,20 @@ class MemoryBudget(NamedTuple):
         settings = self.engine.settings
         program = self.engine.program
         state = program.worker_state
-        shards = settings.devices_per_worker
+        devices_per_worker = settings.devices_per_worker
         # Each device scores a copy of a model, and the first worker's devices also hold the mean.
-        copies = 1 + 1 / max(capacity.num_sharing(program.local) // shards, 1)
+        copies = 1 + 1 / max(capacity.num_sharing(program.local) // devices_per_worker, 1)
         if self.scores_initial:
             copies += program.local.workers_per_device
-        models = int(copies * capacity.num_bytes((state.params, state.model_state)) / shards)
+        model_bytes = int(
+            copies * capacity.num_bytes((state.params, state.model_state)) / devices_per_worker
+        )
         remedy = "a smaller Task(eval_batch_size=...)" if settings.task else "a smaller model"
-        largest = 0
+        peak_bytes = 0
         for examples in self.scored_sets:
             with capacity.refusal_of_compiler("an evaluation", remedy):
                 activations, batch_size = program.scorer.activation_bytes(examples)
-            needed = capacity.Evaluation(models, activations, batch_size)
+            needed = capacity.Evaluation(model_bytes, activations, batch_size)
             capacity.require_evaluation_fit(held, needed, program.stepping, program.step.config, host)
-            largest = max(largest, models + activations)
-        return largest
+            peak_bytes = max(peak_bytes, model_bytes + activations)
+        return peak_bytes

@@ -18,9 +18,10 @@ class _ProgramChangedError(Exception):
 def require_match(
     engine: Engine, compiled: jax.stages.Compiled, platform: str, is_fused: bool = False
 ) -> None:
-    """Ends the present attempt of `until_matched` unless all processes have compiled alike.
+    """Ends the present attempt of `until_matched` unless all processes have matching programs.
 
-    All processes must call it. `Program.matches_peers` explains the arguments.
+    All processes must call it. `compiled` holds the collectives, `platform` is where it runs, and
+    `is_fused` says whether it also computes the gradient.
     """
     if not engine.program.matches_peers(engine.processes, compiled, platform, is_fused):
         raise _ProgramChangedError

@@ -26,9 +26,9 @@ from gossip_jax.runner.trainer.devices.capacity import num_bytes
 from gossip_jax.runner.util import numerics
 
 # Runs store digests of their pieces, so a change to these makes their data count as changed.
-_PIECE_BYTES = 2**20  # unless a single step has more
-_STEPS_OF_STREAM = 64  # the most steps in a piece; each call of a stream may open a file
-_STEPS_OF_SOURCE = 8
+_PIECE_BYTES = 2**20  # the largest size of a piece, unless a single batch is larger
+_STEPS_OF_STREAM = 64  # the most steps in a stream's piece; each call of a stream may open a file
+_STEPS_OF_SOURCE = 8  # the most steps in a source's piece
 
 
 class Batches:
@@ -42,7 +42,7 @@ class Batches:
       shards: `shards[worker]` indexes the training set; None for a stream.
       order: the order within the shards.
       batch: the shapes of one worker's first batch.
-      missing_validation: see the function of that name.
+      missing_validation: why no validation set can be held out, if one is needed; otherwise None.
     """
 
     def __init__(self, config: Resolved, dataset: Dataset, worker: int = 0):
@@ -121,25 +121,25 @@ class Batches:
         return jax.tree.map(lambda leaf: leaf.reshape(*places.shape, *leaf.shape[1:]), examples)
 
     def read_piece(self, worker: int, piece: int) -> PyTree:
-        """Returns a worker's batches for the steps of a piece. See `read`."""
+        """Returns a worker's batches [steps, B, ...] for the steps of a piece. Raises like `read`."""
         return self.read(worker, np.array(self.steps_of(piece)))
 
     def sketch(self, piece: int, batches: PyTree) -> sketches.Sketch:
-        """Returns the sketch of a piece's batches."""
+        """Returns the sketch of a piece's batches: a summary that can be compared up to rounding."""
         return sketches.of(batches, self.steps_of(piece).start)
 
     def piece_of(self, steps: np.ndarray | int) -> np.ndarray:
         """Returns the piece that holds each step."""
-        epochs, within = np.divmod(np.asarray(steps, np.int64) - 1, self.order.interval)
-        return epochs * self._pieces_per_epoch + within * self._pieces_per_epoch // self.order.interval
+        epochs, offsets = np.divmod(np.asarray(steps, np.int64) - 1, self.order.interval)
+        return epochs * self._pieces_per_epoch + offsets * self._pieces_per_epoch // self.order.interval
 
     def steps_of(self, piece: int) -> range:
         """Returns the steps of a piece."""
         num_pieces = self._pieces_per_epoch
         epoch, index = divmod(piece, num_pieces)
         # Both bounds are rounded up.
-        start = -(-index * self.order.interval // num_pieces)
-        stop = -(-(index + 1) * self.order.interval // num_pieces)
+        start = (index * self.order.interval + num_pieces - 1) // num_pieces
+        stop = ((index + 1) * self.order.interval + num_pieces - 1) // num_pieces
         return self.order.steps_of(epoch + 1)[start:stop]
 
     @property
@@ -151,11 +151,11 @@ class Batches:
     def _pieces_per_epoch(self) -> int:
         most_steps = _STEPS_OF_STREAM if self.is_streamed else _STEPS_OF_SOURCE
         fitting_steps = _PIECE_BYTES // max(num_bytes(self.batch), 1)
-        length = min(max(fitting_steps, 1), most_steps)
-        count = math.ceil(self.order.interval / length)
-        if count > 1 and self.is_streamed and self._needs_whole_epochs(max(length, 2)):
+        steps_per_piece = min(max(fitting_steps, 1), most_steps)
+        num_pieces = math.ceil(self.order.interval / steps_per_piece)
+        if num_pieces > 1 and self.is_streamed and self._needs_whole_epochs(max(steps_per_piece, 2)):
             return 1
-        return count
+        return num_pieces
 
     def _needs_whole_epochs(self, length: int) -> bool:
         """Returns whether the stream's batches depend on how the steps are divided into calls.
@@ -178,8 +178,8 @@ class Batches:
         settings = self.settings
         shape = (len(steps), self.settings.local_batch)
         with user_code("the task's stream"), numerics.precise_products():
-            first = self._steps_before + steps.start
-            batches = self.train.batches(worker, settings.workers, first, *shape, settings.seed)
+            first_step = self._steps_before + steps.start
+            batches = self.train.batches(worker, settings.workers, first_step, *shape, settings.seed)
             batches = jax.tree.map(np.array, batches)  # copies, since a stream may reuse its buffers
         for leaf in jax.tree.leaves(batches):
             if leaf.shape[:2] != shape:
@@ -195,10 +195,10 @@ def _dealt(config: Resolved, dataset: Dataset, workers: int, cursor: Cursor) -> 
     """Returns the shards with which a run continues the order of another number of workers."""
     assert config.training.origin is not None
     origin = dataclasses.replace(config.training.origin, cursor=cursor)
-    earlier = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)
-    before = Batches(earlier, dataset)
-    assert before.shards is not None
-    return before.order.dealt(before.shards, config.training.workers)
+    earlier_config = Resolved.unchecked(config, workers=workers, batch_size=workers, origin=origin)
+    earlier_batches = Batches(earlier_config, dataset)
+    assert earlier_batches.shards is not None
+    return earlier_batches.order.dealt(earlier_batches.shards, config.training.workers)
 
 
 def _are_equal(first: PyTree, second: PyTree) -> bool:

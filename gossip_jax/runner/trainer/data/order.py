@@ -1,6 +1,11 @@
-"""The order in which each worker reads the examples of its shard."""
+"""The order in which each worker reads the examples of its shard.
+
+A *pass* is one traversal of a shard, and a *place* is an index into a shard. B is the size of one
+worker's batch. A `Cursor` says how far the parent of a branch had read.
+"""
 
 import copy
+import math
 from collections.abc import Iterable
 
 import numpy as np
@@ -13,7 +18,7 @@ from gossip_jax.runner.tasks.shards import EQUAL
 from gossip_jax.runner.util import seeding
 from gossip_jax.runner.util.shuffling import permutations
 
-_ASYNCHRONOUS_STEPS = 32  # of an interval, for workers whose epochs are not known in advance
+_ASYNCHRONOUS_STEPS = 32  # the `interval` of asynchronous workers, whose epochs are unknown
 
 
 def has_epochs(config: Resolved) -> bool:
@@ -43,7 +48,8 @@ class Order:
         self._is_asynchronous = config.asynchrony.asynchronous
         self.interval = _ASYNCHRONOUS_STEPS if self._is_asynchronous else updates_per_epoch
         self._cursor = config.cursor or Cursor(self._settings.seed)
-        self._read_before = -(-self._cursor.examples // self._settings.workers)  # by each worker
+        # The examples that each worker has read before this run.
+        self._read_before = math.ceil(self._cursor.examples / self._settings.workers)
         self._cycles = config.cursor is not None or not has_epochs(config)
         self._shuffles_epochs = self._settings.shuffle_intervals or not self._cycles
         # These cache each worker's latest epoch and latest pass, as its number and its places.
@@ -82,16 +88,16 @@ class Order:
         epoch = self.epoch_of(steps[0])
         if self._shuffles_epochs:
             self.shuffle([worker], epoch)
-            _, of_epoch = self._epochs[worker]
-            positions = of_epoch[(steps - 1) % self.interval]
+            _, epoch_positions = self._epochs[worker]
+            positions = epoch_positions[(steps - 1) % self.interval]
         else:
-            of_range = self._cycled(worker, range(steps[0], steps[-1] + 1))
-            positions = of_range[steps - steps[0]]
+            range_positions = self._cycled(worker, range(steps[0], steps[-1] + 1))
+            positions = range_positions[steps - steps[0]]
         if self._sizes is None or not self._cycles:
             return epoch - 1, positions
         passes, places = np.divmod(positions, self._sizes[worker])
         if self._cursor.resized:
-            # Shards that were dealt count their passes anew. No earlier run took more passes than
+            # Shards that were dealt restart their count of passes. No earlier run took more passes than
             # steps, so this offset gives them numbers that have not been used.
             _, earlier_cursor = self._cursor.resized
             passes = passes + earlier_cursor.steps
@@ -120,19 +126,19 @@ class Order:
             self._epochs[worker] = epoch, places.reshape(len(steps), batch_size)
 
     def dealt(self, shards: np.ndarray, count: int) -> np.ndarray:
-        """Returns `count` equal shards whose workers together read on in this order, from its cursor.
+        """Returns `count` equal shards whose workers together continue this order from its cursor.
 
         The examples that the present pass has read already come last.
         """
         rows = []
         for worker, shard in enumerate(shards):
-            number, start = divmod(self._read_before, self._pass_length(len(shard)))
-            rows.append(shard[np.roll(self._pass(worker, number, len(shard)), -start)])
-        in_turn = np.stack(rows, axis=1).ravel()
-        return in_turn[: len(in_turn) // count * count].reshape(-1, count).T
+            pass_number, start = divmod(self._read_before, self._pass_length(len(shard)))
+            rows.append(shard[np.roll(self._pass(worker, pass_number, len(shard)), -start)])
+        interleaved = np.stack(rows, axis=1).ravel()
+        return interleaved[: len(interleaved) // count * count].reshape(-1, count).T
 
     def _cycled(self, worker: int, steps: range) -> np.ndarray:
-        """Returns the places of a worker that cycles through its shard, as if that were repeated."""
+        """Returns int [steps, B] for a worker that cycles: each is pass * shard size + place."""
         batch_size = self._settings.local_batch
         start = (steps.start - 1) * batch_size
         num_examples = len(steps) * batch_size
@@ -141,12 +147,12 @@ class Order:
             return within_epoch + np.arange(num_examples).reshape(-1, batch_size)
         shard_size = int(self._sizes[worker])
         start += self._read_before
-        length = self._pass_length(shard_size)
-        numbers = range(start // length, (start + num_examples - 1) // length + 1)
-        passes = [self._pass(worker, number, shard_size)[:length] for number in numbers]
-        passes[0] = passes[0][start % length :][:num_examples]
+        pass_length = self._pass_length(shard_size)
+        needed_passes = range(start // pass_length, (start + num_examples - 1) // pass_length + 1)
+        passes = [self._pass(worker, number, shard_size)[:pass_length] for number in needed_passes]
+        passes[0] = passes[0][start % pass_length :][:num_examples]
         places = np.concatenate(passes)[:num_examples]
-        pass_numbers = (start + np.arange(num_examples)) // length
+        pass_numbers = (start + np.arange(num_examples)) // pass_length
         return (pass_numbers * shard_size + places).reshape(-1, batch_size)
 
     def _pass_length(self, size: int) -> int:
@@ -154,7 +160,7 @@ class Order:
         if self._cursor.epoch is None:
             return size
         _, epoch_examples = self._cursor.epoch
-        return min(size, -(-epoch_examples // self._settings.workers))
+        return min(size, math.ceil(epoch_examples / self._settings.workers))
 
     def _pass(self, worker: int, number: int, length: int) -> np.ndarray:
         """Returns the order of a shard of that length in one of a worker's passes, counted from 0."""

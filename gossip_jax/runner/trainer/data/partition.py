@@ -67,7 +67,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         validation = dataset.test if dataset.validation is None else dataset.validation
         return Partition(None, validation, None, settings.eval_every)
     train, validation = _split(config, dataset, key)
-    total = len(train)
+    num_examples = len(train)
     workers = settings.workers
     warnings: list[str] = []
     reason = missing_validation(dataset)
@@ -75,13 +75,18 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         warnings.append(f"{reason}. Without one, the test set is scored in its place")
         validation = dataset.test
     is_equal = options.shards in sharding.EQUAL
-    if is_equal and options.train_examples is None and total > workers and total % workers:
+    if (
+        is_equal
+        and options.train_examples is None
+        and num_examples > workers
+        and num_examples % workers
+    ):
         warnings.append(
-            f"{total % workers} of the {total:,} training examples are left out, so that the {workers} "
-            f"shards are equal"
+            f"{num_examples % workers} of the {num_examples:,} training examples are left out, so that "
+            f"the {workers} shards are equal"
         )
-        total -= total % workers
-        train = train[:total]
+        num_examples -= num_examples % workers
+        train = train[:num_examples]
     # A source is not read whole merely to count its classes.
     are_labels_needed = options.shards not in ("iid", "by_group")
     is_source = isinstance(dataset.train, LazyExamples)
@@ -90,7 +95,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         classify = config.task.labels
         if classify is not None:
             labels = data.classes_of(dataset.train, classify, train)
-    ids = labels  # by which the examples are divided
+    ids = labels  # the classes or groups that decide each example's shard
     if options.shards == "by_group":
         ids = data.classes_of(dataset.train, config.task.groups, train)
         if ids is None:
@@ -110,15 +115,15 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     shards, labels = divide(
         (train, labels), np.asarray(ids), workers, options.shards, options.dirichlet_alpha, key
     )
-    if settings.batch_size > total:
+    if settings.batch_size > num_examples:
         average = "" if is_equal else " on average"
         raise ValueError(
             f"{flag('batch_size', settings.batch_size)} takes {settings.local_batch} "
-            f"examples from each worker, whose shard has {total // workers}{average}: at most "
-            f"{total} can be taken in all"
+            f"examples from each worker, whose shard has {num_examples // workers}{average}: at most "
+            f"{num_examples} can be taken in all"
         )
     counts = None if labels is None else sharding.label_counts(labels)
-    steps = settings.eval_every or total // settings.batch_size
+    steps = settings.eval_every or num_examples // settings.batch_size
     return Partition(shards, without_strings(validation), counts, steps, tuple(warnings))
 
 
@@ -163,14 +168,17 @@ def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[np.ndarray, 
 def _hold_out_sparing_groups(
     config: Resolved, examples: PyTree, count: int, key: Array
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the indices to train on, with an example of every group, and those to hold out."""
+    """Returns the indices to train on, with an example of every group, and up to `count` to hold out.
+
+    A group is here the set of examples to which the task's `groups` function gives one ID.
+    """
     order = data.shuffled(np.arange(data.number_of(examples)), key)
     ids = np.asarray(data.classes_of(examples, config.task.groups, order))
-    _, firsts = np.unique(ids, return_index=True)
-    others = np.delete(order, firsts)
+    _, first_of_each_group = np.unique(ids, return_index=True)
+    others = np.delete(order, first_of_each_group)
     if not len(others):
         raise ValueError(
             "every group has only one example, so none can be held out: give Dataset(validation=...)"
         )
-    train = np.concatenate([order[np.sort(firsts)], others[count:]])
+    train = np.concatenate([order[np.sort(first_of_each_group)], others[count:]])
     return data.first(train, config.data.train_examples), others[:count]

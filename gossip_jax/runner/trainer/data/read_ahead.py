@@ -1,7 +1,8 @@
 """Reads a source or a stream a few blocks ahead of the steps, and digests what the steps have used.
 
 It reads in pieces: a piece is one worker's batches for some consecutive steps. The digests let a
-resumed run find out whether its data has changed.
+resumed run find out whether its data has changed. Some pieces also get a sketch: a summary that can be
+compared up to rounding.
 
 The user's code may be bound to the thread that created it, as a database connection is. So the calling
 thread reads, and the steps run in a new thread.
@@ -79,9 +80,11 @@ class ReadAhead:
             piece = self._pieces[key]
             batches = self._batches[key.run]
             if piece.error is None and batches.steps_of(key.piece).start <= steps_done[key.worker]:
-                before = self.readings[key.run]
-                reading = before.get(key.worker, Reading()).with_piece(batches, key.piece, piece.sketch)
-                self.readings[key.run] = {**before, key.worker: reading}
+                run_readings = self.readings[key.run]
+                reading = run_readings.get(key.worker, Reading()).with_piece(
+                    batches, key.piece, piece.sketch
+                )
+                self.readings[key.run] = {**run_readings, key.worker: reading}
 
     def get(self, key: PieceKey) -> PyTree:
         """Returns the batches of a piece, and waits for them if necessary.
@@ -122,7 +125,7 @@ class ReadAhead:
             try:
                 while key := self._next(lambda: stopped.is_set() or must_stop()):
                     self._read(key)
-            except ReadingStopped:  # the steps end when they need a further piece, if not before
+            except ReadingStopped:  # the steps end when they need another piece, if not before
                 self._stop_serving()
             except BaseException:
                 stopped.set()

@@ -55,17 +55,19 @@ class Evaluation(NamedTuple):
 class Exchange(NamedTuple):
     """The bytes that separately run exchanges add to a device's `Memory`, and to the host's."""
 
-    held: int  # the protocol's state, and a correction
+    held: int  # the protocol's state, and the correction that an exchange computes
     running: int = 0  # the temporary memory of an exchange
-    on_host: int = 0  # of an exchange on CPUs, beside an accelerator
+    on_host: int = 0  # the memory of an exchange that runs on CPUs while the steps use an accelerator
 
     def added_to(self, steps: Memory, overlaps: bool) -> Memory:
-        """Returns what a device needs for both."""
-        at_end = self.held if overlaps else 0  # the last exchange works on a copy, after the steps
-        return Memory(steps.held + self.held, max(steps.temporary, at_end) + self.running)
+        """Returns what a device needs for the steps and the exchanges together."""
+        # The last exchange works on a copy, after the steps.
+        final_copy_bytes = self.held if overlaps else 0
+        return Memory(steps.held + self.held, max(steps.temporary, final_copy_bytes) + self.running)
 
 
 UNSHARED = Host()
+"""The host of a process that has its machine's memory to itself, and needs no copies there."""
 
 
 def host_share(processes: ProcessGroup, num_workers: int) -> float:
@@ -76,10 +78,12 @@ def host_share(processes: ProcessGroup, num_workers: int) -> float:
     address = processes.hosts[processes.ids[processes.rank]]
     counts = processes.worker_counts(num_workers)
     # Processes have a limit in common if its machine and its name agree. A checksum stands for both.
-    by_key = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
-    keys_by_rank = processes.barrier("the limits of memory", list(by_key))
+    limit_by_key = {
+        zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()
+    }
+    keys_by_rank = processes.barrier("the limits of memory", list(limit_by_key))
     shares = []
-    for key, limit in by_key.items():
+    for key, limit in limit_by_key.items():
         workers_under_limit = sum(
             count for keys, count in zip(keys_by_rank, counts, strict=True) if key in keys
         )
@@ -121,22 +125,26 @@ def require_fit(
       frozen: the frozen parameters, of which the workers of a device share one copy.
       host: this process's host memory.
     """
-    size = num_bytes(state) + num_bytes(state.params) + len(placement.devices) * num_bytes(frozen)
-    _require_room("parameters, gradients and optimizer state", size, placement, host)
+    total_bytes = (
+        num_bytes(state) + num_bytes(state.params) + len(placement.devices) * num_bytes(frozen)
+    )
+    _require_room("parameters, gradients and optimizer state", total_bytes, placement, host)
 
 
 def require_frozen_fit(frozen: PyTree, placement: gj.Placement, host: Host = UNSHARED) -> None:
     """Raises ValueError if frozen parameters, which are still on the host, do not fit the devices."""
-    size = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(frozen))  # some may be numbers
+    # Some leaves may be Python numbers, which have no `nbytes`.
+    frozen_bytes = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(frozen))
     host = host._replace(on_device=in_use(placement, frozen))
-    _require_room("the frozen parameters", len(placement.devices) * size, placement, host)
+    _require_room("the frozen parameters", len(placement.devices) * frozen_bytes, placement, host)
 
 
 def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UNSHARED) -> None:
-    sharing, copied, available = _room(placement, host)
-    needed = size // _num_devices(placement) * sharing + copied
+    """Raises DoesNotFitError unless `size` bytes fit, when divided evenly among all devices."""
+    sharing_devices, copy_bytes, available = _room(placement, host)
+    needed = size // _num_devices(placement) * sharing_devices + copy_bytes
     if needed > available:
-        copy = f", of which {decimal(copied)} for the copy that is saved" if copied else ""
+        copy = f", of which {decimal(copy_bytes)} for the copy that is saved" if copy_bytes else ""
         raise DoesNotFitError(
             f"out of memory: {what} need {decimal(needed)}{copy}, and {decimal(int(available))} are "
             f"available{_where(placement, host)}; use {_smaller_state(placement)}"
@@ -149,22 +157,22 @@ def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
     Raises:
       ValueError: the devices are accelerators, and the host's memory is too small.
     """
-    sharing, available = memory_of(placement)
+    sharing_devices, available = memory_of(placement)
     if placement.devices[0].platform == "cpu":
-        return sharing, host.needed, host.available
+        return sharing_devices, host.needed, host.available
     if host.needed > host.available:
         raise DoesNotFitError(
             f"out of memory: copies of the workers' state need {decimal(host.needed)} on the host, and "
             f"{decimal(int(host.available))} are available{_on_host(host)}; use a smaller model, or "
             f"fewer workers on this machine, such as with {flag('devices_per_worker')}"
         )
-    return sharing, 0, max(available - host.on_device, 0)
+    return sharing_devices, 0, max(available - host.on_device, 0)
 
 
 def free(placement: gj.Placement, host: Host, used: float) -> float:
     """Returns the bytes that a device has left beside `used` ones; infinity if it reports no limit."""
-    sharing, copied, available = _room(placement, host)
-    return (available - copied) / sharing - used
+    sharing_devices, copy_bytes, available = _room(placement, host)
+    return (available - copy_bytes) / sharing_devices - used
 
 
 def _where(placement: gj.Placement, host: Host) -> str:
@@ -201,14 +209,14 @@ def require_steps_fit(
       config: the settings that they were compiled with.
       host: this process's host memory.
     """
-    sharing, copied, available = _room(placement, host)
-    held = sharing * needed.held + copied
-    temporary = sharing * needed.temporary
+    sharing_devices, copy_bytes, available = _room(placement, host)
+    held = sharing_devices * needed.held + copy_bytes
+    temporary = sharing_devices * needed.temporary
     if held + temporary <= available:
         return
     settings = config.training
     # Micro-batches shrink the activations, but not the gradients, their sum or an exchange's buffers.
-    fixed = 3 * sharing * num_bytes(state.params) / _num_devices(placement)
+    fixed = 3 * sharing_devices * num_bytes(state.params) / _num_devices(placement)
     activations = max(temporary - fixed, 0) * settings.accumulate
     examples = settings.local_batch // settings.devices_per_worker
     sufficient = [
@@ -236,14 +244,14 @@ def require_evaluation_fit(
     held: int, needed: Evaluation, placement: gj.Placement, config: Resolved, host: Host = UNSHARED
 ) -> None:
     """Raises ValueError, naming a remedy, if an evaluation does not fit beside `held` bytes."""
-    sharing, copied, available = _room(placement, host)
-    fixed = sharing * (held + needed.models) + copied
-    activations = sharing * needed.activations
+    sharing_devices, copy_bytes, available = _room(placement, host)
+    fixed = sharing_devices * (held + needed.models) + copy_bytes
+    activations = sharing_devices * needed.activations
     if fixed + activations <= available:
         return
-    examples = int(needed.examples * (available - fixed) / activations) if activations else 0
-    if examples > 0 and config.data.task is not None:
-        remedy = f"Task(eval_batch_size={examples})"
+    fitting_examples = int(needed.examples * (available - fixed) / activations) if activations else 0
+    if fitting_examples > 0 and config.data.task is not None:
+        remedy = f"Task(eval_batch_size={fitting_examples})"
     else:
         remedy = _smaller_state(placement)
     raise DoesNotFitError(
@@ -303,9 +311,9 @@ def _statistic(device: Any, name: str) -> int:
 
 def in_use(placement: gj.Placement, frozen: PyTree) -> int:
     """Returns the most bytes that other arrays take on a device, before a run has made its state."""
-    used = max(_statistic(device, "bytes_in_use") for device in _local_devices(placement))
+    bytes_in_use = max(_statistic(device, "bytes_in_use") for device in _local_devices(placement))
     placed = [leaf for leaf in jax.tree.leaves(frozen) if isinstance(leaf, jax.Array)]
-    return max(used - on_device(placed), 0)
+    return max(bytes_in_use - on_device(placed), 0)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,9 @@
 
 If a worker has several devices, its parameters, optimizer state, frozen weights and batch are sharded
 over them (FSDP). XLA inserts the all-gathers and reductions. Each device exchanges only its own shard.
+
+A *row* is one entry along the leading axis of a stacked array. In this module, a *shard* is a device's
+part of an array.
 """
 
 import collections
@@ -43,13 +46,13 @@ def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> l
     """
     processes = list(zip(by_rank, counts, strict=True))
     common_divisor = math.gcd(*counts)
-    for per_device in range(1, common_divisor + 1):
-        if common_divisor % per_device:
+    for workers_per_device in range(1, common_divisor + 1):
+        if common_divisor % workers_per_device:
             continue
-        if all(count <= per_device * len(devices) for devices, count in processes):
+        if all(count <= workers_per_device * len(devices) for devices, count in processes):
             chosen = []
             for devices, count in processes:
-                chosen.extend(devices[: count // per_device])
+                chosen.extend(devices[: count // workers_per_device])
             return chosen
     worker_counts = ", ".join(str(count) for count in counts)
     device_counts = ", ".join(str(len(devices)) for devices in by_rank)
@@ -161,7 +164,7 @@ def over_devices(
     in_axes: Sequence[int | None],
     donate_argnums: int | None = None,
 ) -> Mapped:
-    """Compiles a function that runs once on each device, whereas `Placement.map` runs once a worker.
+    """Compiles a function that runs once on each device, whereas `Placement.map` runs per worker.
 
     Args:
       placement: where the workers are.
@@ -200,14 +203,14 @@ def placement_for_exchanges(placement: gj.Placement, processes: ProcessGroup) ->
         return placement
     counts = processes.worker_counts(placement.num_workers)
     cpus = devices_by_rank(processes, "cpu")
-    fewest = [count // math.gcd(*counts) for count in counts]
+    device_counts = [count // math.gcd(*counts) for count in counts]
     devices = []
-    for local_cpus, count in zip(cpus, fewest, strict=True):
+    for local_cpus, count in zip(cpus, device_counts, strict=True):
         devices.extend(local_cpus[:count])
-    if len(devices) < sum(fewest):
+    if len(devices) < sum(device_counts):
         return placement
-    on_cpu = gj.place(placement.num_workers, devices=devices)
-    return placement if on_cpu.mesh == placement.mesh else on_cpu
+    cpu_placement = gj.place(placement.num_workers, devices=devices)
+    return placement if cpu_placement.mesh == placement.mesh else cpu_placement
 
 
 def move(tree: PyTree, source: gj.Placement, target: gj.Placement, copies: bool = False) -> PyTree:

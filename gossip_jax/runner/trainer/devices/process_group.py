@@ -1,8 +1,10 @@
 """Defines the process group, by which a trainer synchronises with those of the other processes.
 
 The processes agree to pause at the same step by polls, without waiting for each other's messages. About
-once a second, at a step that all have computed alike, each process posts a vote and reads the votes of
-the previous poll, which have had that second to arrive.
+once a second, at the same step in all of them, each process posts a vote and reads the votes of the
+previous poll, which have had that second to arrive. A vote holds a `PauseRequest` and a `Timing`.
+
+A *generation* is one set of trainers. A new one starts when a process is lost or joins.
 """
 
 import base64
@@ -20,7 +22,7 @@ import numpy as np
 from gossip_jax.runner.util import awake_clock
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
-_CHARACTERS = 1 << 17  # the most that all processes together send at one barrier
+_CHARACTERS = 1 << 17  # the most characters that all processes together send at one barrier
 
 
 class DisagreementError(ValueError):
@@ -106,7 +108,7 @@ class ProcessGroup:
             chunks = self.barrier(name, unsent[:chunk_size])
             unsent = unsent[chunk_size:]
             texts = [text + chunk for text, chunk in zip(texts, chunks, strict=True)]
-            num_senders = sum(len(chunk) == chunk_size for chunk in chunks)
+            num_senders = len([chunk for chunk in chunks if len(chunk) == chunk_size])
         decoded = (json.loads(zlib.decompress(base64.b64decode(text))) for text in texts)
         return [msgspec.convert(untyped, kind) for untyped in decoded]
 
@@ -210,7 +212,7 @@ class Polls:
     """The polls of one process.
 
     Attributes:
-      next: the number of steps after which `poll` must be called.
+      next: the run's count of steps at which `poll` must next be called.
       timings: a decaying sum of each process's timings, equal in all processes; empty before the first
         votes.
       seconds: the time that the votes have covered.
@@ -238,10 +240,10 @@ class Polls:
             step_seconds = max(
                 (timing.seconds / timing.steps for timing in self.timings), default=math.inf
             )
-            interval = min(_FIRST_POLL_SECONDS + self.seconds / 2, _POLL_SECONDS)
+            poll_seconds = min(_FIRST_POLL_SECONDS + self.seconds / 2, _POLL_SECONDS)
             for timing in self.timings:  # Even the slowest process takes a step between two polls.
-                interval = max(interval, timing.busy_seconds / max(timing.busy_steps, 1))
-            self.next = step + max(round(interval / step_seconds), 1)
+                poll_seconds = max(poll_seconds, timing.busy_seconds / max(timing.busy_steps, 1))
+            self.next = step + max(round(poll_seconds / step_seconds), 1)
 
     def count(self, steps: int) -> None:
         """Notes steps that this process has taken without waiting."""
@@ -250,9 +252,9 @@ class Polls:
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         """Notes time in which this process depends on others."""
-        before = awake_clock.seconds()
+        start_time = awake_clock.seconds()
         yield
-        self._waited += awake_clock.seconds() - before
+        self._waited += awake_clock.seconds() - start_time
 
     def poll(self, step: int) -> PauseRequest:
         """Returns what all processes do after a number of steps."""

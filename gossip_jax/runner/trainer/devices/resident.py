@@ -35,7 +35,7 @@ class Rows:
         return cls(flat, structure, shapes)
 
     def take(self, indices: Array) -> PyTree:
-        """Returns a batch of one worker's examples."""
+        """Returns the examples at `indices`, int [B], as a batch with the original shapes."""
         return self._unflattened(leaf[indices] for leaf in self.leaves)
 
     def slice(self, start: ArrayLike, size: int) -> PyTree:

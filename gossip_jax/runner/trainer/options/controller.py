@@ -1,4 +1,8 @@
-"""`--controller` and `--target-distance`: measures a run for its controller, between two steps."""
+"""`--controller` and `--target-distance`: measures a run for its controller, between two steps.
+
+The consensus distance is estimated from *sketches*: short random projections of the workers'
+parameters, which approximately preserve distances (`control.sketch`).
+"""
 
 import jax
 import numpy as np
@@ -25,14 +29,16 @@ def after_decision(setup: RunSpec, progress: Progress) -> Progress:
         return progress
     key = engine.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
     sketches = engine.program.sketch(progress.state.params, key)
-    shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)  # the mean, then a square
-    sent = np.zeros(setup.config.training.workers)
-    sent[list(engine.workers)] = traffic.expected_all_reduce(len(engine.workers), shape, 1).bytes_sent
+    # The measurement takes the mean of the sketches, and then that of one squared distance.
+    shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)
+    measurement_bytes = np.zeros(setup.config.training.workers)
+    all_reduce = traffic.expected_all_reduce(len(engine.workers), shape, 1)
+    measurement_bytes[list(engine.workers)] = all_reduce.bytes_sent
     distance = 0.0
     if step:  # all workers start equal
         active = mean_replica.select(sketches, engine.rows(progress.workers))
         distance = float(metrics.consensus_distance(active))
-        progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, sent))
+        progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, measurement_bytes))
 
     def cost(p: float) -> float:
         """Returns the mean bytes of a worker up to the next decision, with its measurement."""
@@ -41,13 +47,13 @@ def after_decision(setup: RunSpec, progress: Progress) -> Progress:
         rounds = drawn_rounds.draw(setup, step + 1, int(end) - step, tried_p)
         if not engine.are_all_there:
             rounds = restrict_to(rounds, engine.workers)
-        return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
+        return float((count_traffic(setup, rounds).bytes_sent + measurement_bytes).mean())
 
-    began = engine.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
+    epoch_start = engine.steps_after(progress.epoch if progress.offset else progress.epoch - 1)
     control.decide(
         step,
         distance,
-        epoch_loss=(sum(map(float, progress.loss.sums)), progress.loss.steps, began),
+        epoch_loss=(sum(map(float, progress.loss.sums)), progress.loss.steps, epoch_start),
         bytes_sent=float(progress.traffic.bytes_sent.mean()),
         cost=cost,
         agreed=lambda values: engine.processes.barrier(f"the decision after step {step}", values)[0],

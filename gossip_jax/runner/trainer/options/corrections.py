@@ -1,4 +1,8 @@
-"""Restores the zero sum of corrected gossip's corrections when the set of workers changes."""
+"""Restores the zero sum of corrected gossip's corrections when the set of workers changes.
+
+Each worker adds a *correction* to its steps. *Centring* subtracts their mean, so that they sum to zero
+again. A *departure* is the loss or the isolation of a worker.
+"""
 
 import math
 
@@ -16,10 +20,10 @@ from gossip_jax.runner.trainer.update.optimizer import nodes_of
 
 def next_departure(setup: RunSpec, progress: Progress) -> float:
     """Returns the next step after which a run with corrections isolates a worker, or else infinity."""
-    done = setup.engine.steps_done(progress)
-    later = [since - 1 for since in progress.isolated.values() if since - 1 > done]
-    if later and nodes_of(progress.state.opt_state, is_correction):
-        return min(later)
+    steps_done = setup.engine.steps_done(progress)
+    later_departures = [since - 1 for since in progress.isolated.values() if since - 1 > steps_done]
+    if later_departures and nodes_of(progress.state.opt_state, is_correction):
+        return min(later_departures)
     return math.inf
 
 

@@ -29,7 +29,7 @@ def restored(setup: RunSpec, progress: Progress) -> Progress:
     checksum = digest([part for leaf in jax.tree.leaves(params) for part in _first_local_row(leaf)])
     if len(set(processes.barrier("the checksums of the parameters", checksum))) == 1:
         return progress
-    if processes.spans_hosts:
+    if processes.spans_hosts:  # These are the bytes of a ring all-reduce.
         setup.log.other_bytes.add(
             2 * (processes.size - 1) * num_bytes(setup.engine.worker_state.params)
         )
@@ -41,12 +41,14 @@ def restored(setup: RunSpec, progress: Progress) -> Progress:
 def _first_local_row(stacked: Array) -> list[np.ndarray]:
     """Returns this process's first row, in the parts that its devices hold."""
     shards = stacked.addressable_shards
-    first = min(shard.index[0].start or 0 for shard in shards)
-    holding = [shard for shard in shards if (shard.index[0].start or 0) == first]
-    return [np.asarray(shard.data)[0, ...] for shard in holding]
+    first_row = min(shard.index[0].start or 0 for shard in shards)
+    row_shards = [shard for shard in shards if (shard.index[0].start or 0) == first_row]
+    return [np.asarray(shard.data)[0, ...] for shard in row_shards]
 
 
 def _first_row_for_all(stacked: PyTree) -> PyTree:
+    """Replaces every row of arrays [W, ...] by the first."""
+
     def repeated(leaf: Array) -> Array:
         # As a sum with zeros, it takes one all-reduce; indexing would gather all rows.
         is_first = np.arange(len(leaf)).reshape(-1, *[1] * (leaf.ndim - 1)) == 0

@@ -1,5 +1,9 @@
 """Communicates outside the compiled steps: the protocol's exchanges, and the means of statistics.
 
+An exchange works on a snapshot of the parameters. The change that it computes is its *correction*, or
+*pull*, and is added to the parameters when it is due. Corrected gossip also *learns* from each pull: it
+updates its *drift*, the state with which it corrects every step.
+
 `exchange_state` says when an exchange starts and takes effect; see also `gj.overlap`.
 """
 
@@ -97,7 +101,7 @@ class Exchanges:
         thread.shutdown(wait=False)
 
     def apply(self, replicas: Replicas, flight: InFlight, step: int, shares: Shares | None) -> Replicas:
-        """Waits for that exchange, and adds its correction after a step. The replicas are donated."""
+        """Waits for the exchange in flight, and adds its correction. The replicas are donated."""
         weights = self._weights(shares, flight.due - self._delay)
         return self._pulled(replicas, self._arrived(), step, weights)
 
@@ -126,21 +130,24 @@ class Exchanges:
     def _learning(
         self, drift: PyTree, pull: Params, step: int, weights: np.ndarray | None
     ) -> tuple[PyTree, ...]:
-        """Returns the arguments of `Step.learn`."""
+        """Returns the placed arguments of `Step.learn`, which updates the drift from a pull."""
         placement = self._program.placement
         weights = np.ones(placement.num_workers, np.float32) if weights is None else weights
         stacked = placement.scatter((drift, pull, weights / weights.mean()))
         return *stacked, *placement.share((np.int32(step), self._settings(step)))
 
     def _memory(self, held: int) -> capacity.Exchange:
+        """Returns the memory of an exchange, given the bytes that its state holds on each device."""
         sizes = self._exchange.memory_analysis()
         if sizes is None:
             return capacity.Exchange(held)
-        running = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+        running_bytes = (
+            sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+        )
         if self._place is self._program.placement:
-            return capacity.Exchange(held, running)
-        count = len(layout.placement_of_process(self._place).devices)
-        return capacity.Exchange(held, 0, count * (sizes.argument_size_in_bytes + running))
+            return capacity.Exchange(held, running_bytes)
+        num_devices = len(layout.placement_of_process(self._place).devices)
+        return capacity.Exchange(held, 0, num_devices * (sizes.argument_size_in_bytes + running_bytes))
 
     def _arrived(self) -> Params:
         """Waits for the correction."""
@@ -163,10 +170,11 @@ class Exchanges:
         round = self._rounds.rounds_at(step)
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
-        of_step = (round, self._weights(shares, step), np.bool_(is_at_once))
-        return *self._place.share(of_step), self._key, self._place.share(self._settings(step))
+        step_arguments = (round, self._weights(shares, step), np.bool_(is_at_once))
+        return *self._place.share(step_arguments), self._key, self._place.share(self._settings(step))
 
     def _weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
+        """Returns the weight of each present worker at a step, or None if all count equally."""
         weights = self._setup.weights(shares, step)
         return None if weights is None else weights[list(self._setup.engine.workers)]
 
@@ -177,7 +185,9 @@ class Exchanges:
         return traced | {name: values[index] for name, values in self._rounds.varying.items()}
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
-        if self._delay:  # ahead of the steps, or --balance would take the time for their speed
+        """Compiles the exchange, again if necessary, until the programs of all processes match."""
+        if self._delay:
+            # If these were compiled during the steps, --balance would count that time as slowness.
             self._copy_into.lower(self._correction, params).compile()
             self._add.lower(params, self._correction).compile()
         place = self._place
@@ -217,7 +227,7 @@ class Exchanging(Wrapper):
         self._delay = engine.settings.overlap
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Takes steps up to `limit` or to the next start or end of an exchange, and handles that."""
         program = self._program
         rounds = self._rounds
         exchange = carry.exchange
@@ -269,7 +279,7 @@ class Sharing(Wrapper):
         self._averager = averager
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Takes steps up to `limit` or to the next communicating step, after which it averages."""
         engine = self._group.engine
         program = engine.program
         carry = self._inner.take(carry, block, min(limit, self._rounds.next_round(carry.step)))
@@ -277,8 +287,8 @@ class Sharing(Wrapper):
             return carry
         weights = np.ones(len(engine.workers), np.float32)
         if engine.settings.exchanges_apart:  # only then can the workers have unequal weights
-            of_all_workers = self._group.only.participant_weights(carry.shares, carry.step)
-            weights = of_all_workers[list(engine.workers)]
+            all_weights = self._group.only.participant_weights(carry.shares, carry.step)
+            weights = all_weights[list(engine.workers)]
         stacked = program.from_steps(jax.block_until_ready(carry.state.model_state))
         with self._waiting():
             mean = program.for_steps(self._averager(stacked, weights))
@@ -336,4 +346,5 @@ def _copy(tree: PyTree) -> PyTree:
 
 
 def _copy_into(buffers: PyTree, params: PyTree) -> PyTree:
+    """Copies `params`. The unread `buffers` are donated, so that the copy reuses their memory."""
     return jax.tree.map(jnp.copy, params)

@@ -17,10 +17,10 @@ def counts(setup: RunSpec, progress: Progress) -> np.ndarray | None:
     if not parts:
         return None
     local = measurements.sent_by_worker(setup.engine.program.to_local(parts)).astype(str).tolist()
-    of_processes = setup.engine.processes.barrier("the protocol's traffic", local)
-    of_all_workers = np.zeros((setup.config.training.workers, 2))
-    of_all_workers[list(setup.engine.workers)] = np.concatenate(of_processes)
-    return of_all_workers
+    counts_by_rank = setup.engine.processes.barrier("the protocol's traffic", local)
+    all_counts = np.zeros((setup.config.training.workers, 2))
+    all_counts[list(setup.engine.workers)] = np.concatenate(counts_by_rank)
+    return all_counts
 
 
 def corrected(

@@ -12,6 +12,7 @@ import jax
 
 from gossip_jax.runner.tasks.fingerprints import hashing
 
+# This matches an HLO instruction such as "= f32[8]{0} all-reduce(".
 _COLLECTIVE = re.compile(
     r"= (\S+|\(.*?\)) "
     r"((?:all-reduce|all-gather|all-to-all|reduce-scatter|collective-permute|collective-broadcast)"
@@ -20,7 +21,7 @@ _COLLECTIVE = re.compile(
 
 
 def in_order(text: str) -> list[tuple[str, str]]:
-    """Returns the type and the operation of each collective in the text of a scheduled program."""
+    """Returns the result type and the operation of each collective in a scheduled program's text."""
     return _COLLECTIVE.findall(text)
 
 

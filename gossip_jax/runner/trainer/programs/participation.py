@@ -22,6 +22,7 @@ from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs, Step
 from gossip_jax.runner.util import xla
 
 Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
+"""Places a cohort's inputs, given the steps, its rows, and which row trains at which step."""
 
 
 def num_sampled(share: float, num_workers: int) -> int:
@@ -60,12 +61,13 @@ class Cohorts:
     @functools.cached_property
     def placement(self) -> gj.Placement:
         """The placement of a cohort, which holds a `share` of each device's workers."""
-        size = num_sampled(self.share, self.whole.workers_per_device) * len(self.whole.devices)
-        is_whole = size == self.whole.num_workers
-        return self.whole if is_whole else dataclasses.replace(self.whole, num_workers=size)
+        workers_per_device = num_sampled(self.share, self.whole.workers_per_device)
+        cohort_workers = workers_per_device * len(self.whole.devices)
+        is_whole = cohort_workers == self.whole.num_workers
+        return self.whole if is_whole else dataclasses.replace(self.whole, num_workers=cohort_workers)
 
     def divide(self, takes_part: np.ndarray) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Divides the participants into one cohort or more.
+        """Divides the participants, given as a bool for each row, into one cohort or more.
 
         Returns:
           For each cohort, its rows in the whole state, and which of them train. The other rows only
@@ -73,17 +75,17 @@ class Cohorts:
         """
         if self.placement is self.whole:
             return [(np.arange(len(takes_part)), takes_part)]
-        per_device = self.whole.workers_per_device
+        workers_per_device = self.whole.workers_per_device
         cohort_size = self.placement.workers_per_device
-        by_device = takes_part.reshape(-1, per_device)
-        first_rows = per_device * np.arange(len(by_device))[:, None]
+        takes_part_by_device = takes_part.reshape(-1, workers_per_device)
+        first_rows = workers_per_device * np.arange(len(takes_part_by_device))[:, None]
         # These are the rows of each device, with the participants first.
-        rows = np.argsort(~by_device, kind="stable") + first_rows
-        num_participants = by_device.sum(axis=1, keepdims=True)
+        rows = np.argsort(~takes_part_by_device, kind="stable") + first_rows
+        num_participants = takes_part_by_device.sum(axis=1, keepdims=True)
         cohorts = []
         for start in range(0, max(num_participants.max(), 1), cohort_size):
             places = start + np.arange(cohort_size)
-            cohort_rows = rows[:, places % per_device]
+            cohort_rows = rows[:, places % workers_per_device]
             trains = places < num_participants
             cohorts.append((cohort_rows.ravel(), trains.ravel()))
         return cohorts
@@ -117,7 +119,7 @@ class Sampling(Wrapper):
         self._divided: list[tuple[np.ndarray, Block]] = []  # the cohorts of the block of `_steps`
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
+        """Takes the same steps of a block, up to `limit`, for each cohort, and writes its rows back."""
         if block.steps != self._steps:
             self._divided = list(divided(block, self._cohorts, self._send))
             self._steps = block.steps
@@ -139,10 +141,12 @@ def divided(block: Block, cohorts: Cohorts, send: Send) -> Iterator[tuple[np.nda
 
 
 def _by_device(leaf: Array, rows: Array) -> Array:
+    """Reshapes [workers, ...] to [devices, workers per device, ...]. `rows` has a row per device."""
     return leaf.reshape(len(rows), len(leaf) // len(rows), *leaf.shape[1:])
 
 
 def _take(stacked: PyTree, rows: Array) -> PyTree:
+    """Copies a cohort out of stacked arrays. `rows` are [devices, cohort size], within each device."""
     take = jax.vmap(lambda on_device, rows: on_device[rows])
     return jax.tree.map(
         lambda leaf: take(_by_device(leaf, rows), rows).reshape(rows.size, *leaf.shape[1:]), stacked
@@ -150,6 +154,7 @@ def _take(stacked: PyTree, rows: Array) -> PyTree:
 
 
 def _put(stacked: PyTree, rows: Array, cohort: PyTree) -> PyTree:
+    """Writes a cohort into stacked arrays. `rows` are [devices, cohort size], within each device."""
     put = jax.vmap(lambda on_device, rows, new: on_device.at[rows].set(new, unique_indices=True))
     return jax.tree.map(
         lambda leaf, new: put(_by_device(leaf, rows), rows, _by_device(new, rows)).reshape(leaf.shape),

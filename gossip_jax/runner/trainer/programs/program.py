@@ -123,7 +123,15 @@ class Programs:
 
 
 class Program:
-    """The functions of a run, placed on devices. Each is compiled when it is first needed."""
+    """The functions of a run, placed on devices. Each is compiled when it is first needed.
+
+    Attributes:
+      placement: the placement of the workers of all processes.
+      local: the placement of this process's workers.
+      stepping: the one of those two on which the steps run.
+      cohorts: the subsets of workers that a step computes at once under `--participation`.
+      can_fuse: whether the gradient and the update may be compiled into one program.
+    """
 
     def __init__(
         self,
@@ -150,7 +158,7 @@ class Program:
           frozen: the task's frozen parameters, on every device. They are always passed as an argument:
             as constants, they would be copied into each compiled program.
           usage: what the task's optimizer needs beside gradients.
-          values: the names of the further values that the loss returns.
+          values: the names of the auxiliary values that the loss returns.
           shared: the leaves of the model state that are averaged with the gradients.
           once_a_step: the leaves of the model state that micro-batches do not advance.
           holds_one_model: whether the workers of a device share their parameters. See `one_model`.
@@ -172,7 +180,7 @@ class Program:
         self.learner = traces.learner
         self.cache = make_cache(placement, for_process=is_reusable and traces.is_portable)
 
-        # This is no method, since the reference cycle through `step` would keep arrays alive.
+        # This is not a method, since the reference cycle through `step` would keep arrays alive.
         def learner(frozen: PyTree, step: Array | int = 1) -> Learner:
             return layout.data_parallel(placement, traces.learner(frozen, step))
 
@@ -231,8 +239,9 @@ class Program:
         return not loss.is_lowered and "custom_vjp_call" not in names
 
     def _arguments_of_loss(self, batch: PyTree) -> tuple[PyTree, ...]:
-        part = batch_shapes(batch, number_of(batch) // self._config.training.accumulate)
-        return *self.initial_model.result, part, keys.run_key(0)
+        """Returns the shapes of the parameters, the model state and a micro-batch, and a key."""
+        micro_batch = batch_shapes(batch, number_of(batch) // self._config.training.accumulate)
+        return *self.initial_model.result, micro_batch, keys.run_key(0)
 
     def code_of_steps(self, batch: PyTree) -> Hashable:
         """Returns a cache key for all that is compiled into the steps on batches like this one."""
@@ -371,11 +380,11 @@ class Program:
         traced: dict[str, PyTree] = as_arguments(placeholders(self._config))
         if self.frozen is not None:
             traced[FROZEN] = self.frozen
-        count = self.holders.num_workers
+        num_holders = self.holders.num_workers
         model = self.initial_model.result
 
         def of_worker() -> WorkerState:
-            stacked = jax.tree.map(lambda leaf: leaf.update(shape=(count, *leaf.shape)), model)
+            stacked = jax.tree.map(lambda leaf: leaf.update(shape=(num_holders, *leaf.shape)), model)
             state = jax.eval_shape(self._init, *stacked, traced)
             return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
 
@@ -408,8 +417,8 @@ class Program:
         """The temporary memory of the latest check, summed over the devices that share a memory."""
         if self.memory is None:
             return 0
-        on_device, _ = self.memory
-        return capacity.num_sharing(self.local) * on_device.temporary
+        device_memory, _ = self.memory
+        return capacity.num_sharing(self.local) * device_memory.temporary
 
     @property
     def local_frozen(self) -> PyTree:

@@ -2,6 +2,9 @@
 
 One launch scores all replicas of a device. It scores them one after another, or a few at a time if they
 are small. Only for convolutions on a CPU does each replica get a separate launch.
+
+*Units* are what a task's `count` counts, such as tokens, and otherwise examples. A model's *sums* are
+one vector: each score added up over the units, and last the number of units (`sums_of`).
 """
 
 import functools
@@ -43,17 +46,20 @@ class Scored(NamedTuple):
 
 def score_batch(learner: Learner, model: Model, batch: PyTree) -> Scored:
     """Scores one replica on one batch."""
-    size = data.number_of(batch)
+    num_examples = data.number_of(batch)
     scores = learner.score(*model, batch)
-    units = learner.count(batch) if learner.count else size
-    return Scored(scores, units, size)
+    units = learner.count(batch) if learner.count else num_examples
+    return Scored(scores, units, num_examples)
 
 
 def batches_of(learner: Learner, examples: PyTree) -> list[PyTree]:
     """Cuts examples into the batches that are scored at once. The last may be smaller."""
-    total = data.number_of(examples)
-    size = learner.eval_batch_size or total
-    return [data.take(examples, slice(start, start + size)) for start in range(0, total, size)]
+    num_examples = data.number_of(examples)
+    batch_size = learner.eval_batch_size or num_examples
+    return [
+        data.take(examples, slice(start, start + batch_size))
+        for start in range(0, num_examples, batch_size)
+    ]
 
 
 def _batch_size(learner: Learner, total: int) -> int:
@@ -62,9 +68,9 @@ def _batch_size(learner: Learner, total: int) -> int:
 
 
 def recorded(metrics: Sequence[Metric], names: Iterable[str]) -> list[Metric]:
-    """Returns a task's metrics, and then one for each further score, in alphabetical order."""
-    further = sorted(set(names) - {metric.name for metric in metrics})
-    return [*metrics, *(Metric(name=name) for name in further)]
+    """Returns a task's metrics, and then one for each unlisted score, in alphabetical order."""
+    unlisted = sorted(set(names) - {metric.name for metric in metrics})
+    return [*metrics, *(Metric(name=name) for name in unlisted)]
 
 
 def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.ndarray:
@@ -176,11 +182,11 @@ class Scorer:
         if isinstance(examples, Rows) or self._can_loop(self._first_batch(examples)):
             sums = self._sums(models, examples, launches)
             return layout.for_each_worker(sums, self._workers.num_workers)
-        by_row = [
+        row_sums = [
             self._sums(self._take_row(models, np.int32(row)), examples, launches)
             for row in range(self._workers.workers_per_device)
         ]
-        return np.stack(by_row, axis=1).reshape(self._workers.num_workers, -1)
+        return np.stack(row_sums, axis=1).reshape(self._workers.num_workers, -1)
 
     def in_program(
         self,
@@ -192,7 +198,7 @@ class Scorer:
         total: int,
         frozen: PyTree,
     ) -> tuple[Scored, Scored]:
-        """Scores the workers and their mean within a larger program. See `sums_in`.
+        """Scores the workers and their mean within a larger program. `sums_in` adds up the results.
 
         Args:
           models: the stacked models of the workers.
@@ -208,9 +214,11 @@ class Scorer:
         def on_device(models: Model, shared: PyTree) -> tuple[Scored, Scored]:
             mean, are_equal, rows, first, frozen = shared
             is_chosen = jnp.full(num_batches, ~are_equal)
-            of_workers = _of_batches(self._traces, frozen, models, rows, first, total, is_chosen)
-            of_mean = _of_batches(self._traces, frozen, layout.as_row(mean), rows, first, total, None)
-            return of_workers, of_mean
+            worker_scores = _of_batches(self._traces, frozen, models, rows, first, total, is_chosen)
+            mean_scores = _of_batches(
+                self._traces, frozen, layout.as_row(mean), rows, first, total, None
+            )
+            return worker_scores, mean_scores
 
         mapped = layout.over_devices(self._workers, on_device, (0, None))
         return mapped(models, (mean, are_equal, rows, first, frozen))
@@ -233,8 +241,8 @@ class Scorer:
         sizes = self._sizes(examples)
         batches = range(len(sizes))[share]
         launches: list[list[int]] = []
-        for _, of_size in itertools.groupby(batches, lambda batch: sizes[batch]):
-            for launch in itertools.batched(of_size, num_devices, strict=False):
+        for _, same_size_batches in itertools.groupby(batches, lambda batch: sizes[batch]):
+            for launch in itertools.batched(same_size_batches, num_devices, strict=False):
                 launches.append(list(launch))
         return self._sums(self._copies(model), examples, launches).sum(axis=0)
 
@@ -242,23 +250,23 @@ class Scorer:
         """Returns `sums_of` one model on each of several batches, which the devices divide."""
         copies = self._place(self._copies(model))
         sums = []
-        for _, of_size in itertools.groupby(batches, data.number_of):
-            for launch in itertools.batched(of_size, self._devices.num_workers, strict=False):
+        for _, same_size_batches in itertools.groupby(batches, data.number_of):
+            for launch in itertools.batched(same_size_batches, self._devices.num_workers, strict=False):
                 sums.extend(self._sums_of([self._scored(copies, launch)]))
         return np.array(sums)
 
     def rounding(self, model: Model, batch: PyTree) -> np.ndarray:
-        """Like `of_one` on a batch, with a bound on the rounding error in place of each score."""
+        """Returns one model's sums on a batch, with a bound on the rounding error for each score."""
         trace = self._traces("score", self._frozen, *self._model, batch)
         errors = self._cache(
             ("rounding", trace.code), lambda: jax.jit(functools.partial(rounding_bounds.errors, trace))
         )
         frozen = layout.on_local_worker(self._devices, self._frozen)
         model = layout.on_local_worker(self._devices, model)
-        size = data.number_of(batch)
+        num_examples = data.number_of(batch)
         bounds = errors(frozen, *model, batch)
-        units = self._learner.count(batch) if self._learner.count else size
-        return sums_of(self.metrics, [Scored(bounds, units, size)])
+        units = self._learner.count(batch) if self._learner.count else num_examples
+        return sums_of(self.metrics, [Scored(bounds, units, num_examples)])
 
     def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
         """Returns the bytes that a device needs to score the first batch, and that batch's length.
@@ -354,9 +362,11 @@ class Scorer:
         return self._copy(layout.for_all_workers(self._devices, model))
 
     def _program(self, models: Model, batches: PyTree, batch: PyTree) -> jax.stages.Compiled:
+        """Returns the compiled score. `batches` has a batch for each device, shaped like `batch`."""
         return compiled_once(self._cache, self._code(batch), self._score, models, batches, self._frozen)
 
     def _code(self, batch: PyTree) -> Hashable:
+        """Returns a cache key for the code of the task's `score` and `count` on such a batch."""
         scores = self._traces("score", self._frozen, *self._model, batch)
         return scores.code, self._traces("count", self._frozen, batch).code
 
@@ -364,7 +374,7 @@ class Scorer:
         return stacked if self._devices.mesh is None else self._devices.scatter(stacked)
 
     def _broadcast(self, leaf: Array) -> ArrayLike:
-        is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)  # which NumPy cannot hold
+        is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)  # NumPy cannot hold keys.
         return (jnp if is_key else np).broadcast_to(leaf, (self._devices.num_workers, *leaf.shape))
 
     def _first_batch(self, examples: PyTree) -> PyTree:
@@ -374,8 +384,8 @@ class Scorer:
     def _sizes(self, examples: Rows | PyTree) -> list[int]:
         """Returns the length of each batch."""
         total = examples.leaves[0].shape[1] if isinstance(examples, Rows) else data.number_of(examples)
-        size = _batch_size(self._learner, total)
-        return [min(size, total - start) for start in range(0, total, size)]
+        batch_size = _batch_size(self._learner, total)
+        return [min(batch_size, total - start) for start in range(0, total, batch_size)]
 
 
 def _of_replicas(traces: Traces, frozen: PyTree, models: Model, batch: PyTree) -> Scored:
@@ -385,11 +395,13 @@ def _of_replicas(traces: Traces, frozen: PyTree, models: Model, batch: PyTree) -
     def of_row(row: ArrayLike) -> Scored:
         return jax.tree.map(jnp.asarray, score_batch(learner, _row(models, row), batch))
 
-    count = max((len(leaf) for leaf in jax.tree.leaves(models)), default=1)
-    if count == 1:
+    num_replicas = max((len(leaf) for leaf in jax.tree.leaves(models)), default=1)
+    if num_replicas == 1:
         return layout.as_row(of_row(0))
-    at_once = _replicas_at_once(traces, frozen, layout.first_row(models), batch, count)
-    return lax.map(of_row, jnp.arange(count), batch_size=at_once if at_once > 1 else None)
+    replicas_at_once = _replicas_at_once(traces, frozen, layout.first_row(models), batch, num_replicas)
+    return lax.map(
+        of_row, jnp.arange(num_replicas), batch_size=replicas_at_once if replicas_at_once > 1 else None
+    )
 
 
 def _replicas_at_once(traces: Traces, frozen: PyTree, model: Model, batch: PyTree, count: int) -> int:
@@ -397,9 +409,9 @@ def _replicas_at_once(traces: Traces, frozen: PyTree, model: Model, batch: PyTre
     if axis.is_on_cpu():
         return 1
     score = traces("score", frozen, *model, batch).jaxpr
-    most = workload.of(score, capacity.num_bytes(model)).workers_at_once
+    max_replicas = workload.of(score, capacity.num_bytes(model)).workers_at_once
     # The number divides `count`, since a remainder would be compiled separately.
-    return max((size for size in range(1, most + 1) if count % size == 0), default=1)
+    return max((size for size in range(1, max_replicas + 1) if count % size == 0), default=1)
 
 
 def _of_batches(
@@ -413,21 +425,22 @@ def _of_batches(
 ) -> Scored:
     """Scores a device's models on `total` rows from the `first` on: [replicas, batches, ...].
 
-    A batch that is not chosen has no units.
+    `is_chosen` is bool [batches], or None for all. A batch that is not chosen is skipped, and its
+    scores and units are 0.
     """
-    size = _batch_size(traces.learner(frozen), total)
+    batch_size = _batch_size(traces.learner(frozen), total)
 
     def of_batch(index: ArrayLike, length: int) -> Scored:
         def scored() -> Scored:
-            return _of_replicas(traces, frozen, models, rows.slice(first + index * size, length))
+            return _of_replicas(traces, frozen, models, rows.slice(first + index * batch_size, length))
 
         if is_chosen is None:
             return scored()
         zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
         return lax.cond(is_chosen[index], scored, lambda: zeros)
 
-    num_full, remainder = divmod(total, size)
-    scored = lax.map(lambda index: of_batch(index, size), jnp.arange(num_full, dtype=jnp.int32))
+    num_full, remainder = divmod(total, batch_size)
+    scored = lax.map(lambda index: of_batch(index, batch_size), jnp.arange(num_full, dtype=jnp.int32))
     if remainder:
         last = layout.as_row(of_batch(num_full, remainder))
         scored = jax.tree.map(lambda *parts: jnp.concatenate(parts), scored, last)

@@ -23,7 +23,7 @@ from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
 
-# This stands for a weight of 0, by which a device whose workers are all inactive would divide.
+# This replaces a weight of 0. Otherwise a device whose workers are all inactive would divide by 0.
 _NO_WEIGHT = 1e-20
 
 
@@ -84,6 +84,7 @@ def _shared(model_state: PyTree) -> dict[int, Array]:
 
 
 def _mean(leaves: dict[int, Array], weights: Array) -> dict[int, Array]:
+    """Combines one worker's leaves with the others', under the worker axis. `weights` is [W]."""
     positive = jnp.maximum(weights, _NO_WEIGHT)
     mean = functools.partial(exchange.mean, axis_name="workers", weights=positive)
     takes_part = weights[axis.bound("workers").worker()] > 0

@@ -1,6 +1,8 @@
 """When the exchanges of `--overlap` and `--balance` start and take effect.
 
-    None --a step's round communicates--> Scheduled --the next step begins--> InFlight --due--> None
+The state is None until a step's round communicates, and is then `Scheduled`. It becomes `InFlight` when
+the next step begins, and None again when the exchange is due. Its *correction*, the change that it has
+computed, is then added to the parameters.
 
 Without a delay, an exchange runs right after its step, and the state stays None. With one, it starts
 only with the next step, so a pause at the end of a period waits for no message.

@@ -2,6 +2,7 @@
 
 from typing import Any, NamedTuple
 
+# These are prefixes of stored names, as are `OF_PROCESSES` and `_SPEED`.
 _OF_WORKERS = "worker_validation_"
 _MEASURED = ("training_", "protocol_", "gradient_norm", "consensus_distance/")
 
@@ -14,7 +15,7 @@ OF_PROCESSES = "process_seconds_"
 _SPEED = ("examples_per_second", "units_per_second", "wall_seconds_per_update", OF_PROCESSES)
 
 Speed = dict[str, Any]
-"""See `EpochMetrics.speed`."""
+"""A run's throughput and its processes' times, by the names that `EpochMetrics.speed` lists."""
 
 
 class EpochMetrics(NamedTuple):
@@ -36,7 +37,7 @@ class EpochMetrics(NamedTuple):
     """Steps since the mean replica's scores and the consensus distance were last measured. Unless this
     is 0, ignore them: they are NaN, or in old records the earlier values. Across hosts, the step of the
     last measurement is stored, as `mean_updates`."""
-    bytes_needed_per_worker: float | None = None  # see `Result`
+    bytes_needed_per_worker: float | None = None  # the part of the bytes sent that contacts need
     worker_scores: dict[str, list[float]] | None = None
     """Each worker's validation score by metric, NaN if it is lost; stored as
     `worker_validation_accuracy`. None if it was not recorded."""
@@ -58,7 +59,7 @@ class EpochMetrics(NamedTuple):
 
     Like `seconds`, these values differ between equal runs, and their names contain "second":
 
-    - `examples_per_second` of all workers in a second of training, and `units_per_second` of the
+    - `examples_per_second` of all workers per second of training, and `units_per_second` of the
       task's `count`, if it has one.
     - `wall_seconds_per_update`, which includes scoring and saving.
     - `process_seconds_computing`, and likewise `_waiting_for_data`, `_waiting_for_peers`, `_scoring`
@@ -74,8 +75,8 @@ class EpochMetrics(NamedTuple):
         by_worker = values.pop("worker_scores") or {}
         measured = values.pop("measurements") or {}
         speed = values.pop("speed") or {}
-        of_workers = {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
-        return _flat(values) | measured | of_workers | speed
+        worker_entries = {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
+        return _flat(values) | measured | worker_entries | speed
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> EpochMetrics:
@@ -137,7 +138,7 @@ def _flat(values: dict[str, Any]) -> dict[str, Any]:
 def _divided(
     flat: dict[str, Any], fields: tuple[str, ...], prefixes: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Inverts `_flat`: the entries that are no fields become `scores`, and must have these prefixes."""
+    """Inverts `_flat`: entries that are not fields become `scores`, and must have these prefixes."""
     others = {name: flat[name] for name in fields if name != "scores"}
     scores = {name: value for name, value in flat.items() if name not in others}
     for name in scores:

@@ -1,4 +1,9 @@
-"""The state of a run between two steps, with its workers' shares and its count of other bytes."""
+"""The state of a run between two steps, with its workers' shares and its count of other bytes.
+
+A worker's *share* is its relative number of steps under `--balance`. *Other bytes* are those that are
+sent beside the protocol's. A worker is *present* unless its process is lost, and *active* if it is not
+isolated either.
+"""
 
 import bisect
 import dataclasses
@@ -21,8 +26,8 @@ from gossip_jax.runner.trainer.progress.results import EpochMetrics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules import traffic
 
-_SHORTEST_PERIOD = 8
-_RESOLUTION = 32
+_SHORTEST_PERIOD = 8  # the fewest steps in a period that serves as the full share
+_RESOLUTION = 32  # the full share if the period is shorter
 
 
 def full_share(config: Resolved) -> int:
@@ -60,8 +65,8 @@ class Shares:
 
     def up_to(self, step: int) -> Shares:
         """Returns the history under which a run's first steps were taken."""
-        count = bisect.bisect_left(self.history, max(step, 1), key=lambda change: change[0])
-        return dataclasses.replace(self, history=self.history[:count])
+        num_changes = bisect.bisect_left(self.history, max(step, 1), key=lambda change: change[0])
+        return dataclasses.replace(self, history=self.history[:num_changes])
 
     def weights(self, step: int) -> np.ndarray:
         """Returns float32 [W]: the weight of each replica after a step."""
@@ -70,15 +75,19 @@ class Shares:
     def own_steps(self, steps: np.ndarray) -> np.ndarray:
         """Returns int [n, W]: how many of the run's first `steps` each worker takes."""
         starts, shares, taken_before = self._table
-        last = np.searchsorted(starts, steps, side="right") - 1
-        return taken_before[last] + _taken(steps, shares[last]) - _taken(starts[last], shares[last])
+        change = np.searchsorted(starts, steps, side="right") - 1
+        return (
+            taken_before[change]
+            + _taken(steps, shares[change])
+            - _taken(starts[change], shares[change])
+        )
 
     @functools.cached_property
     def _table(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """For each change: its step, its shares, and each worker's own steps by then."""
         starts, shares = (np.array(column, np.int64) for column in zip(*self.history, strict=True))
-        between = _taken(starts[1:], shares[:-1]) - _taken(starts[:-1], shares[:-1])
-        return starts, shares, np.cumsum([np.zeros_like(shares[0]), *between], axis=0)
+        steps_between = _taken(starts[1:], shares[:-1]) - _taken(starts[:-1], shares[:-1])
+        return starts, shares, np.cumsum([np.zeros_like(shares[0]), *steps_between], axis=0)
 
 
 def _taken(steps: np.ndarray, shares: np.ndarray) -> np.ndarray:
@@ -148,7 +157,7 @@ class Progress(NamedTuple):
     epoch: int  # the number of complete epochs
     traffic: traffic.Traffic
     seconds: float  # of training, without compilation and evaluation
-    isolated: Mapping[int, int]  # isolated or lost workers, and the step from which they are
+    isolated: Mapping[int, int]  # maps each isolated or lost worker to the first step without it
     metrics: EpochMetrics | None = None  # of the latest validation
     mean: MeanReplica | None = None  # of this state, if several processes have formed it
     offset: int = 0  # the steps trained since the last complete epoch
@@ -156,7 +165,9 @@ class Progress(NamedTuple):
     loss: EpochLoss = EpochLoss()
     exchange: ExchangeState = None  # of --overlap
     shares: Shares | None = None  # of --balance
-    before_end: Progress | None = None  # if the run's end has completed an exchange
+    before_end: Progress | None = (
+        None  # the state before the run's end completed an exchange, if it did
+    )
     diverged: bool = False
     """Whether an active worker held NaN or infinity at the last pause; see `--on-nan continue`."""
     readings: Readings = MappingProxyType({})
@@ -168,7 +179,7 @@ class Progress(NamedTuple):
 
     @property
     def resumable(self) -> Progress:
-        """The state from which further steps continue."""
+        """The state from which training continues."""
         return self.before_end or self
 
     @property
@@ -207,7 +218,7 @@ MEAN_SHARE = 0.1
 
 @dataclasses.dataclass
 class OtherBytes:
-    """The bytes of evaluations, of checkpoints and of workers that join. All processes count alike.
+    """The bytes of evaluations, of checkpoints and of workers that join. It is equal in all processes.
 
     Attributes:
       num_workers: W, with the lost workers.
@@ -227,7 +238,7 @@ class OtherBytes:
         self.total = (self.total or 0.0) + size
 
     def can_afford(self, size: float, protocol: traffic.Traffic) -> bool:
-        """Returns whether so many more bytes stay within `MEAN_SHARE` of the protocol's."""
+        """Returns whether `size` more bytes stay within `MEAN_SHARE` of the protocol's."""
         return (self.total or 0.0) + size <= MEAN_SHARE * float(protocol.bytes_sent.sum())
 
 

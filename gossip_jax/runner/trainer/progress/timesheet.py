@@ -96,17 +96,19 @@ class Timesheet(Stopwatch):
             return None
         process_totals = np.array(totals)
         worker_totals = np.array(self.of_workers or totals)
-        of_processes = np.maximum(process_totals - meter.process_totals, 0)
-        of_workers = np.maximum(worker_totals - meter.worker_totals, 0)
+        process_seconds = np.maximum(process_totals - meter.process_totals, 0)
+        worker_seconds = np.maximum(worker_totals - meter.worker_totals, 0)
         meter.process_totals = process_totals
         meter.worker_totals = worker_totals
 
         if self.of_workers:  # the driver scores and saves for all of them, while they train
-            seconds = of_workers + of_processes * np.isin(ACTIVITIES, ("scoring", "saving"))
+            seconds = worker_seconds + process_seconds * np.isin(ACTIVITIES, ("scoring", "saving"))
         else:
             seconds = np.full((self._processes.num_processes, len(ACTIVITIES)), np.nan)
-            seconds[list(self._processes.ids)] = of_processes
-        speed: Speed = {"wall_seconds_per_update": float(of_processes.sum(axis=1).max()) / work.steps}
+            seconds[list(self._processes.ids)] = process_seconds
+        speed: Speed = {
+            "wall_seconds_per_update": float(process_seconds.sum(axis=1).max()) / work.steps
+        }
         if work.seconds > 0:
             speed["examples_per_second"] = work.examples / work.seconds
             if work.units:
