@@ -1,4 +1,8 @@
-"""Graphs, communication schedules, and schedules of p and α, by the names that settings give them."""
+"""Graphs, communication schedules, and schedules of p and α, by the names that settings give them.
+
+A route is a permutation of the workers. A turn is a set of routes that are used together: one phase of
+a time-varying graph.
+"""
 
 import dataclasses
 import functools
@@ -34,7 +38,7 @@ def routes_of(graph: str | gj.Graph, routes: str | None) -> str:
     return "in_turn" if graph == "base" else "every"
 
 
-@functools.cache  # so that a program compiled for a schedule serves every seed
+@functools.cache  # Equal settings give the same object, so its compiled program serves every seed.
 def communication_schedule(
     num_workers: int,
     p: float,
@@ -43,7 +47,7 @@ def communication_schedule(
     graph: str | gj.Graph,
     routes: str | None,
 ) -> gj.CommunicationSchedule:
-    """Returns the schedule that the settings of these names describe."""
+    """Returns the communication schedule of a run. Each argument holds the setting of its name."""
     if peers != "graph":
         factory = gj.pairing if peers == "pairing" else gj.uniform_peers
         return factory(num_workers, p, period, routes=routes if routes in OF_PEERS else "auto")
@@ -151,7 +155,7 @@ def _number(text: str) -> Fraction:
 
 
 def piecewise(changes: Sequence[tuple[int, float]], counts: np.ndarray) -> np.ndarray:
-    """Returns the float32 values after `counts` steps, for `changes` such as `parse` returns."""
+    """Returns the float32 value that holds after each of `counts` steps. `changes` is from `parse`."""
     starts, values = zip(*changes, strict=True)
     latest_change = np.searchsorted(starts, counts, side="right") - 1
     return np.array(values, np.float32)[latest_change]
@@ -179,9 +183,9 @@ def connected_components(graph: gj.Graph, period: int, pace: Sequence[int]) -> l
     Args:
       graph: the graph whose phases follow each other.
       period: the communication period τ.
-      pace: each worker takes every so many steps.
+      pace: for each worker, the interval between the steps that it takes; 1 if it skips none.
     """
-    # [W, W]: two workers are both present in every so many communication rounds.
+    # [W, W]: the interval, in communication rounds, at which two workers are both present.
     meeting_interval = np.lcm(np.lcm.outer(pace, pace), period) // period
     reaches = np.eye(len(pace), dtype=bool)
     for sources, receives, turn in zip(graph.sources, graph.receives, graph.turns, strict=True):
@@ -225,4 +229,5 @@ def without_one_way_edges(graph: gj.Graph, away: tuple[int, ...] = ()) -> gj.Gra
 
 
 def _with_edges(graph: gj.Graph, receives: np.ndarray) -> gj.Graph:
+    """Returns the graph with only the edges that `receives`, a bool [routes, W], marks."""
     return gj.Graph(graph.name, graph.sources, graph.weights, graph.turns, graph.turn_weights, receives)

@@ -3,6 +3,9 @@
 A field's metadata gives its role. A setting affects the `result` of a run, or only its `place` (devices
 and files). It may also be compiled into the `program`, or be an option of a `protocol`. Records store
 the settings that affect the result.
+
+A migration is the code in `storage/migrations/` that reads a run of an earlier release. It sets hidden
+settings, so that such a run keeps its behaviour.
 """
 
 import dataclasses
@@ -223,8 +226,8 @@ class TrainingConfig:
     aggregate_statistics: tyro.conf.DisallowNone[Literal["rank0", "mean"] | None] = field(
         default=None, metadata=RESULT
     )
-    """Model state of the mean replica, such as batch-norm statistics: the mean over workers, or that of
-    worker 0, as in the thesis (rank0). Default: mean."""
+    """Model state of the mean replica, such as batch-norm statistics: the mean over workers, or worker
+    0's, as in the thesis (rank0). Default: mean."""
 
     shuffle_intervals: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT)
     """Shuffle all examples between two evaluations together. Only a migration turns it on."""
@@ -239,7 +242,7 @@ class TrainingConfig:
     init_from: Annotated[tuple[str, ...], tyro.conf.arg(metavar="RUN[@STEP]")] = field(
         default=(), metadata=RESULT
     )
-    """Start this new run from the last checkpoint of a stored run, or from that of a step. Give all
+    """Start this new run from the last checkpoint of a stored run, or from a given step's. Give all
     settings as for any new run: only the model must be the same. With as many workers, each keeps its
     replica, and otherwise all start from the mean replica. Optimizer states are kept where they fit,
     and schedules start again. On the same data, the order and the validation split continue. For a run
@@ -445,12 +448,18 @@ def _option_field(name: str, by_protocol: dict[str, Option]) -> tuple[str, Any, 
     if name == "period":
         clauses.append("every protocol that selects peers (default: 1)")
 
-    first, *_ = by_protocol.values()
-    help_marker = tyro.conf.arg(help=f"{first.help} For {'; '.join(clauses)}.", help_behavior_hint="")
-    if first.kind is bool or name == "variant":  # the records of all protocols hold a variant
-        return name, Annotated[first.kind, help_marker], field(default=first.default, metadata=OPTION)
+    first_option, *_ = by_protocol.values()
+    help_marker = tyro.conf.arg(
+        help=f"{first_option.help} For {'; '.join(clauses)}.", help_behavior_hint=""
+    )
+    if first_option.kind is bool or name == "variant":  # the records of all protocols hold a variant
+        return (
+            name,
+            Annotated[first_option.kind, help_marker],
+            field(default=first_option.default, metadata=OPTION),
+        )
     # None stands for the default of the run's protocol.
-    optional_type = _WIDER_TYPES.get(name, first.kind | None)
+    optional_type = _WIDER_TYPES.get(name, first_option.kind | None)
     return name, Annotated[optional_type, help_marker], field(default=None, metadata=OPTION)
 
 
@@ -479,7 +488,7 @@ class AsynchronousConfig:
     Give it again with --resume."""
 
     straggler: float = field(default=1.0, metadata=PLACE | MAY_CHANGE)
-    """With --asynchronous: make the steps of the last worker take so many times as long."""
+    """With --asynchronous: make the steps of the last worker take this many times as long."""
 
     exchange_timeout: float = field(default=30.0, metadata=PLACE | MAY_CHANGE)
     """With --asynchronous: seconds after which a silent peer is avoided. It must exceed the step time
@@ -548,7 +557,7 @@ class OutputConfig:
     keep_every: Annotated[int | None, tyro.conf.arg(metavar="STEPS")] = field(
         default=None, metadata=PLACE | MAY_CHANGE
     )
-    """Also save a checkpoint after every so many steps, and never delete it. --init-from RUN@STEP
+    """Also save a checkpoint at this interval of steps, and never delete it. --init-from RUN@STEP
     starts a new run from one."""
 
     keep_steps: tyro.conf.Suppress[tuple[int, ...]] = field(default=(), metadata=PLACE | NOT_STORED)

@@ -32,6 +32,7 @@ KINDS = {
 }
 """The names of value types in error messages."""
 
+# Matches a number or a schedule of p or α, whose slashes are fractions.
 _RATE = re.compile(r"\d[\d.,/@%~ ]*")
 _TYPES = {name: hint for section in SECTIONS.values() for name, hint in get_type_hints(section).items()}
 
@@ -95,7 +96,11 @@ def _is_list_of(item_type: type, value: object) -> bool:
 
 
 def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the result of `Config.settings` without its paths, for comparing it between machines."""
+    """Returns the result of `Config.settings` without its paths, for comparing it between machines.
+
+    A task's traits name its arguments that may differ between machines (`local`), and the arguments
+    that may be paths (`paths`).
+    """
     result = {name: value for name, value in settings.items() if name not in ("text_file", "init_from")}
     if result.get("dataset") not in TASKS:
         result["dataset"] = "(your own)"
@@ -157,7 +162,7 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def public_text(text: str) -> str:
-    """Returns the text of an argument without the folders of any paths in it."""
+    """Returns the text of an argument's value without the folders of any paths in it."""
     return str(without_folders(keywords.parse_value(text))) if "/" in text else text
 
 

@@ -21,11 +21,14 @@ SETTINGS = ("protocol", "compressor", "graph", "peers", "controller", *RATES)
 """The settings that may name a user's code."""
 SIZES = ("fraction", "bits")
 """The settings that a user's compressor factory gets if it has arguments of these names."""
-_PYTHON = "<python>:"
+_PYTHON = "<python>:"  # the prefix of a `Given`'s text
 
 
 class Given(str):
-    """The value of a setting that was passed as an object. Only its text is stored."""
+    """The value of a setting that was passed from Python as an object.
+
+    The string is a name for the object, and only that name is stored. `value` holds the object.
+    """
 
     value: object
 
@@ -55,7 +58,7 @@ def is_from_python(value: object) -> bool:
 
 
 def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
-    """Returns the object that a setting names, as `loading.find` does, or that a `Given` holds."""
+    """Imports and returns the object that a setting names, or returns the one that a `Given` holds."""
     if isinstance(reference, Given):
         return reference.value
     if is_from_python(reference):
@@ -109,22 +112,23 @@ def compressor(
     """Builds a user's compressor, or raises ValueError. `compressor_call` explains the arguments."""
     factory, arguments = compressor_call(reference, directory, given, ours)
     with loading.user_code(flag("compressor", reference)):
-        result = factory(**arguments)
-    if not isinstance(result, Compressor):
+        built = factory(**arguments)
+    if not isinstance(built, Compressor):
         raise ValueError(
             f"{flag('compressor', reference)} must be a gossip_jax.compression.Compressor, or a "
-            f"function that returns one; got {type(result).__name__}"
+            f"function that returns one; got {type(built).__name__}"
         )
-    traced_anew = retracing.anew()
-    mask = None if result.mask is None else traced_anew(result.mask)
-    return Compressor(result.name, traced_anew(result.encode), traced_anew(result.decode), mask)
+    # The user's functions are traced again in each Python call, so that an edit takes effect.
+    retraced = retracing.anew()
+    mask = None if built.mask is None else retraced(built.mask)
+    return Compressor(built.name, retraced(built.encode), retraced(built.decode), mask)
 
 
 def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
-    """Returns a user's graph as a `Graph` of so many workers, or raises ValueError."""
+    """Returns a user's graph as a `Graph` of `num_workers` workers, or raises ValueError."""
     label = flag("graph", reference)
     topology: Any = find("graph", reference, directory, gj.Graph)
-    # The edges of a networkx graph are a callable set, and no function of the number of workers.
+    # The edges of a networkx graph are a callable set, and not a function of the number of workers.
     if callable(topology) and not isinstance(topology, Set):
         with loading.user_code(label):
             topology = _call_graph_function(topology, num_workers)
@@ -154,6 +158,6 @@ def forget_graphs() -> None:
     _call_graph_function.cache_clear()
 
 
-@functools.cache  # so that a random graph stays the same within a run
+@functools.cache  # A random graph must stay the same within a run.
 def _call_graph_function(function: Callable[[int], object], num_workers: int) -> object:
     return function(num_workers)

@@ -1,4 +1,8 @@
-"""Adapts a user's protocol to a `Spec` that imports it only for training."""
+"""Adapts a user's protocol to a `Spec` that imports it only for training.
+
+A `Spec` declares a protocol's options and abilities. Its factory is the function that creates the
+protocol.
+"""
 
 import dataclasses
 import inspect
@@ -30,7 +34,7 @@ from gossip_jax.spec._delayed import delayed
 
 # The settings for which a protocol may supply a default.
 _DEFAULTS = Literal["p", "period", "peers", "routes", "momentum", "learning_rate", "optimizer", "clip"]
-ANY_ARGUMENT = "**"
+ANY_ARGUMENT = "**"  # stands for `**options` among the names of a factory's arguments
 
 
 class ProtocolReference(NamedTuple):
@@ -70,19 +74,19 @@ class ProtocolReference(NamedTuple):
     def taken(self, options: Collection[str]) -> list[str]:
         """Returns those of these options that the factory takes, and `protocol_args` do not set."""
         spec, protocol_args = self.load()
-        taken = {name for name in options if name in parameters(spec) or spec.has(name)}
-        taken -= {DELAYED.name, *protocol_args}
-        if "compressor" in taken:  # the options that describe the compressor come with it
+        accepted = {name for name in options if name in parameters(spec) or spec.has(name)}
+        accepted -= {DELAYED.name, *protocol_args}
+        if "compressor" in accepted:  # the options that describe the compressor come with it
             compressor_options = compression_options(dict.fromkeys(options))
-            taken.update(compressor_options.keys() - protocol_args.keys())
-        return sorted(taken)
+            accepted.update(compressor_options.keys() - protocol_args.keys())
+        return sorted(accepted)
 
 
 @dataclasses.dataclass(frozen=True)
 class ProtocolInfo:
     """Describes a user's protocol in a run. It is stored, so that reports need not import the protocol.
 
-    The first fields are those of `Spec`. Those with a default may be missing from a file.
+    The first fields mirror the fields of `Spec`. A field with a default may be missing from a file.
     """
 
     label: str
@@ -147,7 +151,8 @@ class ProtocolInfo:
             "keeps_learning_rate": default_rate is not None,
         }
         with prefixed(flag("protocol", reference.text)):
-            return cls.from_json(fields)  # which checks the types of what the user has declared
+            # `from_json` checks the types of the values that the user has declared.
+            return cls.from_json(fields)
 
     def to_json(self) -> dict[str, Any]:
         """Returns the fields as JSON values, without those that have their defaults."""
@@ -274,6 +279,7 @@ class OwnSpec(Spec):
         return dataclasses.replace(traffic, exchanges=float(traffic.exchanges))
 
     def _check(self, round: Round, **options: Any) -> None:
+        """Lets the user's spec check that the protocol can work with this round."""
         spec, _ = self.reference.load()
         with user_code(flag("protocol", self.reference.text)):
             self._call(spec.check, (round,), options)
@@ -284,8 +290,8 @@ class OwnSpec(Spec):
         """Calls a function of the user's spec with those of the factory's arguments that it takes."""
         spec, factory_arguments = self.arguments(**options)
         offered = user_objects.defaults_of(spec.make or spec.factory) | options | factory_arguments
-        declared = parameters_of(function).values()
-        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in declared):
+        declared_parameters = parameters_of(function).values()
+        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in declared_parameters):
             return function(*positional, **offered)
         return keywords.call(function, *positional, **offered)
 
@@ -299,6 +305,8 @@ def _infer_traffic(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic
 
     If a built-in factory made the protocol, its spec counts everything. Otherwise the bytes are
     unknown, and the exchanges are counted only if a traced step sends once over its round.
+
+    `rounds` has a leading axis of steps, and `params` are the parameters of one worker.
     """
     if protocol.origin is not None:
         built_in_name, built_in_options = protocol.origin

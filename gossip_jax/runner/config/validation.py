@@ -55,6 +55,7 @@ _COUNTS = (
     "validation_examples",
     "train_examples",
 )
+# Each of these two ranges is a test of a value, and the words for the values that pass.
 _POSITIVE = (lambda value: 0 < value < math.inf), "positive and finite"
 _BELOW_ONE = (lambda value: 0 <= value < 1), "in [0, 1)"
 _SPAN = "whole steps, and below 2^31; or a percentage of the run, such as 5%"
@@ -140,7 +141,7 @@ def check_ranges(config: Config) -> None:
                 checks.in_range("train", f"each value of {flag(name)}", scheduled_value, "[0, 1]")
         else:
             checks.in_range("train", flag(name), value, interval)
-    split_step(config["init_from"])  # which raises if that is malformed
+    split_step(config["init_from"])  # This call raises if RUN[@STEP] is malformed.
     _check_output(config)
 
 
@@ -175,11 +176,13 @@ def check_compatible(config: Resolved) -> None:
         )
     allowed = f"a divisor of a worker's batch size, {training.local_batch}"
     _require(config, "accumulate", allowed, training.local_batch % training.accumulate == 0)
-    devices = training.devices_per_worker
+    devices_per_worker = training.devices_per_worker
     allowed = f"a divisor of the examples that a worker computes at once, {training.micro_batch}"
-    _require(config, "devices_per_worker", allowed, training.micro_batch % devices == 0)
+    _require(config, "devices_per_worker", allowed, training.micro_batch % devices_per_worker == 0)
     allowed = f"auto or shard_map with {flag('devices_per_worker')}"
-    _require(config, "backend", allowed, devices == 1 or training.backend in ("auto", "shard_map"))
+    _require(
+        config, "backend", allowed, devices_per_worker == 1 or training.backend in ("auto", "shard_map")
+    )
 
     if training.steps is None:
         _require_unset(config, f"without {flag('steps')}", "eval_every")
@@ -229,45 +232,46 @@ def require_effect(config: Resolved) -> None:
 
 
 def _check_task(config: Resolved) -> None:
+    """Checks the settings that depend on the task. The value `OWN` selects what the task supplies."""
     data = config.data
     task = config.task
     if data.task is None:
-        with_task = f"with {flag('dataset', data.dataset)}"
+        task_phrase = f"with {flag('dataset', data.dataset)}"
         _require_unset(config, f"without {flag('task')}", "task_args")
     else:
-        with_task = f"with {flag('task', data.task)}"
+        task_phrase = f"with {flag('task', data.task)}"
     if data.task_object is not None:
         _require_unset(config, "with a Task object", "task_args")
     if "text_file" not in task.reads:
-        _require_unset(config, with_task, "text_file")
+        _require_unset(config, task_phrase, "text_file")
     if task.labels is None:
-        _require(config, "shards", f"iid {with_task}", data.shards == "iid")
+        _require(config, "shards", f"iid {task_phrase}", data.shards == "iid")
     for name in ("optimizer", "schedule"):
         if task.defaults.get(name) == OWN:
-            _require(config, name, f"left out {with_task}, which has its own", config[name] == OWN)
+            _require(config, name, f"left out {task_phrase}, which has its own", config[name] == OWN)
         else:
-            allowed = f"another {with_task}, which has none of its own"
+            allowed = f"another {task_phrase}, which has none of its own"
             _require(config, name, allowed, config[name] != OWN)
     allowed = " or ".join(task.models) if task.models else "left out"
-    _require(config, "model", f"{allowed} {with_task}", config["model"] in (None, *task.models))
+    _require(config, "model", f"{allowed} {task_phrase}", config["model"] in (None, *task.models))
 
 
 def _check_asynchronous(config: Resolved) -> None:
-    switch = flag("asynchronous", True)
+    asynchronous_flag = flag("asynchronous", True)
     if config["ray"] is None:
         _require_unset(config, f"without {flag('ray')}", "worker_resources")
     if config["asynchronous"]:
         for name, choices in _WITH_ASYNCHRONOUS.items():
             # A choice of None, False, 0 or () is what a setting has if it is left out.
             allowed = " or ".join(map(str, choices)) if all(choices) else "left out"
-            _require(config, name, f"{allowed} with {switch}", config[name] in choices)
+            _require(config, name, f"{allowed} with {asynchronous_flag}", config[name] in choices)
     else:
         for name, default in vars(AsynchronousConfig()).items():
-            _require(config, name, f"left out without {switch}", config[name] == default)
+            _require(config, name, f"left out without {asynchronous_flag}", config[name] == default)
 
 
 def _check_separate_exchanges(config: Resolved) -> None:
-    """Checks the settings with which exchanges run between or beside the steps."""
+    """Checks the settings, such as --overlap, under which exchanges run separately from the steps."""
     communication = config.communication
     shares = communication.shares
     workers = config.training.workers
@@ -304,13 +308,13 @@ def _check_separate_exchanges(config: Resolved) -> None:
 def _check_control(config: Resolved) -> None:
     """Checks the schedules and controllers of p and α, and a user's function that selects peers."""
     controller = config["controller"]
-    target = config["target_distance"]
+    target_distance = config["target_distance"]
     control_flag = flag("target_distance" if controller is None else "controller")
     if controller is not None:
         _require_unset(config, f"with {control_flag}", "target_distance")
-    if target is None:
+    if target_distance is None:
         _require_unset(config, f"without {flag('target_distance')}", "byte_budget")
-    controllable = ("p",) if target else user_objects.RATES
+    controllable = ("p",) if target_distance else user_objects.RATES
     if config.is_controlled and not any(config.varies(name) for name in controllable):
         raise ValueError(
             f"train: {control_flag} has nothing to set, since this run does not use {flag('p')}"
@@ -319,7 +323,7 @@ def _check_control(config: Resolved) -> None:
         raise ValueError(f"train: {flag('routes', 'matcha')} needs a constant {flag('p')}")
     for name in user_objects.RATES:
         if isinstance(config[name], str):  # a schedule
-            is_controlled = controller is not None or (name == "p" and target is not None)
+            is_controlled = controller is not None or (name == "p" and target_distance is not None)
             allowed = f"a number with {control_flag}, which starts from it"
             _require(config, name, allowed, not is_controlled)
             allowed = f"a number with {flag('asynchronous', True)}"
@@ -356,14 +360,15 @@ def _check_output(config: Config) -> None:
     for name in ("out", "profile", "export"):
         if config[name] is not None:
             require_local(config[name], flag(name))
-    every = config["checkpoint_every"]
-    seconds = config["checkpoint_seconds"]
+    epochs_between = config["checkpoint_every"]
+    seconds_between = config["checkpoint_seconds"]
     if config["export"] is not None:
-        _require(config, "checkpoint_every", f"above 0 with {flag('export')}", every != 0)
-    if every is not None and seconds is not None:
+        _require(config, "checkpoint_every", f"above 0 with {flag('export')}", epochs_between != 0)
+    if epochs_between is not None and seconds_between is not None:
         raise ValueError(
             "train: give a checkpoint interval in epochs or seconds, not both; got "
-            f"{flag('checkpoint_every', every)} and {flag('checkpoint_seconds', seconds)}"
+            f"{flag('checkpoint_every', epochs_between)} and "
+            f"{flag('checkpoint_seconds', seconds_between)}"
         )
 
 
@@ -376,6 +381,7 @@ def _is_span(value: float | str, fewest: int) -> bool:
 
 
 def _shown(value: object) -> object:
+    """Returns a value as it would be typed on the command line: a tuple is joined by spaces."""
     return " ".join(map(str, value)) if isinstance(value, tuple) else value
 
 

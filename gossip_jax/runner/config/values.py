@@ -25,7 +25,7 @@ _TYPES: dict[object, tuple[tuple[type, ...], str]] = {
     str: ((str,), "a string"),
     Path: ((Path,), "a path"),
 }
-# Where an object goes that a user has given to one of these settings by mistake.
+# A user may pass an object to one of these settings by mistake. Each value says where it belongs.
 _BELONG_TO_THE_TASK = {
     "optimizer": "Task(optimizer=...)",
     "learning_rate": "Task(schedule=...)",
@@ -106,7 +106,10 @@ def _with_python_scalars(value: Any) -> object:
 def stored_spelling(
     given: Mapping[str, Sequence[str]], stored: Mapping[str, Sequence[str]]
 ) -> dict[str, tuple[str, ...]]:
-    """Returns a stored run's `ARGUMENTS` that have the given values, in any order or spelling."""
+    """Returns those `ARGUMENTS` of a stored run that equal the given ones, as they were stored.
+
+    Arguments are equal if they have the same values, in any order or spelling.
+    """
     matching: dict[str, tuple[str, ...]] = {}
     for setting in ARGUMENTS:
         given_texts = keywords.by_name(given[setting])
@@ -151,7 +154,7 @@ def _declared_types(section: type) -> dict[str, tuple[Any, ...]]:
 
 
 def _has_type(value: object, hint: Any) -> bool:
-    """Returns whether a value suits a type that is no union.
+    """Returns whether a value suits a type that is not a union.
 
     This leaves two checks to `validation`: that numbers are whole, and that a text is "auto" if the
     setting takes a number or that word.

@@ -1,4 +1,8 @@
-"""Compares the trainer's own programs with NumPy, and also the kernels that need cuBLAS and cuDNN."""
+"""Compares the trainer's own programs with NumPy, and also the kernels that need cuBLAS and cuDNN.
+
+The checked runs have a quadratic loss, under which each array of parameters stays a multiple of a fixed
+array, its pattern. So NumPy needs to track only one factor for each worker.
+"""
 
 import enum
 from typing import Any
@@ -22,11 +26,11 @@ from gossip_jax.runner.trainer.setup import RunSpec, initial_progress, set_up
 KERNELS = ("matrix product", "convolution")
 KERNEL_TOLERANCE = 0.02  # relative to the largest entry; bfloat16 has 8 significant bits
 PROTOCOLS = ("elastic_gossip", "all_reduce", "diloco")
-TOLERANCE = 1e-5  # of parameters of about 1
+TOLERANCE = 1e-5  # the largest absolute error, for parameters of about 1
 
 _STEPS = 6
 _TIMED_STEPS = 128
-_BATCH = 2
+_BATCH = 2  # examples for each worker
 _LEARNING_RATE = 0.25
 _MOMENTUM = 0.5
 _LARGE_STATE = 2**20  # numbers in a model state, which make a step heavy and are never sent
@@ -62,7 +66,7 @@ def difference(
     patterns = [np.sin(np.arange(size, dtype=np.float32)) for size in sizes]
     setup = _set_up(patterns, steps, _STEPS, settings, processes)
     factors = _train_in_numpy(setup)
-    errors = list[float]()
+    errors: list[float] = []
     if steps is Steps.MANY:
         ((progress, metrics),) = loop.epochs_of_one(setup, initial_progress(setup))
         assert metrics is not None
@@ -74,10 +78,11 @@ def difference(
         errors.append(np.abs(scores - expected).max())
     else:
         progress = loop.train_to(setup, initial_progress(setup), _STEPS)
+    # The shards are read where they lie, since gathering them would trust the collectives.
     errors += [
         np.abs(np.asarray(shard.data) - np.outer(factors, pattern)[shard.index]).max()
         for leaf, pattern in zip(progress.state.params, patterns, strict=True)
-        for shard in leaf.addressable_shards  # not gathered: that would trust the collectives
+        for shard in leaf.addressable_shards
     ]
     return float(np.max(errors))
 
@@ -88,8 +93,10 @@ def seconds_per_step(num_workers: int, steps: Steps) -> float:
     setup = _set_up(
         [np.ones(size, np.float32) for size in _SIZES], steps, _TIMED_STEPS, settings, SINGLE_PROCESS
     )
-    first = loop.train_to(setup, initial_progress(setup), _TIMED_STEPS)
-    return (loop.train_to(setup, first, 2 * _TIMED_STEPS).seconds - first.seconds) / _TIMED_STEPS
+    after_first_epoch = loop.train_to(setup, initial_progress(setup), _TIMED_STEPS)
+    return (
+        loop.train_to(setup, after_first_epoch, 2 * _TIMED_STEPS).seconds - after_first_epoch.seconds
+    ) / _TIMED_STEPS
 
 
 def _set_up(
@@ -141,19 +148,20 @@ def _set_up(
 
 
 def _target[Examples: (Array, np.ndarray)](examples: Examples) -> Examples:
+    """Returns the entry of each example that serves as its target: [N] for examples [N, 2, 3]."""
     return examples[:, 1, 0]
 
 
 def _train_in_numpy(setup: RunSpec) -> np.ndarray:
     """Returns each worker's parameters as a multiple of the pattern, since all updates are linear."""
     config = setup.config
-    targets = list[np.ndarray]()
+    targets: list[np.ndarray] = []  # [W, steps]: the mean target of each batch
     protocol = config["protocol"]
     workers = np.arange(config["workers"])
     for worker, shard in enumerate(setup.batches.train[setup.batches.shards]):
         order = jax.random.permutation(keys.derive(setup.key, Purpose.SHUFFLE, 1, worker), len(shard))
         targets.append(_target(shard[np.asarray(order)]).reshape(_STEPS, _BATCH).mean(axis=1))
-    params, velocity, outer = np.zeros((3, len(workers)))
+    params, velocity, outer_params = np.zeros((3, len(workers)))
     rounds = jax.device_get(training.draw_rounds(config.draw, setup.key, 1, _STEPS))
     for step in range(1, _STEPS + 1):
         grads = params - np.array(targets)[:, step - 1]
@@ -166,8 +174,8 @@ def _train_in_numpy(setup: RunSpec) -> np.ndarray:
         velocity = _MOMENTUM * velocity + grads
         params = params - _LEARNING_RATE * (grads + _MOMENTUM * velocity)
         if protocol == "diloco" and step % config["period"] == 0:
-            outer = outer - config["outer_learning_rate"] * (outer - params).mean()
-            params = outer
+            outer_params = outer_params - config["outer_learning_rate"] * (outer_params - params).mean()
+            params = outer_params
     return params
 
 

@@ -15,33 +15,34 @@ import gossip_jax as gj
 from gossip_jax.runner.trainer.devices.process_group import ProcessGroup
 from gossip_jax.runner.util.numerics import compute_type
 
-_SMALLEST = 1 << 8  # float32 parameters
+# The sizes of the smallest and the largest replica that are timed, in float32 parameters.
+_SMALLEST = 1 << 8
 _LARGEST = 1 << 22
-_MAX_GROWTH = 128  # from one size to the next
-_LONG_ENOUGH = 0.5  # seconds of a transfer
+_MAX_GROWTH = 128  # the largest factor from one size to the next
+_LONG_ENOUGH = 0.5  # the seconds from which a transfer shows the link's rate
 _REPEATS = 3
 _CPU_SIDE = 512  # rows and columns of the matrices that are timed
 _ACCELERATOR_SIDE = 4096
-_PRODUCT_SECONDS = 1.0
+_PRODUCT_SECONDS = 1.0  # how long matrix products are repeated
 
 
 class Timing(NamedTuple):
     """The median seconds of a step, in the slowest process."""
 
-    num_bytes: int  # of the replica
-    silent: float
-    exchange: float  # of a step in which the workers exchange their replicas in pairs
+    num_bytes: int  # the size of the replica
+    silent: float  # a step without communication
+    exchange: float  # a step in which the workers exchange their replicas in pairs
     latency: float  # what an exchange adds to a step, if the replica is tiny
 
     @classmethod
     def of_link(cls, mbit: float, latency: float) -> Timing:
-        """Returns the timing of a link with so many Mbit/s, and a latency in seconds."""
-        transfer = 1 + latency  # any time will do that the latency does not dwarf
+        """Returns the timing of a link with a rate in Mbit/s, and a latency in seconds."""
+        transfer = 1 + latency  # Any number of seconds works, unless the latency dwarfs it.
         return cls(math.ceil(mbit * 1e6 / 8 * transfer), 0.0, transfer + latency, latency)
 
     @property
     def transfer(self) -> float:
-        """The part of an exchange that grows with the replica. Noise cannot make it vanish."""
+        """The seconds of an exchange that grow with the replica; at least a tenth, in case of noise."""
         return max(self.exchange - self.silent - self.latency, self.exchange / 10)
 
     @property
@@ -60,14 +61,14 @@ def measure(devices: Sequence[Any], processes: ProcessGroup) -> Timing:
     A slow link therefore takes no longer to measure than a fast one.
     """
     placement = gj.place(max(len(devices), 2), devices=devices)
-    size = _SMALLEST
-    silent, exchange = _time_steps(placement, size, processes)
-    timing = Timing(4 * size, silent, exchange, latency=max(exchange - silent, 0))
-    while size == _SMALLEST or (size < _LARGEST and timing.transfer < _LONG_ENOUGH):
+    num_parameters = _SMALLEST
+    silent, exchange = _time_steps(placement, num_parameters, processes)
+    timing = Timing(4 * num_parameters, silent, exchange, latency=max(exchange - silent, 0))
+    while num_parameters == _SMALLEST or (num_parameters < _LARGEST and timing.transfer < _LONG_ENOUGH):
         growth = min(max(3 * _LONG_ENOUGH / timing.transfer, 2), _MAX_GROWTH)
-        size = min(int(size * growth), _LARGEST)
-        silent, exchange = _time_steps(placement, size, processes)
-        timing = Timing(4 * size, silent, exchange, timing.latency)
+        num_parameters = min(int(num_parameters * growth), _LARGEST)
+        silent, exchange = _time_steps(placement, num_parameters, processes)
+        timing = Timing(4 * num_parameters, silent, exchange, timing.latency)
     return timing
 
 
@@ -80,11 +81,13 @@ def measure_beside(cpus: Sequence[object], processes: ProcessGroup) -> Timing:
         began = time.perf_counter()
         replica = jax.block_until_ready(jax.device_put(np.array(replica)))
         seconds.append(time.perf_counter() - began)
-    copies = max(processes.all_gather(statistics.median(seconds), "the copies to the host"))
-    return timing._replace(exchange=timing.exchange + copies)
+    copy_seconds = max(processes.all_gather(statistics.median(seconds), "the copies to the host"))
+    return timing._replace(exchange=timing.exchange + copy_seconds)
 
 
-def _time_steps(placement: gj.Placement, size: int, processes: ProcessGroup) -> tuple[float, float]:
+def _time_steps(
+    placement: gj.Placement, num_parameters: int, processes: ProcessGroup
+) -> tuple[float, float]:
     """Returns the seconds of a silent step and of an exchange; the same in all processes."""
     every_other_step = gj.pairing(placement.num_workers, p=1.0, period=2)
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(alpha=0.5), every_other_step)
@@ -92,19 +95,20 @@ def _time_steps(placement: gj.Placement, size: int, processes: ProcessGroup) -> 
     def step(params: Array, state: optax.OptState) -> tuple[Array, optax.OptState]:
         return gj.apply_gradients(optimizer, params, state, params)
 
-    replica = np.random.default_rng(0).random(size, np.float32)  # a link may compress zeros
-    params = placement.scatter(np.broadcast_to(replica, (placement.num_workers, size)))
+    replica = np.random.default_rng(0).random(num_parameters, np.float32)  # a link may compress zeros
+    params = placement.scatter(np.broadcast_to(replica, (placement.num_workers, num_parameters)))
     carry = params, placement.map(optimizer.init)(params)
-    mapped = placement.map(step, donate_argnums=(0, 1))
+    mapped_step = placement.map(step, donate_argnums=(0, 1))
     seconds = []
     for _ in range(2 * (1 + _REPEATS)):  # the first two steps compile and connect
         began = time.perf_counter()
-        carry = jax.block_until_ready(mapped(*carry))
+        carry = jax.block_until_ready(mapped_step(*carry))
         seconds.append(time.perf_counter() - began)
+    # After those two, silent steps and exchanges alternate.
     medians = [statistics.median(seconds[2::2]), statistics.median(seconds[3::2])]
-    by_process = processes.all_gather(medians, "the end of a measurement")
-    slowest_silent = max(silent for silent, _ in by_process)
-    slowest_exchange = max(exchange for _, exchange in by_process)
+    process_medians = processes.all_gather(medians, "the end of a measurement")
+    slowest_silent = max(silent for silent, _ in process_medians)
+    slowest_exchange = max(exchange for _, exchange in process_medians)
     return slowest_silent, slowest_exchange
 
 
@@ -119,8 +123,11 @@ def speeds(processes: ProcessGroup) -> list[float]:
     jax.block_until_ready([copy @ copy for copy in copies])
     processes.barrier("the first matrix product")
     began = time.perf_counter()
-    count = 0
-    while not count or time.perf_counter() - began < _PRODUCT_SECONDS:
+    num_products = 0
+    while not num_products or time.perf_counter() - began < _PRODUCT_SECONDS:
         jax.block_until_ready([copy @ copy for copy in copies])
-        count += 1
-    return processes.all_gather(2 * side**3 * count / (time.perf_counter() - began), "the speeds")
+        num_products += 1
+    # A product of two square matrices takes 2 · side³ operations.
+    return processes.all_gather(
+        2 * side**3 * num_products / (time.perf_counter() - began), "the speeds"
+    )

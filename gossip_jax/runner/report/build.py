@@ -1,4 +1,8 @@
-"""Assembles the pages of a report: the first one, one for each table, and the shared ones."""
+"""Assembles the pages of a report: the first one, one for each table, and the shared ones.
+
+A `RowRuns` holds the runs of one row at one `Length`, which is their number of epochs, steps or
+examples. A row's full length is the one that its table asks for. A `stem` is the start of a file name.
+"""
 
 import datetime
 import os
@@ -40,7 +44,7 @@ Command = Callable[[Table, Path], list[str]]
 """Returns the words of the command that runs a table into a results folder, or [] if there is none."""
 
 _MAX_PLOTTED_ROWS = 100
-_MAX_REFERENCE_LINES = 4  # as many as there are dashes
+_MAX_REFERENCE_LINES = 4  # Each line needs one of the four dash styles.
 _BASIC_SETTINGS = (
     "dataset",
     "task",
@@ -82,8 +86,8 @@ def build(
     headlines: list[str] = []
     tables_with_runs = [table for table in results.tables if results.lengths(table)]
     for table in sorted(tables_with_runs, key=lambda table: not table.is_from_thesis):
-        taken = [FIRST_PAGE, "README", "provenance", *shared_pages, *page_of.values()]
-        name = free_name(table.name, taken)
+        used_names = [FIRST_PAGE, "README", "provenance", *shared_pages, *page_of.values()]
+        name = free_name(table.name, used_names)
         page_of[table] = name
         headlines.append(f"## [{escaping.markdown(table.title)}]({name}.md)")
         headlines.extend(_add_table(document, results, table, name, command(table, results.directory)))
@@ -98,7 +102,7 @@ def build(
 
 @np.errstate(invalid="ignore", over="ignore")
 def build_any(results: Results, of_tables: Callable[[Results], Document] = build) -> Document:
-    """Returns the report of tables, or one page on single runs."""
+    """Returns one page on single runs, or else the report of tables, which `of_tables` builds."""
     if not results.has_single_runs:
         return of_tables(results)
     document = Document()
@@ -151,9 +155,9 @@ def _add_table(
         differences = comparison.against_baseline(rows)
         if differences.lines:
             parts.append(document.add_latex(f"{stem}-differences", differences))
-        tuned = [runs for runs in rows if runs.row.grid]
-        if tuned:
-            parts.append(comparison.choices(tuned).markdown())
+        tuned_rows = [runs for runs in rows if runs.row.grid]
+        if tuned_rows:
+            parts.append(comparison.choices(tuned_rows).markdown())
         stopped = results.all_stopped(table, length if is_other_length else None)
         plots[length] = _add_plots(document, rows, stem, [row for row, _ in stopped])
         parts.extend(plots[length].values())
@@ -209,7 +213,7 @@ def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | No
 
 def _seeds_argument(seeds: Sequence[int]) -> str:
     """Returns the value of `--seeds` for these sorted seeds."""
-    if seeds[-1] < len(seeds):  # They are 0, 1, ..., so their number says it.
+    if seeds[-1] < len(seeds):  # The seeds are 0, 1, ..., so their number identifies them.
         return str(len(seeds))
     if len(seeds) == 1:
         return f"{seeds[0]},"  # Without the comma, it would be a number of seeds.
@@ -219,7 +223,11 @@ def _seeds_argument(seeds: Sequence[int]) -> str:
 def _add_plots(
     document: Document, rows: Sequence[RowRuns], stem: str, diverged: Sequence[Row] = ()
 ) -> dict[str, str]:
-    """Adds each plot that has something to show, and returns its Markdown by the plot's name."""
+    """Adds each plot that has something to show, and returns its Markdown by the plot's name.
+
+    `diverged` are the rows of which no run has finished. The captions name them.
+    """
+    # The rows that are missing from every figure, by the reason that its caption gives.
     left_out = {
         "they diverged": diverged,
         f"a figure has at most {_MAX_PLOTTED_ROWS} rows": [
@@ -230,28 +238,27 @@ def _add_plots(
     metric = rows[0].table.metric
     figures = {slug(metric.name): plot(rows, left_out=left_out)}
     volume = plotted_volume(rows)
-    sending = [runs for runs in rows if volume.size(runs) > 0]
-    if sending:
+    sending_rows = [runs for runs in rows if volume.size(runs) > 0]
+    if sending_rows:
         figures["over-bytes"] = plot(rows, "bytes", left_out=left_out)
     for name in ("p", "alpha", "workers", "learning_rate", "parameters"):
         if _is_varied(rows, name):
-            unused = [runs.row for runs in rows if runs.settings[name] is None]
-            if (
-                len(unused) <= _MAX_REFERENCE_LINES
-            ):  # A row that does not use the setting is a horizontal line.
-                shown = rows
-                absent = left_out
+            rows_without_setting = [runs.row for runs in rows if runs.settings[name] is None]
+            # A row that does not use the setting is drawn as a horizontal line.
+            if len(rows_without_setting) <= _MAX_REFERENCE_LINES:
+                shown_rows = rows
+                absent_rows = left_out
             else:
-                shown = [runs for runs in rows if runs.settings[name] is not None]
-                absent = left_out | {f"they do not use {name}": unused}
-            figures[f"against-{name.replace('_', '-')}"] = plot(shown, name, left_out=absent)
-    if len(sending) > 1:
+                shown_rows = [runs for runs in rows if runs.settings[name] is not None]
+                absent_rows = left_out | {f"they do not use {name}": rows_without_setting}
+            figures[f"against-{name.replace('_', '-')}"] = plot(shown_rows, name, left_out=absent_rows)
+    if len(sending_rows) > 1:
         figures["against-bytes"] = plot(rows, "bytes", f"test_{metric.name}", left_out=left_out)
-    with_several_replicas = [runs for runs in rows if not _has_one_replica(runs.config)]
-    if with_several_replicas:
-        with_one_replica = [runs.row for runs in rows if _has_one_replica(runs.config)]
-        absent = left_out | {"their replicas are equal": with_one_replica}
-        figures["consensus"] = plot(with_several_replicas, y="consensus_distance", left_out=absent)
+    multi_replica_rows = [runs for runs in rows if not _has_one_replica(runs.config)]
+    if multi_replica_rows:
+        single_replica_rows = [runs.row for runs in rows if _has_one_replica(runs.config)]
+        absent_rows = left_out | {"their replicas are equal": single_replica_rows}
+        figures["consensus"] = plot(multi_replica_rows, y="consensus_distance", left_out=absent_rows)
     return {name: document.add_figure(f"{stem}-{name}", figure) for name, figure in figures.items()}
 
 
@@ -260,7 +267,7 @@ def _has_one_replica(config: Resolved) -> bool:
 
 
 def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
-    """Returns whether a plot against a setting would have a line."""
+    """Returns whether some method was run with enough values of a setting for a plot against it."""
     trials: list[RowRuns] = []
     for runs in rows:
         trials.extend(trial for trial in runs.trials_along(name) if is_number(trial.settings[name]))
@@ -271,8 +278,8 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
     if is_size and rows[0].table.sizes:
         plot_lines = grouped(trials, lambda runs: runs.row.method)
     else:
-        free = labels.FREQUENCY if name == "p" else (name,)
-        plot_lines = grouped(trials, lambda runs: labels.settings_key(runs.row, free))
+        varying_settings = labels.FREQUENCY if name == "p" else (name,)
+        plot_lines = grouped(trials, lambda runs: labels.settings_key(runs.row, varying_settings))
 
     min_points = 3 if is_size else 2  # Two sizes are compared well enough by their panels.
     for line in plot_lines.values():
@@ -337,7 +344,7 @@ def _provenance_grid(heading: str, records: Mapping[str, Sequence[Record]]) -> G
             origins = [lines.origin(record) for record in runs]
             devices = ", ".join(sorted({origin["devices"] for origin in origins}))
             jax_versions = ", ".join(sorted({origin["jax"] for origin in origins}))
-            date = min(origin["began"] for origin in origins)[:10]
+            date = min(origin["began"] for origin in origins)[:10]  # YYYY-MM-DD
             cells.append(
                 (
                     name,
@@ -366,6 +373,7 @@ def training_time(records: Iterable[Record]) -> str:
 
 
 def _file_name(name: str, length: Length | None) -> str:
+    """Returns the stem of a table's files at one length. The full length, None, adds no suffix."""
     if length is None:
         return name
     examples = f"-{length.train_examples}-examples" if length.train_examples else ""

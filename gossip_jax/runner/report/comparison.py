@@ -1,4 +1,10 @@
-"""Tables of scores: by size, beside published ones, in detail, against a baseline, and by choice."""
+"""Tables of scores: by size, beside published ones, in detail, against a baseline, and by choice.
+
+A `RowRuns` holds the runs of one row at one length. A size is a combination of the settings that a
+table expands, such as W = 8, and a method is a row regardless of its size. A choice is one combination
+of the values that a row tunes. The argument `of` is a key of `SCORES`, and says whose score is meant,
+such as "aggregate" for the mean replica.
+"""
 
 import dataclasses
 import math
@@ -32,6 +38,7 @@ from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.text_tables import UNKNOWN, Grid, fraction, megabytes, percent
 
+# The marks that follow a cell's text. `_MARKS` holds the footnote of each.
 _PROVISIONAL = "†"
 _AT_EDGE = "‡"
 _SOME_DIVERGED = "§"
@@ -75,18 +82,18 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     differences = np.array(
         [scores[seed] - other_scores[seed] for seed in scores if seed in other_scores]
     )
-    count = len(differences)
-    mean = differences.mean() if count else math.nan
+    num_pairs = len(differences)
+    mean = differences.mean() if num_pairs else math.nan
     half_width = math.inf
     is_repeated = runs.has_identical_seeds and other.has_identical_seeds
-    if count and not is_repeated:
+    if num_pairs and not is_repeated:
         magnitude = max(abs(score) for score in scores.values())
         if np.ptp(differences) > _ROUNDING * magnitude:
             half_width = float(half_interval(differences))
     common_seeds = {*runs.seeds, *runs.stopped} & {*other.seeds, *other.stopped}
     return {
-        "n": count,
-        "diverged": len(common_seeds) - count,
+        "n": num_pairs,
+        "diverged": len(common_seeds) - num_pairs,
         "difference": mean,
         "low": mean - half_width,
         "high": mean + half_width,
@@ -127,7 +134,10 @@ def show(console: Console, results: Results) -> None:
 
 @np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
 def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
-    """Returns a summary of each of `Results.parts`. That of full length has the published scores."""
+    """Returns a summary of a table's rows for each length that has runs.
+
+    The full length has the key None, and its summary includes the published scores.
+    """
     return {
         length: _summary(rows, length, results.all_stopped(table, length))
         for length, rows in results.parts(table).items()
@@ -136,7 +146,7 @@ def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
 
 @np.errstate(invalid="ignore", over="ignore")
 def by_size(results: Results, table: Table, length: Length | None) -> dict[str, Grid]:
-    """Returns tables with methods down and sizes across, for one of `Results.parts`.
+    """Returns tables with methods down and sizes across, for one length; None is the full length.
 
     They are the "scores" and, if a row is tuned, the "tuned" values. A table without sizes has neither.
     """
@@ -164,6 +174,10 @@ def of_each_size(rows: Sequence[RowRuns]) -> dict[str, list[RowRuns]]:
 
 
 def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple[Row, int]]) -> Grid:
+    """Returns a grid of each method's test score at each size, with the best scores in bold.
+
+    `stopped` holds the rows whose runs all diverged, each with its number of seeds.
+    """
     table = rows[0].table
     of = rows[0].main_score
     edited_labels = _with_edited_code(rows)
@@ -188,9 +202,11 @@ def _scores_by_size(title: str, rows: Sequence[RowRuns], stopped: Sequence[tuple
 
 
 def _with_one_notation(metric: Metric, scores: Sequence[np.ndarray]) -> Metric:
-    """Gives all scores an exponent if some mean needs one."""
+    """Returns the metric, set to print all scores with an exponent if some row's mean needs one."""
     is_automatic = metric.report_format == Metric.report_format
-    if is_automatic and any("e" in metric.in_report(of_row.mean()) for of_row in scores if len(of_row)):
+    if is_automatic and any(
+        "e" in metric.in_report(row_scores.mean()) for row_scores in scores if len(row_scores)
+    ):
         return dataclasses.replace(metric, report_format=".2e")
     return metric
 
@@ -204,25 +220,26 @@ def _best(rows: Sequence[RowRuns], metric: Metric) -> list[RowRuns]:
 
 
 def _tuned_by_size(title: str, rows: Sequence[RowRuns]) -> Grid:
+    """Returns a grid of the values that tuning chose for each method at each size."""
     table = rows[0].table
     names = list(dict.fromkeys(name for runs in rows for name in runs.row.tuned_values(runs.choice)))
     cells = []
     for runs in rows:
-        at_edge = _at_edge(runs)
+        edge_settings = _at_edge(runs)
         parts = []
         for name, value in runs.row.tuned_values(runs.choice).items():
             text = f"{value:g}" if isinstance(value, float) else str(without_folders(value))
-            if name in at_edge:
+            if name in edge_settings:
                 text += _AT_EDGE
             parts.append(f"{name} = {text}" if len(names) > 1 else text)
         has_diverged = all(math.isnan(score) for score in runs.tried.values())
         cells.append((runs.row, _DIVERGED if has_diverged else ", ".join(parts)))
-    what = names[0].replace("_", " ") if len(names) == 1 else "values"
+    subject = names[0].replace("_", " ") if len(names) == 1 else "values"
     note = (
-        f"The {what} with the best final validation {table.metric.label} "
+        f"The {subject} with the best final validation {table.metric.label} "
         f"({SCORES[table.chosen_by]}), with seed {TUNING_SEED}."
     )
-    return _methods_by_sizes(table, f"{title}; tuned {what}", cells, note)
+    return _methods_by_sizes(table, f"{title}; tuned {subject}", cells, note)
 
 
 def _methods_by_sizes(
@@ -245,8 +262,8 @@ def _methods_by_sizes(
     methods = list(dict.fromkeys(row.method for row in table.rows if row.method in filled_methods))
     sizes = [size for size in table.sizes if size in filled_sizes]
     lines = tuple((method, *(texts.get((method, size), "") for size in sizes)) for method in methods)
-    places = frozenset((methods.index(method), 1 + sizes.index(size)) for method, size in bold)
-    return Grid(title, ("method", *sizes), lines, note + _footnotes(lines), bold=places)
+    bold_cells = frozenset((methods.index(method), 1 + sizes.index(size)) for method, size in bold)
+    return Grid(title, ("method", *sizes), lines, note + _footnotes(lines), bold=bold_cells)
 
 
 def not_run(results: Results, table: Table) -> Grid:
@@ -264,7 +281,11 @@ def not_run(results: Results, table: Table) -> Grid:
 def _summary(
     rows: Sequence[RowRuns], length: Length | None, all_stopped: Sequence[tuple[Row, int]]
 ) -> Grid:
-    """Returns a line for each row of one of `Results.parts`, with its main settings and scores."""
+    """Returns a line for each row of one length, with its main settings and scores.
+
+    `length` is None for the full length. `all_stopped` holds the rows whose runs all stopped because
+    they diverged, each with its number of seeds.
+    """
     table = rows[0].table
     metric = table.metric
     byte_counts = volumes(rows)
@@ -351,22 +372,24 @@ def details(rows: Sequence[RowRuns]) -> Grid:
     def cells(runs: RowRuns) -> dict[str, str]:
         survivors = runs.survivors
         if survivors:
-            workers = np.hstack([worker_scores(record, metric) for record in survivors])
-            span = " – ".join(metric.in_report(score) for score in metric.worst_and_best(workers))
+            all_worker_scores = np.hstack([worker_scores(record, metric) for record in survivors])
+            span = " – ".join(
+                metric.in_report(score) for score in metric.worst_and_best(all_worker_scores)
+            )
             distances = [record.result.consensus_distance for record in survivors]
             distance = significant(float(np.mean(distances)), 3)
         else:
             span = _DIVERGED
             distance = _DIVERGED
         exchanges = runs.values("exchanges").mean()
-        count = _seed_count_text(len(survivors), len(runs.diverged_seeds))
+        seed_count = _seed_count_text(len(survivors), len(runs.diverged_seeds))
         if not runs.has_standard_data:
-            count += _OTHER_IMAGES
+            seed_count += _OTHER_IMAGES
         if runs.has_identical_seeds:
-            count += _IDENTICAL
+            seed_count += _IDENTICAL
         return {
             "row": runs.row.short_label,
-            "n": count,
+            "n": seed_count,
             **{SCORES[of]: score_text(runs, of) for of in scores},
             "range": span,
             "distance": distance,
@@ -518,7 +541,7 @@ def spread(metric: Metric, scores: np.ndarray) -> str:
 
 
 def optimizer_warning(rows: Sequence[RowRuns]) -> str:
-    """Returns a sentence if the rows have got different optimizers by default."""
+    """Returns a sentence if the rows use different optimizers by default."""
     unequal = unequal_defaults([(runs.row, runs.records[0].settings) for runs in rows])
     return f" Warning: {unequal}." if unequal else ""
 
@@ -536,16 +559,16 @@ def _footnotes(lines: Sequence[tuple[str, ...]]) -> str:
 def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
     """Returns the labels of the rows whose runs have seen several versions of the same code or data."""
     edited_labels: set[str] = set()
-    # The first name is the setting that names the code. A graph also depends on the number of workers.
+    # Each tuple starts with the setting that names code. A graph also depends on the number of workers.
     for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
         by_code = grouped(rows, lambda runs, names=names: tuple(runs.config.select(names).values()))
-        for sharing in by_code.values():
-            if names[0] in edited(_starts(sharing)):
-                edited_labels.update(runs.row.label for runs in sharing)
+        for related_rows in by_code.values():
+            if names[0] in edited(_starts(related_rows)):
+                edited_labels.update(runs.row.label for runs in related_rows)
     by_data = grouped(rows, lambda runs: (runs.config.data_key, runs.config["workers"]))
-    for sharing in by_data.values():
-        if are_mixed(_starts(sharing)):
-            edited_labels.update(runs.row.label for runs in sharing)
+    for related_rows in by_data.values():
+        if are_mixed(_starts(related_rows)):
+            edited_labels.update(runs.row.label for runs in related_rows)
     return edited_labels
 
 
@@ -557,11 +580,11 @@ def _starts(rows: Sequence[RowRuns]) -> list[dict[str, Any]]:
 def _data_warnings(rows: Sequence[RowRuns]) -> str:
     """Returns a sentence for each dataset of which the runs have seen different copies."""
     text = ""
-    for sharing in grouped(rows, lambda runs: runs.config.data_key).values():
-        starts = [record.provenance[-1] for runs in sharing for record in runs.records]
-        different = different_data(sharing[0].config.task.name, starts)
-        if different:
-            text += f" Warning: {different}."
+    for related_rows in grouped(rows, lambda runs: runs.config.data_key).values():
+        starts = [record.provenance[-1] for runs in related_rows for record in runs.records]
+        warning = different_data(related_rows[0].config.task.name, starts)
+        if warning:
+            text += f" Warning: {warning}."
     return text
 
 

@@ -23,33 +23,37 @@ MARKERS = ("*", "o", "s", "^", "D", "v", "P", "X", "<", ">")
 MARKS_PER_CURVE = 6
 PARTLY_SHOWN = "partly off the scale"
 
-_DIGITS = 6  # more than a screen shows, and few enough to be the same on every machine
-_MAX_NOTE = 40  # characters
+_DIGITS = (
+    6  # significant digits: more than a screen shows, and few enough to be the same on every machine
+)
+_MAX_NOTE = 40  # the characters of a note beside a point
 _MARGIN = 0.05  # around the data, as a share of their range
 _MAX_LOG_TICKS = 7
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 Numbers = Sequence[float] | np.ndarray
 Dash = str | tuple[int, tuple[float, ...]]
-"""One of `DASHES`, or on a user's axes a pattern of matplotlib."""
+"""A line style: one of `DASHES` or, on a user's axes, matplotlib's (offset, lengths) pattern."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Series:
     """A line or a set of points. Values that are not finite are not drawn."""
 
-    name: str  # empty: it belongs to the series before it, and is not in the legend
-    x: Numbers  # empty: a horizontal line at y[0]
+    name: str  # A series without a name belongs to the previous one, and is not in the legend.
+    x: Numbers  # If x is empty, the series is a horizontal line at y[0].
     y: Numbers
     color: str
     dash: Dash = "-"  # empty for no line
     marker: str = ""  # one of MARKERS; empty for none
     is_hollow: bool = False
     band: tuple[Numbers, Numbers] = ((), ())  # the lower and the upper edge
-    is_points: bool = False  # each has its marker, and an error bar in place of the band
+    is_points: bool = False  # whether each point has a marker, and an error bar in place of the band
     notes: Sequence[str] = ()  # a text beside each point
-    remarks: tuple[str, ...] = ()  # follow its name, such as "1 of 3 diverged"
-    size: str = ""  # the size that its dash stands for, on axes that show several
+    remarks: tuple[str, ...] = ()  # texts that follow the name, such as "1 of 3 diverged"
+    size: str = (
+        ""  # the size in a table, such as "W = 8", that the dash stands for if axes show several
+    )
 
     @property
     def label(self) -> str:
@@ -75,7 +79,7 @@ class Panel(NamedTuple):
 
     title: str
     series: Sequence[Series]
-    x: Axis | None = None  # in place of the chart's, with limits of its own
+    x: Axis | None = None  # the panel's own x axis, or None to use the chart's
 
 
 class Chart(NamedTuple):
@@ -84,7 +88,7 @@ class Chart(NamedTuple):
     x: Axis
     y: Axis
     panels: Sequence[Panel]
-    note: str  # heads the legend, and says what bands and bars mean
+    note: str  # the legend's title, which says what bands and bars mean
 
 
 class Heatmaps(NamedTuple):
@@ -98,7 +102,7 @@ class Figure(NamedTuple):
 
     chart: Chart | Heatmaps
     caption: str
-    source: str = ""  # printed below it in files, which may be used without the report
+    source: str = ""  # a credit line below the chart in files, which may be used without the report
     warnings: tuple[str, ...] = ()  # the sentences of the source that a user's axes show too
 
 
@@ -186,15 +190,16 @@ def _placed_on_axes(series: Series, x: Axis, y: Axis) -> Series:
         remarks += ("always 0" if are_zeros else "off the scale",)
     elif outside and (series.is_points or values[-1] in outside) and PARTLY_SHOWN not in remarks:
         remarks += ("reaches 0" if are_zeros else PARTLY_SHOWN,)
-    below, above = series.band
+    lower_edge, upper_edge = series.band
     if y.is_log:  # The axis has no place for an edge of 0 or less.
-        below = tuple(
-            min(low, mean) if edge <= 0 else edge for edge, mean in zip(below, series.y, strict=False)
+        lower_edge = tuple(
+            min(low, mean) if edge <= 0 else edge
+            for edge, mean in zip(lower_edge, series.y, strict=False)
         )
     if series.x:
-        return dataclasses.replace(series, remarks=remarks, band=(below, above))
+        return dataclasses.replace(series, remarks=remarks, band=(lower_edge, upper_edge))
     # A horizontal line has its one value at both ends of the x axis.
-    band = (tuple(below) * 2, tuple(above) * 2)
+    band = (tuple(lower_edge) * 2, tuple(upper_edge) * 2)
     return dataclasses.replace(series, remarks=remarks, x=x.limits, y=tuple(series.y) * 2, band=band)
 
 
@@ -220,6 +225,7 @@ def _shortened(text: str) -> str:
 
 
 def _rounded(values: Iterable[float]) -> tuple[float, ...]:
+    """Rounds values to `_DIGITS` significant digits, and replaces infinities by NaN."""
     return tuple(
         float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else math.nan for value in values
     )
@@ -229,21 +235,22 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
     """Returns an axis whose open limits fit the data, with ticks if it is logarithmic."""
     values = np.concatenate([[], *data])
     values = np.log10(values[values > 0]) if axis.is_log else values[np.isfinite(values)]
-    least, most = (values.min(), values.max()) if len(values) else (0.0, 1.0)
-    span = most - least
+    minimum, maximum = (values.min(), values.max()) if len(values) else (0.0, 1.0)
+    span = maximum - minimum
     if span == 0:
-        span = abs(most) or 1
+        span = abs(maximum) or 1
     margin = _MARGIN * span
-    fitted = np.array([least - margin, most + margin])
+    fitted_limits = np.array([minimum - margin, maximum + margin])
     if axis.is_log:
-        fitted = 10 ** np.clip(fitted, -300, 300)
-    elif not axis.ticks and least >= 0 and fitted[0] < 0:
-        fitted[0] = least / 2  # The quantity may be unable to become negative.
+        # The clipping keeps the powers within float64.
+        fitted_limits = 10 ** np.clip(fitted_limits, -300, 300)
+    elif not axis.ticks and minimum >= 0 and fitted_limits[0] < 0:
+        fitted_limits[0] = minimum / 2  # The quantity may be unable to become negative.
 
     fixed_low, fixed_high = axis.limits
-    low = fitted[0] if fixed_low is None else fixed_low
-    high = fitted[1] if fixed_high is None else fixed_high
-    low, high = _rounded((low, high) if low < high else fitted)
+    low = fitted_limits[0] if fixed_low is None else fixed_low
+    high = fitted_limits[1] if fixed_high is None else fixed_high
+    low, high = _rounded((low, high) if low < high else fitted_limits)
     if low == high:  # The data differ only beyond the digits that are kept.
         low = low - abs(low) / 100
         high = high + abs(high) / 100
@@ -258,15 +265,19 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
 def _log_ticks(low: float, high: float) -> tuple[tuple[float, str], ...]:
     """Returns ticks that read 1, 2, 5, 10, or powers of ten if such numbers would be long."""
     if high < 5 * low:
-        places = list(MaxNLocator(5).tick_values(low, high))
+        positions = list(MaxNLocator(5).tick_values(low, high))
     else:
         powers = range(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
         factors = (1, 2, 5) if high < 200 * low else (1,)
         stride = math.ceil(len(powers) / _MAX_LOG_TICKS)
-        places = [factor * 10.0**power for power in powers if power % stride == 0 for factor in factors]
-    shown = [place for place in _rounded(places) if low <= place <= high]
-    is_plain = all(1e-4 <= place <= 1e5 for place in shown)
-    return tuple((place, f"{place:,.10g}" if is_plain else _as_power(place)) for place in shown)
+        positions = [
+            factor * 10.0**power for power in powers if power % stride == 0 for factor in factors
+        ]
+    shown = [position for position in _rounded(positions) if low <= position <= high]
+    is_plain = all(1e-4 <= position <= 1e5 for position in shown)
+    return tuple(
+        (position, f"{position:,.10g}" if is_plain else _as_power(position)) for position in shown
+    )
 
 
 def _as_power(value: float) -> str:

@@ -31,6 +31,7 @@ _MARKERS = {
     "<": "triangle-left",
     ">": "triangle-right",
 }
+# The page's Content-Security-Policy, which keeps it from loading anything over the network.
 _POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data: blob:"
 )
@@ -43,15 +44,17 @@ def render(document: Document) -> str:
     figures = {plain.figure_path(name): figure for name, figure in document.figures.items()}
 
     def image(tokens: Sequence[Any], index: int, *_: Any) -> str:
+        """Renders a Markdown image as the JSON of its panels, which `page.js` draws."""
         figure = figures[tokens[index].attrs["src"].removeprefix("../")]
         plots = ""
         for panel in plotly_figures(figure.chart):
-            text = strict_json.dumps(panel).replace("<", r"\u003c")  # it could start an end tag
+            text = strict_json.dumps(panel).replace("<", r"\u003c")  # A < could start an end tag.
             plots += f'<script type="application/json">{text}</script><span class="plot"></span>'
         label = html.escape(escaping.one_line(figure.caption))
         return f'<span role="figure" aria-label="{label}">{plots}</span>'
 
     def link(tokens: Sequence[Any], index: int, options: Any, env: Any) -> str:
+        """Renders a link, and turns a link to another page into one to that page's section."""
         name = tokens[index].attrs["href"].removesuffix(".md")
         if name in document.pages:
             tokens[index].attrs["href"] = f"#page-{name}"
@@ -59,7 +62,8 @@ def render(document: Document) -> str:
 
     def code(tokens: Sequence[Any], index: int, *_: Any) -> str:
         text = tokens[index].content
-        if text.startswith("gossip-jax table "):  # this page is for others, so it names no home folder
+        # The page may be passed on to others, so its commands must not show absolute paths.
+        if text.startswith("gossip-jax table "):
             words = shlex.split(text)
             text = shlex.join(Path(word).name if word.startswith("/") else word for word in words)
         return f"<code>{html.escape(text)}</code>"
@@ -94,8 +98,10 @@ def render(document: Document) -> str:
 def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
     """Returns a figure for each panel, as the JSON that plotly.js takes."""
     if isinstance(chart, Heatmaps):
-        most = max(max(of_worker) for counts in chart.counts.values() for of_worker in counts)
-        return [_heatmap(title, counts, most) for title, counts in chart.counts.items()]
+        max_count = max(
+            max(worker_counts) for counts in chart.counts.values() for worker_counts in counts
+        )
+        return [_heatmap(title, counts, max_count) for title, counts in chart.counts.items()]
     figures = []
     for panel in chart.panels:
         traces: list[dict[str, Any]] = []
@@ -145,7 +151,7 @@ def _axis(axis: Axis) -> dict[str, Any]:
 
 
 def _traces(series: Series) -> list[dict[str, Any]]:
-    """Returns the trace of a series, preceded by that of its band if it has one."""
+    """Returns plotly's traces for a series: one for its band if it has one, and one for its values."""
     modes = {"lines": series.dash, "markers": series.marker, "text": any(series.notes)}
     trace = {
         "type": "scatter",
@@ -179,6 +185,7 @@ def _traces(series: Series) -> list[dict[str, Any]]:
     red, green, blue = (round(255 * part) for part in to_rgb(series.color))
     band = {
         "type": "scatter",
+        # The outline runs forwards along the lower edge, and back along the upper edge.
         "x": x + x[::-1],
         "y": low + high[::-1],
         "mode": "none",
@@ -190,13 +197,14 @@ def _traces(series: Series) -> list[dict[str, Any]]:
     return [band, trace]
 
 
-def _heatmap(title: str, counts: list[list[int]], most: int) -> dict[str, Any]:
+def _heatmap(title: str, counts: list[list[int]], max_count: int) -> dict[str, Any]:
+    """Returns the figure of `counts`, [W][classes], with a colour scale that ends at `max_count`."""
     trace = {
         "type": "heatmap",
         "z": counts,
         "transpose": True,
         "zmin": 0,
-        "zmax": most,
+        "zmax": max_count,
         "colorscale": [[0, "#f7fbff"], [1, "#08306b"]],
         "colorbar": {"title": {"text": "examples"}},
         "hovertemplate": "worker %{x}, class %{y}: %{z} examples<extra></extra>",

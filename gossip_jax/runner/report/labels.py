@@ -1,4 +1,9 @@
-"""The names and the styles of rows in plots. They depend on the table alone, so all plots agree."""
+"""The names and the styles of rows in plots. They depend on the table alone, so all plots agree.
+
+A line is a set of rows whose points a plot connects. The `free` settings are those that vary along a
+line, such as the setting on the x axis. A size is a combination of the settings that a table expands,
+such as W = 8.
+"""
 
 import functools
 import itertools
@@ -23,15 +28,17 @@ from gossip_jax.runner.util.text_tables import fraction
 FREQUENCY = ("p", "period", "global_period")
 """The settings that say how often a method communicates."""
 PARTITION = ("shards", "dirichlet_alpha")
+"""The settings that say how the data is divided among the workers."""
 
 _AMOUNTS = (*FREQUENCY, "alpha")
+"""The settings that say how much a method communicates."""
 _INCIDENTAL = ("on_nan", "validate_every", "eval_every", "task_info", "protocol_info")
 """The settings that do not make a row another method."""
 _CODE = re.compile(r"[A-Z]{2}(-.*)?")  # a label such as EG-4-0.031
 
 
 class Style(NamedTuple):
-    """The look of a row. Its marker alone tells it from 19 others, also in grey."""
+    """The look of a row. Ten markers, filled or hollow, distinguish 20 rows even without colour."""
 
     color: str
     dash: Dash
@@ -44,7 +51,7 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
     """Returns the style of each row, by its label.
 
     The rows of a method differ only in how much they communicate, and share a dash. Rows that differ
-    only in their panel share a style, and those that differ only in `free` have that of the first.
+    only in their panel share a style, and rows that differ only in `free` take the first one's style.
     In a table with sizes, each `Row.method` has one style, in every figure.
     """
     if table.sizes:
@@ -55,16 +62,16 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
         single_styles = styles(table, (), in_panels)
         return {row.label: single_styles[line[0].label] for line in lines for row in line}
 
-    rank = {"all_reduce": -1, "no_communication": 1}
-    rows = sorted(table.rows, key=lambda row: rank.get(row.config["protocol"], 0))
-    start = _first_style_number(rows)
+    protocol_order = {"all_reduce": -1, "no_communication": 1}
+    rows = sorted(table.rows, key=lambda row: protocol_order.get(row.config["protocol"], 0))
+    first_number = _first_style_number(rows)
     methods = grouped(rows, lambda row: settings_key(row, (*_AMOUNTS, *panel_settings))).values()
     # The first row of a method has the method's number. Its other rows get numbers after all methods'.
-    later_numbers = itertools.count(start + len(methods))
+    later_numbers = itertools.count(first_number + len(methods))
     numbers: dict[tuple[Any, ...], int] = {}
     repetitions: Counter[tuple[Any, ...]] = Counter()  # Rows with equal settings get different styles.
     style_by_label: dict[str, Style] = {}
-    for method_number, method_rows in enumerate(methods, start):
+    for method_number, method_rows in enumerate(methods, first_number):
         for row in method_rows:
             all_settings = settings_key(row, ())
             repetitions[all_settings] += 1
@@ -91,17 +98,17 @@ def _first_style_number(rows: Sequence[Row]) -> int:
     return 0 if rows[0].config["protocol"] == "all_reduce" else 1
 
 
-def _style(number: int, method: int) -> Style:
-    """Returns the style with this number. The dash is that of the method's number."""
-    dash = DASHES[max(method - 1, 0) % 3]  # The dotted line is reserved for published scores.
+def _style(number: int, method_number: int) -> Style:
+    """Returns the style with this number. Its dash is chosen by the number of the row's method."""
+    dash = DASHES[max(method_number - 1, 0) % 3]  # The dotted line is reserved for published scores.
     black, *colors = COLORS
     color = black if number == 0 else colors[(number - 1) % len(colors)]
-    lap, marker = divmod(number, len(MARKERS))
-    return Style(color, dash, MARKERS[marker], is_hollow=lap % 2 == 1)
+    marker_cycle, marker_index = divmod(number, len(MARKERS))
+    return Style(color, dash, MARKERS[marker_index], is_hollow=marker_cycle % 2 == 1)
 
 
 def dash_of_size(number: int) -> Dash:
-    """Returns the line style of a size, for axes that show several. Later ones have more dots."""
+    """Returns the line style of a size, for axes that show several. Later sizes have more dots."""
     if number < len(DASHES):
         return DASHES[number]
     num_dots = number - len(DASHES) + 2
@@ -165,7 +172,7 @@ def frequency(config: Resolved) -> list[str]:
 
 
 def short_frequency(config: Resolved) -> str:
-    """Like `frequency`, as one text without a p of 1 beside a period."""
+    """Returns a text such as "τ = 4, p = 1/32". A p of 1 after a period is left out."""
     return ", ".join(frequency(config)).removesuffix(", p = 1")
 
 
@@ -222,9 +229,9 @@ def abbreviations(table: Table) -> dict[str, str]:
     protocol_by_prefix = dict(sorted(pairs))
     if len(protocol_by_prefix) < len(pairs):  # Some prefix stands for several protocols.
         return {}
-    with_several_workers = {row.label[:2] for row in table.rows if row.config.training.workers > 1}
+    multi_worker_prefixes = {row.label[:2] for row in table.rows if row.config.training.workers > 1}
     return {
-        prefix: protocol if prefix in with_several_workers else "a single worker"
+        prefix: protocol if prefix in multi_worker_prefixes else "a single worker"
         for prefix, protocol in protocol_by_prefix.items()
     }
 
@@ -269,16 +276,16 @@ def _settings_of_rows(table: Table, protocol: str) -> list[dict[str, Any]]:
 
 def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
     """Names a line by its protocol, and by the settings that tell it from the protocol's others."""
-    first = line[0]
-    config = first.config
+    first_runs = line[0]
+    config = first_runs.config
     settings = shown_settings(config)
 
     def differing(others: Iterable[dict[str, Any]]) -> set[str]:
         return {name for other in others for name in settings if other.get(name) != settings[name]}
 
-    varied_in_table = differing(_settings_of_rows(first.table, config["protocol"]))
+    varied_in_table = differing(_settings_of_rows(first_runs.table, config["protocol"]))
     varied_in_line = differing(shown_settings(runs.config) for runs in line[1:])
-    hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid), *_derived_settings(config)}
+    hidden = {*omit, *_INCIDENTAL, *dict(first_runs.row.grid), *_derived_settings(config)}
     if config["workers"] == 1:  # A single worker is drawn in the panel of another number of workers.
         hidden.discard("workers")
     shown = {name for name in varied_in_table - varied_in_line if not _is_among(name, hidden)}
@@ -289,11 +296,11 @@ def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
     elif {"p", "period"} & shown and "p" not in varied_in_line:
         parts.append(short_frequency(config))
     for name, value in settings.items():
-        if name not in shown or name in ("p", "period") or first.settings.get(name) is None:
+        if name not in shown or name in ("p", "period") or first_runs.settings.get(name) is None:
             continue
-        words = SYMBOLS.get(name, name.rpartition(".")[2].replace("_", " "))
+        setting_name = SYMBOLS.get(name, name.rpartition(".")[2].replace("_", " "))
         if not isinstance(value, bool):
-            parts.append(f"{words} = {value}")
+            parts.append(f"{setting_name} = {value}")
         elif value:
-            parts.append(words)
+            parts.append(setting_name)
     return ", ".join(part for part in parts if part)

@@ -1,4 +1,8 @@
-"""The one legend of a chart, and the wrapping of texts to a width."""
+"""The one legend of a chart, and the wrapping of texts to a width.
+
+The look of a series is its colour, marker and dash. `Series.size` names a size in a table, such as W =
+8, and is unrelated to the size of a font.
+"""
 
 import dataclasses
 import functools
@@ -18,14 +22,14 @@ _HANDLE = 3.0  # the length of an entry's line
 _PAD = 0.6  # between the line and the text
 _GAP = 1.2  # between columns
 _EQUALS = "\u00a0=\u00a0"  # with non-breaking spaces
-_HINTING = 1.08  # text that is fitted to pixels may be so much wider than its outline
+_HINTING = 1.08  # Text that is fitted to pixels may be wider than its outline by this factor.
 
 
 class Entry(NamedTuple):
     """A line of a legend."""
 
     text: str
-    series: Series  # gives its look
+    series: Series  # the series whose look the entry shows
 
 
 class _Member(NamedTuple):
@@ -46,7 +50,7 @@ def entries(panels: Sequence[Panel]) -> list[Entry]:
     by_look = grouped(all_members, lambda member: _look(member.series))
     by_name = grouped(all_members, lambda member: member.series.name)
 
-    listed: list[Entry] = []
+    legend_entries: list[Entry] = []
     for (name, look), members in by_name_and_look.items():
         places = list(dict.fromkeys(member.place for member in members))
         # An entry names its places if its look or its name means something else in another place.
@@ -55,16 +59,16 @@ def entries(panels: Sequence[Panel]) -> list[Entry]:
         remarks = _remarks(members)
         if remarks:
             text += f" ({remarks})"
-        with_line = [member.series for member in members if member.series.dash]
-        sample = with_line[0] if with_line else members[0].series
+        lined_series = [member.series for member in members if member.series.dash]
+        sample = lined_series[0] if lined_series else members[0].series
         if sample.size and sample.dash:  # Its dash stands for its size, which has a separate entry.
             sample = dataclasses.replace(sample, dash="-")
-        listed.append(Entry(text, sample))
+        legend_entries.append(Entry(text, sample))
 
     dashes = {series.size: series.dash for _, series in all_members if series.size and series.dash}
     for size, dash in dashes.items():
-        listed.append(Entry(size, Series(size, x=(), y=(), color="0.45", dash=dash)))
-    return listed
+        legend_entries.append(Entry(size, Series(size, x=(), y=(), color="0.45", dash=dash)))
+    return legend_entries
 
 
 def _look(series: Series) -> tuple[object, ...]:
@@ -87,7 +91,7 @@ def _remarks(members: Sequence[_Member]) -> str:
 
 
 def line_style(series: Series, font_size: float) -> dict[str, Any]:
-    """Returns the arguments of `Line2D` for a series, in a chart with text of so many points."""
+    """Returns the arguments of `Line2D` for a series, in a chart whose font has this size in points."""
     return {
         "color": series.color,
         "linestyle": series.dash or "none",
@@ -106,22 +110,22 @@ def arguments(
     Args:
       listed: the legend's entries.
       notes: the paragraphs of its title.
-      width: the most that it may take, in points.
+      width: the legend's greatest width, in points.
       size: the size of its font, in points.
       most_columns: a limit on the number of columns.
     """
-    width -= size  # for its border
-    beside_text = (_HANDLE + _PAD + _GAP) * size
+    width -= size  # This leaves room for the legend's border.
+    entry_overhead = (_HANDLE + _PAD + _GAP) * size
     widest = max(text_width(entry.text, size) for entry in listed)
-    column_width = beside_text + min(widest, 22 * size)  # Longer texts are wrapped.
-    available = width + _GAP * size  # The last column has no gap after it.
-    columns = max(min(int(available // column_width), len(listed), most_columns), 1)
-    room = available / columns - beside_text
+    column_width = entry_overhead + min(widest, 22 * size)  # Longer texts are wrapped.
+    available_width = width + _GAP * size  # The last column has no gap after it.
+    num_columns = max(min(int(available_width // column_width), len(listed), most_columns), 1)
+    text_room = available_width / num_columns - entry_overhead
     return {
         "handles": [Line2D([], [], **line_style(entry.series, size)) for entry in listed],
-        "labels": [wrapped(entry.text, room, size) for entry in listed],
+        "labels": [wrapped(entry.text, text_room, size) for entry in listed],
         "title": "\n".join(wrapped(note, width, size) for note in notes if note),
-        "ncols": columns,
+        "ncols": num_columns,
         "fontsize": size,
         "title_fontsize": size,
         "alignment": "left",
@@ -142,14 +146,14 @@ def text_width(text: str, size: float) -> float:
 def wrapped(text: str, width: float, size: float) -> str:
     """Breaks a text into lines of at most `width` points, at spaces where it can."""
     lines = [text]
-    characters = len(text)
-    while characters > 1:
+    max_characters = len(text)
+    while max_characters > 1:
         widest = max(text_width(line, size) for line in lines)
         if widest <= width:
             break
         # Estimate how many characters fit, and try at least one fewer than before.
-        fitting = int(max(len(line) for line in lines) * width / widest) + 2
-        characters = max(min(characters - 1, fitting), 1)
-        parts = textwrap.wrap(text.replace(" = ", _EQUALS), characters, break_on_hyphens=False)
+        estimated_characters = int(max(len(line) for line in lines) * width / widest) + 2
+        max_characters = max(min(max_characters - 1, estimated_characters), 1)
+        parts = textwrap.wrap(text.replace(" = ", _EQUALS), max_characters, break_on_hyphens=False)
         lines = [part.replace(_EQUALS, " = ") for part in parts] or [""]
     return "\n".join(lines)

@@ -1,4 +1,8 @@
-"""Results as lines of named values, for CSV files and DataFrames."""
+"""Results as lines of named values, for CSV files and DataFrames.
+
+A line is a dict from the names of columns to values. A choice is one combination of the values that a
+row tunes.
+"""
 
 import itertools
 import os
@@ -114,13 +118,14 @@ def model_of(record: Path) -> Path | None:
 
 
 def _validation(metrics: EpochMetrics) -> _Line:
+    """Returns the columns of one validation."""
     values = metrics.flat()
     score_prefixes = "validation_", "worker_validation_"
     return _without_scores(values, score_prefixes) if metrics.diverged else values
 
 
 def _without_scores(values: _Line, prefixes: tuple[str, ...]) -> _Line:
-    """Sets a diverged run's scores to NaN. They may be finite, as the accuracy of a constant answer."""
+    """Sets a diverged run's scores to NaN. Even its constant answer could have a finite accuracy."""
     scores = {name: value for name, value in values.items() if name.startswith(prefixes)}
     return values | {
         name: np.full_like(value, np.nan, float).tolist() for name, value in scores.items()
@@ -132,7 +137,7 @@ def _each_run(
 ) -> Iterator[tuple[RowRuns, Record, _Line, _Line]]:
     """Yields each run as its row, its record, the columns that identify it, and its settings.
 
-    The settings include its kept model, and those that it does not use are None. A run that tables
+    The settings include the path of the kept model. Unused settings are None. A run that tables
     share is yielded for each of them, with the same value in the column `run`.
     """
     paths = {id(record): path for path, record in results.records.items()}
@@ -140,8 +145,10 @@ def _each_run(
         rows = results.of(table)
         varied = _varied_task_arguments(rows) if is_public else None
         for best in rows:
-            choices = [best.of_choice(choice) for choice in best.tried] if all_choices else [best]
-            for row in choices:
+            runs_of_choices = (
+                [best.of_choice(choice) for choice in best.tried] if all_choices else [best]
+            )
+            for row in runs_of_choices:
                 for record in row.records:
                     path = paths[id(record)]
                     full_name = "/".join(path.parts[-3:])
@@ -157,15 +164,19 @@ def _each_run(
 
 
 def _settings(row: RowRuns, record: Record, varied: Collection[str] | None) -> _Line:
-    """Returns a run's settings. If the `varied` task arguments are given, it omits what is private."""
+    """Returns a run's settings as columns.
+
+    `varied` is None for a private line. For a public line, it names the only task arguments to show,
+    and paths lose their folders.
+    """
     stored = record.settings
     if varied is not None:
         texts = keywords.by_name(stored["task_args"]).items()
         shown = [f"{name}={public_text(text)}" for name, text in texts if name in varied]
         stored = public(stored) | {"task_args": shown}
     flat = flat_settings(stored)
-    names = zip(row.row.tuned_values(row.choice), dict(row.row.grid), strict=True)
-    tuned = {short: flat.get(name) for short, name in names}
+    short_and_full_names = zip(row.row.tuned_values(row.choice), dict(row.row.grid), strict=True)
+    tuned = {short: flat.get(name) for short, name in short_and_full_names}
     unused = {name: None for name, value in row.settings.items() if value is None}
     return tuned | flat | stored | unused | {"derived_defaults": None, "origin": None}
 
@@ -173,9 +184,9 @@ def _settings(row: RowRuns, record: Record, varied: Collection[str] | None) -> _
 def _varied_task_arguments(rows: Sequence[RowRuns]) -> set[str]:
     """Returns the arguments that differ between the runs of a task."""
     all_settings = [record.settings for runs in rows for record in runs.trials]
-    varied = set[str]()
-    for of_task in grouped(all_settings, lambda settings: settings["task"]).values():
-        first, *others = (keywords.by_name(settings["task_args"]) for settings in of_task)
+    varied: set[str] = set()
+    for task_settings in grouped(all_settings, lambda settings: settings["task"]).values():
+        first, *others = (keywords.by_name(settings["task_args"]) for settings in task_settings)
         for other in others:
             varied.update(first.keys() ^ other.keys())
             for name in first.keys() & other.keys():

@@ -1,4 +1,4 @@
-"""Writes a report's files. An unchanged one is left untouched, and a user's is set aside."""
+"""Writes a report's files. An unchanged file is left untouched, and a user's file is set aside."""
 
 import csv
 import io
@@ -51,10 +51,10 @@ def write_markdown(document: Document, directory: Path) -> Path:
     The general report does not replace a report with another title, such as a project's. It then goes
     into the subfolder `general`. Files of an earlier report that this one lacks are removed.
     """
-    first = document.pages.get(FIRST_PAGE)
-    existing = directory / f"{FIRST_PAGE}.md"
-    if first and first.title == GENERAL_TITLE and existing.is_file():
-        existing_lines = existing.read_bytes().splitlines()
+    first_page = document.pages.get(FIRST_PAGE)
+    existing_page = directory / f"{FIRST_PAGE}.md"
+    if first_page and first_page.title == GENERAL_TITLE and existing_page.is_file():
+        existing_lines = existing_page.read_bytes().splitlines()
         if existing_lines and existing_lines[0] not in (b"", f"# {GENERAL_TITLE}".encode()):
             directory /= "general"
     figures = {directory / figure_path(name): figure for name, figure in document.figures.items()}

@@ -1,4 +1,9 @@
-"""`plot`, which charts any recorded quantity of rows over their progress or a setting."""
+"""`plot`, which charts any recorded quantity of rows over their progress or a setting.
+
+A `RowRuns` holds the runs of one row at one length. Each is reduced to a `_Curve`, which may be a
+single point. A line is a set of curves that are connected, and the `free` settings are those that vary
+along it. A size is a combination of the settings that a table expands, such as W = 8.
+"""
 
 import dataclasses
 import math
@@ -22,24 +27,29 @@ Scale = Literal["linear", "log"]
 LeftOut = Mapping[str, Sequence[Row]]
 """Rows that a figure does not show, by a reason that can follow "since"."""
 
+# The values of `x` that measure the progress of training. Any other value names a setting.
 _PROGRESS = ("steps", "epochs", "examples", "units", "seconds", "bytes", "share")
 _NAMES = {"p": "communication probability p", "alpha": "moving rate α", "period": "period τ"}
 _LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide range get a log scale
 _MODEL_SETTINGS = ("model", "width", "context", "layers", "features", "task_args")
-_MAX_TICKS = 9  # whose labels fit side by side
+_MAX_TICKS = 9  # the number of tick labels that fit side by side
 _ROUNDING = 1e-4  # a consensus distance below this may be rounding error
 _TWO_DECADES = 100
 _MARGIN = 0.07  # above and below the data, as a share of their range
-_FAR = 20  # times the range of the better rows, beyond which a score is an outlier
-_MANY = 4  # fewer rows may be close together by chance, so the gap must also be half of their score
+# A score is an outlier if its gap to the better rows exceeds their range by this factor.
+_OUTLIER_FACTOR = 20
+# Fewer better rows may be close together by chance, so the gap must then also exceed half their score.
+_ENOUGH_ROWS = 4
 
 
 class Link(NamedTuple):
-    """A network link of each worker, behind which to estimate a run's seconds."""
+    """Each worker's network link, for estimating how long a run would take over it."""
 
-    mbit: float  # per second, in each direction
-    latency_ms: float = 0.0  # of a round trip
-    step_seconds: float | None = None  # of computing; None for the time that the run has recorded
+    mbit: float  # the rate in Mbit/s, in each direction
+    latency_ms: float = 0.0  # the time of a round trip
+    step_seconds: float | None = (
+        None  # a step's computing time; None for the time that the run has recorded
+    )
 
 
 class _Quantity(NamedTuple):
@@ -54,14 +64,14 @@ class _Quantity(NamedTuple):
 
 
 class _Curve(NamedTuple):
-    """A row's mean over seeds, and the edges of its band."""
+    """A row's mean over seeds, and the edges of its band, at each of T points."""
 
     runs: RowRuns
-    x: np.ndarray  # empty: the row has no place on the axis, and becomes a reference line
+    x: np.ndarray  # [T]; empty if the row has no place on the axis, and becomes a horizontal line
     y: np.ndarray  # [3, T]: the mean, the lower edge and the upper edge
     least: np.ndarray  # [T], the value of the lowest seed
     published: float  # NaN if there is no comparable score
-    is_point: bool  # it has only the end of training
+    is_point: bool  # whether the curve shows only the end of training
 
 
 @np.errstate(invalid="ignore", over="ignore")  # a score may be huge or not finite
@@ -99,27 +109,29 @@ def plot(
 
     # Select the rows that can be drawn, and note why the others cannot.
     omitted = dict(left_out or {})
-    if y and not quantity.metric:  # such as a measurement of some protocols only
-        recording = [runs for runs in rows if y in _at_end(runs.records[0])]
-        omitted[f"they do not record {quantity.label}"] = _rows_not_among(rows, recording)
-        if recording:
-            rows = recording
+    if y and not quantity.metric:  # Only some protocols may record this quantity.
+        recording_rows = [runs for runs in rows if y in _at_end(runs.records[0])]
+        omitted[f"they do not record {quantity.label}"] = _rows_not_among(rows, recording_rows)
+        if recording_rows:
+            rows = recording_rows
     x_is_measured_time = x == "seconds" if link is None else link.step_seconds is None
     timing_warnings: list[str] = []
     if x_is_measured_time or "second" in (y or ""):
-        timed, timing_warnings = _comparable_in_time(rows, link)
-        omitted["they trained in groups"] = _rows_not_among(rows, timed)
-        rows = timed
+        timed_rows, timing_warnings = _comparable_in_time(rows, link)
+        omitted["they trained in groups"] = _rows_not_among(rows, timed_rows)
+        rows = timed_rows
     shown = [trial for runs in rows for trial in runs.trials_along(setting)] if is_tuned else rows
 
     # Reduce each row to a curve, or to a point.
     x_axis, x_value = _over_setting(shown, setting) if setting else _over_progress(rows, x, link)
     is_points = bool(setting) or quantity.is_final or x == "share"
     curves = [_curve(runs, x_value, x_axis.is_log, quantity, band, is_points) for runs in shown]
-    unknown = {curve.runs.row.label for curve in curves if np.isnan(curve.x[-1:]).any()}
-    counted = x if x in ("examples", "units") else "bytes"
-    omitted[f"their {counted} are unknown"] = [runs.row for runs in rows if runs.row.label in unknown]
-    curves = [curve for curve in curves if curve.runs.row.label not in unknown]
+    labels_without_x = {curve.runs.row.label for curve in curves if np.isnan(curve.x[-1:]).any()}
+    counted_noun = x if x in ("examples", "units") else "bytes"
+    omitted[f"their {counted_noun} are unknown"] = [
+        runs.row for runs in rows if runs.row.label in labels_without_x
+    ]
+    curves = [curve for curve in curves if curve.runs.row.label not in labels_without_x]
     if not any(len(curve.x) for curve in curves):
         raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
     note = _band_note(curves, band, is_points)
@@ -144,8 +156,10 @@ def plot(
     warnings.extend(timing_warnings)
     remarks = list(warnings)
     if link is not None:
-        computing = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
-        remarks.append(f"The estimate is {computing}, and the transfers that the steps do not hide")
+        computing_text = f"{link.step_seconds:g} s a step" if link.step_seconds else "the recorded time"
+        remarks.append(
+            f"The estimate is {computing_text}, and the transfers that the steps do not hide"
+        )
     if x in ("bytes", "share") and plotted_volume(rows) is results.NEEDED:
         remarks.append("Only the bytes that the protocol's contacts need are counted")
     if is_tuned and any(len(runs.row.grid) > 1 for runs in rows):
@@ -174,17 +188,17 @@ def _comparable_in_time(
     """Returns the runs whose seconds can be compared, and a warning if some have trained in groups."""
     if not any(record.runs_at_once > 1 for runs in rows for record in runs.records):
         return rows, []
-    alone: list[RowRuns] = []
+    solo_rows: list[RowRuns] = []
     for runs in rows:
         records = tuple(record for record in runs.records if record.runs_at_once == 1)
         if records:
-            alone.append(dataclasses.replace(runs, records=records))
-    if not alone:
+            solo_rows.append(dataclasses.replace(runs, records=records))
+    if not solo_rows:
         return rows, [
             "These runs trained in groups, and each has an equal share of its group's seconds"
         ]
     remedy = "train with runs_at_once=1" if link is None else "give step_seconds"
-    return alone, [
+    return solo_rows, [
         f"Runs in groups are left out, since their seconds are shared; to draw them, {remedy}"
     ]
 
@@ -205,7 +219,10 @@ def _full_setting_name(rows: Sequence[RowRuns], x: str) -> str:
 
 
 def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Quantity:
-    """Finds a score, which is of `split` unless `y` says otherwise, or any other recorded number."""
+    """Returns the quantity that `y` names: a score, or any other recorded number.
+
+    A score is taken from `split`, "validation" or "test", unless `y` starts with the name of a split.
+    """
     records = [record for runs in rows for record in runs.records]
     metrics = {metric.name: metric for metric in (*rows[0].config.task.metrics, rows[0].table.metric)}
     scores: dict[str, tuple[str, Metric]] = {}  # the split and the metric, by each name that `y` may be
@@ -215,12 +232,12 @@ def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) 
     if y in scores:
         return _score_quantity(rows, *scores[y], of)
 
-    in_validations: dict[str, Any] = {}
-    in_results: dict[str, Any] = {}
+    validation_values: dict[str, Any] = {}
+    result_values: dict[str, Any] = {}
     for record in records:
-        in_validations.update(record.metrics[-1].flat())
-        in_results.update(record.result.flat())
-    recorded = in_results | in_validations
+        validation_values.update(record.metrics[-1].flat())
+        result_values.update(record.result.flat())
+    recorded = result_values | validation_values
     if not is_number(recorded.get(y)):
         numbers = [name for name, value in recorded.items() if is_number(value)]
         raise ValueError(f"y must be one of {', '.join([*scores, *numbers])}; got {y!r}")
@@ -231,11 +248,15 @@ def _find_quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) 
         value = values.get(y, math.nan)
         return [value, value, value]  # It has no range over the workers.
 
-    return _Quantity(y.replace("_", " "), read, is_final=y not in in_validations)
+    return _Quantity(y.replace("_", " "), read, is_final=y not in validation_values)
 
 
 def _score_quantity(rows: Sequence[RowRuns], split: str, metric: Metric, of: str | None) -> _Quantity:
-    """Returns a "validation" or "test" score. Raises ValueError if the runs lack the one of `of`."""
+    """Returns a "validation" or "test" score. `of` is a key of `SCORES`, and says whose score it is.
+
+    Raises:
+      ValueError: the runs have not recorded that score.
+    """
     key = f"validation_{metric.name}"
     validation_keys = {
         "mean": f"{key}_mean",
@@ -249,24 +270,25 @@ def _score_quantity(rows: Sequence[RowRuns], split: str, metric: Metric, of: str
             recorded.intersection_update(record.metrics[0].flat())
     available = [name for name in SCORES if split == "test" or validation_keys[name] in recorded]
     default = rows[0].main_score if rows[0].main_score in available else "mean"
-    whose = of or default
-    if whose not in available:
+    score_key = of or default
+    if score_key not in available:
         raise ValueError(
             f"these runs have their {split} scores of {', '.join(available)}; got of={of!r}"
         )
 
     def read(record: Record, values: Mapping[str, Any]) -> Sequence[float]:
         if split == "validation":
-            value = np.ravel(values[validation_keys[whose]])[0]  # "rank0" reads a list of all workers.
+            # "rank0" reads a list of all workers.
+            value = np.ravel(values[validation_keys[score_key]])[0]
             edges = values[f"{key}_min"], values[f"{key}_max"]
         else:
             workers = results.worker_scores(record, metric)
-            value = results.score_of(record, metric, whose)
+            value = results.score_of(record, metric, score_key)
             edges = workers.min(), workers.max()
         return [metric.scale * score for score in (value, *edges)]
 
-    label = f"{split} {metric.heading}, {SCORES[whose]}"
-    return _Quantity(label, read, is_final=split == "test", metric=metric, of=whose)
+    label = f"{split} {metric.heading}, {SCORES[score_key]}"
+    return _Quantity(label, read, is_final=split == "test", metric=metric, of=score_key)
 
 
 _XValue = Callable[[RowRuns, Mapping[str, Any]], float | None]
@@ -309,7 +331,7 @@ def _seconds_behind(link: Link, config: Resolved, values: Mapping[str, Any]) -> 
     """Estimates the seconds of training up to a validation, with `doctor`'s time of a transfer."""
     steps = values["updates"]
     workers = config["workers"]
-    computing = values["seconds"] if link.step_seconds is None else steps * link.step_seconds
+    computing_seconds = values["seconds"] if link.step_seconds is None else steps * link.step_seconds
     if config.spec.needs_schedule:  # each exchange is counted once for its two workers
         exchanges = min(2 * values["exchanges"] / workers, steps)
         messages = exchanges
@@ -317,9 +339,11 @@ def _seconds_behind(link: Link, config: Resolved, values: Mapping[str, Any]) -> 
         exchanges = values["exchanges"]
         messages = exchanges * (workers - 1)
     timing = Timing.of_link(link.mbit, link.latency_ms / 1000)
-    transfers = timing.seconds(messages, values["bytes_sent_per_worker"])
-    overlapped = steps if config["asynchronous"] else min(exchanges * config["overlap"], steps)
-    return computing + float(np.maximum(transfers - computing * overlapped / steps, 0))
+    transfer_seconds = timing.seconds(messages, values["bytes_sent_per_worker"])
+    overlapped_steps = steps if config["asynchronous"] else min(exchanges * config["overlap"], steps)
+    return computing_seconds + float(
+        np.maximum(transfer_seconds - computing_seconds * overlapped_steps / steps, 0)
+    )
 
 
 def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
@@ -329,11 +353,11 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
     values are categories.
     """
     periods = {runs.config["period"] for runs in rows if runs.settings.get("p") is not None}
-    by_period = name == "p" and len(periods) > 1
+    divides_by_period = name == "p" and len(periods) > 1
 
     def value_of(runs: RowRuns) -> Any:
         value = runs.settings.get(name)
-        return value / runs.config["period"] if by_period and is_number(value) else value
+        return value / runs.config["period"] if divides_by_period and is_number(value) else value
 
     def number_of(runs: RowRuns, _: Mapping[str, Any]) -> float | None:
         value = value_of(runs)
@@ -351,7 +375,7 @@ def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _XValue]:
     # A row with p = 0 does not communicate. It becomes a horizontal line, and allows a log scale.
     least = min((number for number in numbers if number != 0 or name != "p"), default=0)
     is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
-    if by_period:
+    if divides_by_period:
         label += ", or 1 / period τ"
     if is_log:
         label += " (log scale)"
@@ -388,7 +412,7 @@ def _curve(
     band: Band | None,
     is_point: bool,
 ) -> _Curve:
-    """Reduces a row over the seeds that did not diverge. If all did, it is drawn up to there."""
+    """Reduces a row over the seeds that did not diverge. If all did, it ends at the divergence."""
     records = runs.survivors or runs.records
     points = [] if is_point else _validations(records, quantity)
     if not points:
@@ -399,9 +423,9 @@ def _curve(
         points = [last_point]
 
     x_of_seeds = [[x_value(runs, values) for _, values in point] for point in points]
-    is_off_log_axis = is_log and not any(any(of_point) for of_point in x_of_seeds)  # all are 0
+    is_off_log_axis = is_log and not any(any(point_x) for point_x in x_of_seeds)  # Every x is 0.
     is_horizontal = x_of_seeds[0][0] is None or is_off_log_axis
-    x = np.array([] if is_horizontal else [np.array(of_point, float).mean() for of_point in x_of_seeds])
+    x = np.array([] if is_horizontal else [np.array(point_x, float).mean() for point_x in x_of_seeds])
 
     if runs.has_identical_seeds and band != "workers":
         band = None
@@ -426,6 +450,7 @@ def _validations(records: Sequence[Record], quantity: _Quantity) -> list[_Point]
     by_step: dict[int, _Point] = {}
     for record in records:
         for metrics in record.metrics:
+            # With a `mean_age` above 0, the mean replica was not measured at this validation.
             if not (needs_mean_replica and metrics.mean_age):
                 by_step.setdefault(metrics.updates, []).append((record, metrics.flat()))
     ends = [record.metrics[-1].updates for record in records]
@@ -446,11 +471,18 @@ def _reduced(point: _Point, quantity: _Quantity, band: Band | None) -> Sequence[
     readings = np.array([quantity.read(record, values) for record, values in point])
     if band == "workers":
         return [*readings.mean(axis=0), readings[:, 0].min()]
-    seeds = readings[:, 0]
-    half = math.nan
-    if band and len(seeds) > 1:
-        half = results.half_interval(seeds) if band == "interval" else seeds.std(ddof=1)
-    return [seeds.mean(), seeds.mean() - half, seeds.mean() + half, seeds.min()]
+    seed_values = readings[:, 0]
+    half_width = math.nan
+    if band and len(seed_values) > 1:
+        half_width = (
+            results.half_interval(seed_values) if band == "interval" else seed_values.std(ddof=1)
+        )
+    return [
+        seed_values.mean(),
+        seed_values.mean() - half_width,
+        seed_values.mean() + half_width,
+        seed_values.min(),
+    ]
 
 
 def _are_positive(curves: Sequence[_Curve]) -> bool:
@@ -486,29 +518,31 @@ def _panels(
 
     A single worker is drawn in the panel of the fewest workers.
     """
-    by_workers = in_panels and setting != "workers"
-    by_partition = in_panels and setting not in labels.PARTITION
-    in_title: list[str] = []  # the settings that the legend can omit
-    if by_workers:
-        in_title.append("workers")
-    if by_partition:
-        in_title.extend(labels.PARTITION)
-    fewest = min({curve.runs.config["workers"] for curve in curves} - {1}, default=1)
+    splits_workers = in_panels and setting != "workers"
+    splits_partitions = in_panels and setting not in labels.PARTITION
+    title_settings: list[str] = []  # the settings that the legend can omit
+    if splits_workers:
+        title_settings.append("workers")
+    if splits_partitions:
+        title_settings.extend(labels.PARTITION)
+    fewest_workers = min({curve.runs.config["workers"] for curve in curves} - {1}, default=1)
 
     def panel_of(curve: _Curve) -> tuple[int, str]:
         config = curve.runs.config
-        workers = max(config["workers"], fewest) if by_workers else 0
-        partition = labels.partition(config) if by_partition else ""
+        workers = max(config["workers"], fewest_workers) if splits_workers else 0
+        partition = labels.partition(config) if splits_partitions else ""
         return workers, partition
 
     by_panel = grouped(curves, panel_of)
     panels = []
     for workers, partition in sorted(by_panel, key=lambda key: key[0]):
-        title_parts = [f"W = {workers}"] if by_workers else []
+        title_parts = [f"W = {workers}"] if splits_workers else []
         if partition:
             title_parts.append(partition)
         lines = _lines(by_panel[workers, partition], lambda row: labels.settings_key(row, free))
-        panels.append(Panel(", ".join(title_parts), _series(lines, setting, free, in_title, in_panels)))
+        panels.append(
+            Panel(", ".join(title_parts), _series(lines, setting, free, title_settings, in_panels))
+        )
     return panels
 
 
@@ -526,7 +560,7 @@ def _panels_of_sizes(
 
     table = curves[0].runs.table
     titles = list(dict.fromkeys(title for row in table.rows for title in titles_of(row)))
-    joins_methods = bool(setting) and titles == table.sizes  # x is a setting in which they differ
+    joins_methods = bool(setting) and titles == table.sizes  # The methods differ in x.
     panels = []
     for title in titles:
         panel_curves = [curve for curve in curves if title in titles_of(curve.runs.row)]
@@ -581,9 +615,8 @@ def _series(
     series: list[Series] = []
     rows_of_lines: list[list[RowRuns]] = []
     for line in lines:
-        by_label = {
-            curve.runs.row.label: curve.runs for curve in line
-        }  # A tuned row has several points.
+        # A tuned row has several points, but is listed once.
+        by_label = {curve.runs.row.label: curve.runs for curve in line}
         rows_of_lines.append(list(by_label.values()))
     names = labels.legend_names(rows_of_lines, omit)
     for line, rows, name in zip(lines, rows_of_lines, names, strict=True):
@@ -625,11 +658,11 @@ def _series(
 
 
 def _point_notes(line: Sequence[_Curve], free: Collection[str]) -> list[str]:
-    """Says of each point of a line over bytes what its size is, or else how often it communicates."""
+    """Returns a note for each point of a line over bytes: its size, or else its p and τ."""
     notes = []
     for curve in line:
-        along = [entry for entry in curve.runs.row.size if set(entry.settings) & set(free)]
-        notes.append(name_of(along) or labels.short_frequency(curve.runs.config))
+        varying_entries = [entry for entry in curve.runs.row.size if set(entry.settings) & set(free)]
+        notes.append(name_of(varying_entries) or labels.short_frequency(curve.runs.config))
     return notes
 
 
@@ -637,9 +670,8 @@ def _are_joined_by_size(curves: Sequence[_Curve]) -> bool:
     """Returns whether rows have several sizes, and no two differ only in how often they communicate."""
     if len({curve.runs.settings["parameters"] for curve in curves} - {None}) < 2:
         return False
-    return len({labels.settings_key(curve.runs.row, labels.FREQUENCY) for curve in curves}) == len(
-        curves
-    )
+    distinct_keys = {labels.settings_key(curve.runs.row, labels.FREQUENCY) for curve in curves}
+    return len(distinct_keys) == len(curves)
 
 
 def _size_settings(rows: Sequence[RowRuns]) -> tuple[str, ...]:
@@ -716,7 +748,7 @@ def _y_axis(
     low = values.min() - margin
     high = values.max() + margin
     if len(means) and means.min() >= 0 and low <= 0:
-        low = means.min() / 2  # it also suits a logarithmic scale that a user sets later
+        low = means.min() / 2  # A positive limit also suits a logarithmic scale that a user sets later.
     return Axis(quantity.label, limits=(low, min(high, ceiling)))
 
 
@@ -772,8 +804,8 @@ def _without_outliers(curves: Sequence[_Curve], metric: Metric) -> list[_Curve]:
         worst_kept = ranked[num_kept - 1]
         spread = worst_kept - ranked[0]
         gap = ranked[num_kept] - worst_kept
-        is_far = spread > 0 and gap > _FAR * spread
-        if is_far and (num_kept >= _MANY or gap > abs(worst_kept) / 2):
+        is_far = spread > 0 and gap > _OUTLIER_FACTOR * spread
+        if is_far and (num_kept >= _ENOUGH_ROWS or gap > abs(worst_kept) / 2):
             bound = worst_kept
     # A row that ends in NaN stays, since NaN is not greater than the bound.
     return [curve for curve, loss in zip(curves, losses, strict=True) if not loss > bound]

@@ -1,4 +1,9 @@
-"""The records of a results folder, matched to the rows of their tables."""
+"""The records of a results folder, matched to the rows of their tables.
+
+A record is stored as runs/GROUP/NAME/seed-N.json, so a group is here a table's folder. A row's grid
+holds the values that it tunes, and a choice is one combination of them. A `Length` is a number of
+epochs, steps or examples, and a row's full length is the one that its table asks for.
+"""
 
 import dataclasses
 import functools
@@ -81,8 +86,8 @@ class RowRuns:
         """The row's `flat_settings`, with None for those that it does not use, and its `parameters`."""
         may_be_unused = set(names_of("result")) - {"epochs"}
         unused = (self.config.unused | self.config.idle) & may_be_unused
-        stored = self.records[0].settings | controlled(self.config) | dict.fromkeys(unused)
-        return flat_settings(stored) | {"parameters": self.records[0].result.parameters}
+        run_settings = self.records[0].settings | controlled(self.config) | dict.fromkeys(unused)
+        return flat_settings(run_settings) | {"parameters": self.records[0].result.parameters}
 
     @property
     def main_score(self) -> str:
@@ -220,7 +225,7 @@ def score_of(record: Record, metric: Metric, of: str) -> float:
 
 
 def half_interval(samples: np.ndarray) -> np.ndarray:
-    """Returns half the width of Student's 95% interval of the mean over axis 0, of two or more."""
+    """Returns half the width of Student's 95% interval of the mean of n ≥ 2 samples, [n, ...]."""
     from scipy import special  # slow to import, and a table's summary has no interval
 
     return special.stdtrit(len(samples) - 1, 0.975) * samples.std(axis=0, ddof=1) / len(samples) ** 0.5
@@ -238,7 +243,7 @@ class Volume(NamedTuple):
         return float(runs.values(self.key).mean())
 
     def share(self, runs: RowRuns) -> float:
-        """Returns their share of All-reduce's."""
+        """Returns a worker's mean bytes as a share of All-reduce's."""
         return float(runs.values(self.share_key).mean())
 
 
@@ -252,7 +257,7 @@ def volumes(rows: Sequence[RowRuns]) -> tuple[Volume, ...]:
 
 
 def plotted_volume(rows: Sequence[RowRuns]) -> Volume:
-    """Returns the needed bytes if those differ, unless a row has counted only those sent."""
+    """Returns `NEEDED` if it is below `SENT` in some row, unless a row lacks it; otherwise `SENT`."""
     is_lacking = any(SENT.size(runs) >= 0 and np.isnan(NEEDED.size(runs)) for runs in rows)
     return SENT if is_lacking else volumes(rows)[-1]
 
@@ -275,7 +280,7 @@ def shown_settings(config: Resolved) -> dict[str, Any]:
 
 
 def controlled(config: Resolved) -> dict[str, str]:
-    """Returns a word in place of p or alpha, if their number is only where a controller starts."""
+    """Maps "p" and "alpha" to the word "controlled" if their number is only a controller's start."""
     return {
         name: "controlled" for name in ("p", "alpha") if is_number(config[name]) and config.varies(name)
     }
@@ -302,7 +307,7 @@ class Results:
       tables: all tables, with or without records.
       records: every record, by its path.
       unused: the paths of the records that belong to no row.
-      has_single_runs: whether they are read without a table, with a row for each directory.
+      has_single_runs: whether the runs are read without a table, with a row for each directory.
     """
 
     has_single_runs = False
@@ -325,6 +330,7 @@ class Results:
         self.unused: list[Path] = []
         # The keys of `_by_row` and `_stopped` begin with a table's group and name, and a row's label.
         self._by_row: dict[tuple[str, str, str], list[Record]] = defaultdict(list)
+        # These are the tables with their arguments spelled as in the stored runs.
         self._respelled = [
             respelled(table, self._settings_by_folder(table.group).items()) for table in tables
         ]
@@ -390,11 +396,13 @@ class Results:
           ValueError: the metrics of the records differ.
         """
         files_by_folder = grouped(by_path, lambda path: os.path.abspath(path.parent))
-        common = os.path.commonpath([os.path.dirname(folder) for folder in files_by_folder])
+        common_folder = os.path.commonpath([os.path.dirname(folder) for folder in files_by_folder])
         rows: list[Row] = []
         for folder, files in files_by_folder.items():
             record = by_path[files[0]]
-            parts = [_public_folder(part, record) for part in Path(folder).relative_to(common).parts]
+            parts = [
+                _public_folder(part, record) for part in Path(folder).relative_to(common_folder).parts
+            ]
             rows.append(Row("/".join(parts) or ".", from_stored(record.settings)))
         metrics = dict.fromkeys(row.config.task.metric.label for row in rows)
         if len(metrics) > 1:
@@ -446,7 +454,10 @@ class Results:
         return self._stopped[table.group, table.name, row.label, length]
 
     def all_stopped(self, table: Table, length: Length | None) -> list[tuple[Row, int]]:
-        """Returns the rows of one of `parts` whose runs all stopped, with their numbers of seeds."""
+        """Returns the rows whose runs of a length all diverged and stopped, with their seed counts.
+
+        A `length` of None stands for each row's full length.
+        """
         shown = {runs.row.label for runs in self.parts(table).get(length, ())}
         counts = []
         for row in table.rows:
@@ -486,7 +497,7 @@ class Results:
         return {path.parent.name: self.records[path].settings for path in paths}
 
     def _add_table(self, table: Table, paths: Iterable[Sequence[Path]]) -> None:
-        """Adds a table that was made from records, with the paths of those of each row."""
+        """Adds a table that was made from records. `paths` holds the paths of each row's records."""
         self.tables += (table,)
         for row, row_paths in zip(table.rows, paths, strict=True):
             for path in row_paths:
@@ -500,10 +511,17 @@ class Results:
         is_used = False
         settings = record.settings
         protocol = path.parent.name.partition("-")[0]
-        by_name = self._candidates(_group_of(path), protocol, Length.of(settings))
-        jax_settings = {name: settings[name] for name in numerics.STANDARD if name in settings}
-        for table, row, config, name in by_name.get(path.parent.name, []):
-            if name != path.parent.name and path.parents[1] / name / path.name in self.records:
+        candidates_by_folder = self._candidates(_group_of(path), protocol, Length.of(settings))
+        jax_settings = {
+            present_name: settings[present_name]
+            for present_name in numerics.STANDARD
+            if present_name in settings
+        }
+        for table, row, config, present_name in candidates_by_folder.get(path.parent.name, []):
+            if (
+                present_name != path.parent.name
+                and path.parents[1] / present_name / path.name in self.records
+            ):
                 continue  # a later release trained this run again, under its present name
             try:
                 expected = expected_settings(config.with_seed(settings["seed"]), settings)
@@ -520,13 +538,13 @@ class Results:
             self.unused.append(path)
 
     def _match_divergence(self, note: Path) -> None:
-        """Adds a stopped run to each row that still has its settings."""
+        """Adds a stopped run to each row that still has its settings. `note` records its divergence."""
         settings = records.read_divergence(note)
-        name = note.parent.name
+        folder_name = note.parent.name
         length = Length.of(settings)
-        protocol = name.partition("-")[0]
-        by_name = self._candidates(_group_of(note), protocol, length)
-        for table, row, config, _ in by_name.get(name, []):
+        protocol = folder_name.partition("-")[0]
+        candidates_by_folder = self._candidates(_group_of(note), protocol, length)
+        for table, row, config, _ in candidates_by_folder.get(folder_name, []):
             if upgrade(expected_settings(config.with_seed(settings["seed"]), settings)) == settings:
                 self._stopped[table.group, table.name, row.label, length].append(settings)
 
@@ -606,11 +624,11 @@ def _group_of(path: Path) -> str:
 def _read(path: Path) -> Record:
     """Reads a record, and checks that it has today's settings and the seed in its name."""
     record = records.read(path)
-    different = (record.settings.keys() - numerics.STANDARD) ^ set(names_of("result"))
-    if different:
+    mismatched_names = (record.settings.keys() - numerics.STANDARD) ^ set(names_of("result"))
+    if mismatched_names:
         raise ValueError(
             f"{path} is from another version: it lacks or adds the settings "
-            f"{', '.join(sorted(different))}. Move it elsewhere to run it again"
+            f"{', '.join(sorted(mismatched_names))}. Move it elsewhere to run it again"
         )
     if path.name != f"seed-{record.settings['seed']}.json":
         raise ValueError(
@@ -643,10 +661,11 @@ def _runs_in(path: Path) -> dict[Path, Record]:
 
 
 def _record_paths(directory: Path) -> list[Path]:
-    """Returns the paths of all records, by folder and seed.
+    """Returns the paths of all records, sorted by folder and seed.
 
     Raises:
-      ValueError: one is at the wrong depth, as after copying `runs` into `runs`; it could count twice.
+      ValueError: a record is at the wrong depth, as after copying `runs` into `runs`. It could
+        count twice.
     """
     runs = directory / "runs"
     files = files_below(runs, follows_links=True) if exists(runs) else []

@@ -1,4 +1,8 @@
-"""Draws figures with matplotlib, as PNG and PDF files."""
+"""Draws figures with matplotlib, as PNG and PDF files.
+
+`figure` is a report's `Figure`, which is plain data, and `drawn` and `root` are matplotlib figures.
+`source` is the credit line below a chart, and `listed` holds the entries of its legend.
+"""
 
 import contextlib
 import hashlib
@@ -45,18 +49,18 @@ _STYLE = {
     "axes.titlesize": "medium",
 }
 _DPI = 200
-_POINTS = 72  # in an inch
+_POINTS = 72  # typographic points per inch
 # These three lengths are in inches.
 _COLUMN_WIDTH = 3.3  # of a page with two columns
 _PAGE_WIDTH = 6.8
 _PANEL_HEIGHT = 2.3
 _MOST_NARROW_LINES = 9  # a panel with a longer legend gets the page's width
-_PANELS_IN_A_ROW = {1: 1, 2: 2, 3: 3, 4: 2, 5: 3, 6: 3}
+_PANELS_IN_A_ROW = {1: 1, 2: 2, 3: 3, 4: 2, 5: 3, 6: 3}  # by the total number of panels
 _PAD = 3  # around texts, in points
 _NOTE_PLACES = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1.1, 0), (-1.1, 0), (0, 1.3), (0, -1.3)])
 """The directions from a point in which its note may stand."""
 _OBSTACLE_WEIGHT = 50
-"""A note that covers the legend or another note counts like one that covers so many bits of lines."""
+"""The cost of a note that covers the legend or another note. Covering a sample of a line costs 1."""
 
 
 def write_png(figure: Figure, path: Path) -> None:
@@ -112,24 +116,25 @@ def _draw_for_file(figure: Figure) -> matplotlib.figure.Figure:
 def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     """Draws a grid of panels above their legend and source, as wide as a paper's column or its page."""
     listed = legends.entries(chart.panels)
-    count = len(chart.panels)
-    columns = _PANELS_IN_A_ROW.get(count, 4)
-    rows = math.ceil(count / columns)
+    num_panels = len(chart.panels)
+    num_columns = _PANELS_IN_A_ROW.get(num_panels, 4)
+    num_rows = math.ceil(num_panels / num_columns)
+    # This estimate assumes 40 characters on a line.
     legend_lines = sum(1 + len(entry.text) // 40 for entry in listed)
-    is_narrow = count == 1 and legend_lines <= _MOST_NARROW_LINES
+    is_narrow = num_panels == 1 and legend_lines <= _MOST_NARROW_LINES
     width = _COLUMN_WIDTH if is_narrow else _PAGE_WIDTH
-    height = _PANEL_HEIGHT * (1.4 if count == 1 and not is_narrow else rows)
+    height = _PANEL_HEIGHT * (1.4 if num_panels == 1 and not is_narrow else num_rows)
     drawn = matplotlib.figure.Figure((width, height), _DPI)
     for number, panel in enumerate(chart.panels):
-        axes = drawn.add_subplot(rows, columns, number + 1)
+        axes = drawn.add_subplot(num_rows, num_columns, number + 1)
         _draw_panel(axes, chart, panel)
-        if number % columns:
+        if number % num_columns:
             axes.set_ylabel("")
             axes.tick_params(labelleft=False)
         # The constants allow for the labels and ticks around the axes.
-        _wrap_labels(axes, _POINTS * (width - 0.7) / columns - 10, _POINTS * height / rows - 40)
+        _wrap_labels(axes, _POINTS * (width - 0.7) / num_columns - 10, _POINTS * height / num_rows - 40)
     extra_title_lines = max(axes.get_title().count("\n") for axes in drawn.axes)
-    height += rows * extra_title_lines * 1.2 * _FONT_SIZE / _POINTS
+    height += num_rows * extra_title_lines * 1.2 * _FONT_SIZE / _POINTS
     footer_height = _add_legend_and_source(drawn, listed, chart.note, source)
     drawn.set_size_inches(width, height + footer_height)
     footer_share = footer_height / (height + footer_height)
@@ -145,20 +150,20 @@ def _add_legend_and_source(
     drawn: matplotlib.figure.Figure, listed: Sequence[legends.Entry], note: str, source: str
 ) -> float:
     """Stacks the legend and the source below the panels, and returns their height in inches."""
-    inches = drawn.dpi_scale_trans
+    inches_transform = drawn.dpi_scale_trans
     pad = _PAD / _POINTS
-    room = _POINTS * drawn.get_figwidth() - 2 * _PAD
-    text = legends.wrapped(escaping.one_line(source), room, _SMALL_FONT_SIZE)
-    printed = drawn.text(
-        pad, pad, text, transform=inches, va="bottom", size=_SMALL_FONT_SIZE, color="0.3"
+    width_in_points = _POINTS * drawn.get_figwidth() - 2 * _PAD
+    text = legends.wrapped(escaping.one_line(source), width_in_points, _SMALL_FONT_SIZE)
+    source_text = drawn.text(
+        pad, pad, text, transform=inches_transform, va="bottom", size=_SMALL_FONT_SIZE, color="0.3"
     )
-    top = printed.get_window_extent().y1 / drawn.dpi
+    top = source_text.get_window_extent().y1 / drawn.dpi
     if listed:
         legend = drawn.legend(
-            **legends.arguments(listed, [note], room, _FONT_SIZE - 0.5),
+            **legends.arguments(listed, [note], width_in_points, _FONT_SIZE - 0.5),
             loc="lower center",
             bbox_to_anchor=(drawn.get_figwidth() / 2, top + pad),
-            bbox_transform=inches,
+            bbox_transform=inches_transform,
             borderaxespad=0,
             frameon=False,
         )
@@ -205,15 +210,15 @@ def _put_legend_inside(axes: Axes, listed: Sequence[legends.Entry], notes: Seque
     legend = axes.legend(**arguments, loc="best")
     legend.set_in_layout(False)
     box = legend.get_window_extent()
-    around = box.padded(_PAD * axes.figure.dpi / _POINTS)
+    padded_box = box.padded(_PAD * axes.figure.dpi / _POINTS)
     lines = (line.get_transform().transform_path(line.get_path()) for line in axes.lines)
     bands = (
         axes.transData.transform_path(path) for band in axes.collections for path in band.get_paths()
     )
     is_free = (
         axes.bbox.count_contains(box.corners()) == len(box.corners())
-        and not any(path.intersects_bbox(around, filled=False) for path in lines)
-        and not any(path.intersects_bbox(around, filled=len(path) > 2) for path in bands)
+        and not any(path.intersects_bbox(padded_box, filled=False) for path in lines)
+        and not any(path.intersects_bbox(padded_box, filled=len(path) > 2) for path in bands)
     )
     if not is_free:
         legend.remove()
@@ -230,7 +235,7 @@ def _put_legend_below(
     axes = min(all_axes, key=lambda axes: round(axes.bbox.y0))
     points_per_pixel = _POINTS / root.dpi
     frame = cast(Bbox, axes.get_tightbbox(bbox_extra_artists=[]))
-    depth = (axes.bbox.y0 - frame.y0) * points_per_pixel + _PAD
+    offset_points = (axes.bbox.y0 - frame.y0) * points_per_pixel + _PAD
     label_width = (axes.bbox.x0 - frame.x0) * points_per_pixel  # the width of the y axis's labels
     legend = axes.legend(
         **legends.arguments(
@@ -238,19 +243,21 @@ def _put_legend_below(
         ),
         loc="upper center",
         bbox_to_anchor=(0.5, 0),
-        bbox_transform=offset_copy(axes.transAxes, root, -label_width / 2, -depth, units="points"),
+        bbox_transform=offset_copy(
+            axes.transAxes, root, -label_width / 2, -offset_points, units="points"
+        ),
         borderaxespad=0,
         frameon=False,
     )
-    needed = legend.get_window_extent().height + _PAD / points_per_pixel
-    lacking = needed - 0.3 * axes.bbox.height
-    if lacking > 0:
-        root.set_figheight(root.get_figheight() * (1 + lacking / axes.bbox.height))
+    needed_pixels = legend.get_window_extent().height + _PAD / points_per_pixel
+    lacking_pixels = needed_pixels - 0.3 * axes.bbox.height
+    if lacking_pixels > 0:
+        root.set_figheight(root.get_figheight() * (1 + lacking_pixels / axes.bbox.height))
     # A constrained layout starts from these positions, and gives up if the legend is far outside.
     if not isinstance(root.get_layout_engine(), TightLayoutEngine):
         for other in all_axes:
             if round(other.bbox.y0) == round(axes.bbox.y0):
-                _move(other, Bbox([(other.bbox.x0, other.bbox.y0 + needed), other.bbox.p1]))
+                _move(other, Bbox([(other.bbox.x0, other.bbox.y0 + needed_pixels), other.bbox.p1]))
     _lay_out(root, all_axes)
     for other in all_axes:
         _wrap_labels(other, *_size_in_points(other))
@@ -268,7 +275,7 @@ def _size_in_points(axes: Axes) -> np.ndarray:
 
 
 def _lay_out(root: matplotlib.figure.Figure, all_axes: Sequence[Axes] = ()) -> None:
-    """Runs a figure's layout engine. Without one, these axes shrink until their labels are in it."""
+    """Runs a figure's layout engine. If it has none, shrinks these axes until their labels fit."""
     engine = root.get_layout_engine()
     if isinstance(engine, ConstrainedLayoutEngine | TightLayoutEngine):
         engine.execute(root)
@@ -298,7 +305,7 @@ def _wrap_labels(axes: Axes, width: float, height: float) -> None:
 
 
 def _separate_ticks(root: matplotlib.figure.Figure, all_axes: Sequence[Axes]) -> None:
-    """If tick labels of an x axis overlap, breaks those of all axes at spaces, or else turns them."""
+    """If x tick labels overlap, breaks the labels of all axes at spaces, and rotates them if needed."""
     if not any(_has_crowded_ticks(axes) for axes in all_axes):
         return
     for axes in all_axes:
@@ -346,13 +353,13 @@ def _draw_panel(axes: Axes, chart: Chart, panel: Panel) -> None:
 
 
 def _draw_series(axes: Axes, series: Series, number: int, count: int) -> None:
-    """Draws one of `count` series."""
+    """Draws a series, which has index `number` among the `count` series of its panel."""
     stride = 1 if series.is_points else max(round(len(series.x) / MARKS_PER_CURVE), 1)
     axes.plot(
         series.x,
         series.y,
         label=series.label,  # for a user's own legend
-        markevery=(number % stride, stride),  # staggered, so that curves do not hide each other's
+        markevery=(number % stride, stride),  # Staggered markers do not hide each other.
         **legends.line_style(series, min(matplotlib.rcParams["font.size"], 10)),
     )
     if len(series.band[0]) and series.is_points:
@@ -393,9 +400,9 @@ def _annotate(axes: Axes, panel: Panel) -> None:
             centres = anchor + _NOTE_PLACES * (half_size + 4)
             box = min((Bbox([centre - half_size, centre + half_size]) for centre in centres), key=cost)
             offset = box.p0 + half_size - anchor
-            where = {"xytext": offset, "textcoords": "offset points", "ha": "center"}
+            placement = {"xytext": offset, "textcoords": "offset points", "ha": "center"}
             printed = axes.annotate(
-                note, (x, y), va="center", size=_SMALL_FONT_SIZE, color="0.15", **where
+                note, (x, y), va="center", size=_SMALL_FONT_SIZE, color="0.15", **placement
             )
             printed.set_in_layout(False)
             obstacles.extend([box] * _OBSTACLE_WEIGHT)

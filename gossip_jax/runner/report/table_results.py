@@ -89,7 +89,8 @@ class TableResults:
         return _frame(lines.differences(self._results))
 
     def model(self, row: str, seed: int = 0, *, table: str | None = None) -> Path:
-        """Returns the folder of a kept model, for `load_model`; of a tuned row, its best choice's.
+        """Returns the folder of a kept model, for `load_model`. A tuned row gives its best choice's
+        model.
 
         Raises:
           ValueError: there is no such run, or its model was not kept.
@@ -126,7 +127,7 @@ class TableResults:
         Of each table, it shows the runs of full length, or else the longest ones.
 
         Args:
-          names: instead of the other arguments, the report's figures whose names end so, such as
+          names: instead of the other arguments, the report's figures with these name endings, such as
             "against-p", "against-bytes", "consensus", or the metric's name for its curves.
           x: "steps" (the default), "epochs", "examples", "units" (of the task's `count`), "seconds",
             "bytes", "share" (of All-reduce's bytes), "parameters", or a setting, such as "p" or an
@@ -135,7 +136,7 @@ class TableResults:
             such as "training_loss". A test score gives a point for each row. Default: the first
             metric; its test score against "share" or an untuned setting, else its validation score.
           of: whose score: "mean" (over workers), "aggregate" (the mean replica), "rank0" or "worst".
-            Default: that of the table.
+            Default: the score by which the table is ranked.
           band: what bands and bars span: "seeds" (± 1 standard deviation), "interval" (the 95%
             confidence interval of the mean), "workers" (the worst to the best), or None.
           yscale: "linear" or "log". Default: "log" if the values are positive and span over two
@@ -144,8 +145,8 @@ class TableResults:
           table: the name of the table, if the folder has several.
           ax: matplotlib axes to draw all rows on, with a line style for each size; or an array with
             axes for each panel. If the legend has no room in them, they shrink or the figure grows.
-          link_mbit: makes x the estimated seconds if each worker had a link of so many Mbit/s: the time
-            of computing, plus that of the bytes sent, as far as `overlap` does not hide them.
+          link_mbit: makes x the estimated seconds if each worker had a link of this rate in Mbit/s: the
+            computing time, plus the transfer time that `overlap` does not hide.
           latency_ms: the time of a round trip on that link. Default: 0.
           step_seconds: a worker's time of computing a step. Default: the run's recorded time, in which
             its workers may have shared a device.
@@ -259,18 +260,22 @@ class TableResults:
         }
 
     def _selected(self, labels: Sequence[str] | None, name: str | None) -> list[list[RowRuns]]:
-        """Returns, for each table that has runs of these rows, those in the first `parts` with any."""
+        """Returns the runs of the rows with these labels, as a list for each table that has any.
+
+        They are the runs of full length, or else the longest ones. `name` selects one table. For both
+        arguments, None selects all.
+        """
         tables = [table for table in self._results.tables if name in (None, table.name)]
         if not tables:
             known = ", ".join(table.name for table in self._results.tables)
             raise ValueError(f"there is no table {name!r}; there are {known}")
         rows = [runs.row for runs in self._results.of(*tables)]
-        with_runs = {alias for row in rows for alias in row.aliases}
-        wanted = with_runs if labels is None else set(labels)
-        missing = wanted - with_runs
+        available_labels = {alias for row in rows for alias in row.aliases}
+        wanted = available_labels if labels is None else set(labels)
+        missing = wanted - available_labels
         if not wanted or missing:
             raise ValueError(
-                f"no runs of the rows {sorted(missing)}; those with runs are {sorted(with_runs)}"
+                f"no runs of the rows {sorted(missing)}; those with runs are {sorted(available_labels)}"
             )
         rows_of_tables: list[list[RowRuns]] = []
         for table in tables:
@@ -308,6 +313,7 @@ def _of_only_table(rows_of_tables: Sequence[list[RowRuns]]) -> list[RowRuns]:
 
 
 def _frame(frame_lines: lines.Lines) -> "pandas.DataFrame":
+    """Returns the lines as a DataFrame. pandas is optional, so it is imported only here."""
     try:
         pandas: Any = importlib.import_module("pandas")
     except ImportError as error:

@@ -1,4 +1,8 @@
-"""The sentences of a report that say which row is the best, and among which rows."""
+"""The sentences of a report that say which row is the best, and among which rows.
+
+A size is a combination of the settings that a table expands, such as W = 8. Rows are ranked within each
+size.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -9,7 +13,7 @@ from gossip_jax.runner.report.results import SCORES, RowRuns, plotted_volume
 from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.text_tables import percent
 
-_MOST_NAMED = 3
+_MOST_NAMED = 3  # A sentence counts a longer list of rows instead of naming them.
 
 
 def paragraphs(rows: Sequence[RowRuns]) -> list[str]:
@@ -43,7 +47,11 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> str:
-    """Calls the leading row the best only if its lead shows, and its paired intervals exclude 0."""
+    """Returns the sentences on the row with the best mean. `names` holds each row's name by its label.
+
+    That row is called the best only if its printed score differs from every other row's, and its
+    paired intervals exclude 0.
+    """
     metric = rows[0].table.metric
     of = rows[0].main_score
     leader = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
@@ -68,13 +76,16 @@ def _verdict(rows: Sequence[RowRuns], names: Mapping[str, str], size: str) -> st
     )
     if not others:
         return text
-    among = f"Among {_scope(rows, size)},"
+    scope_phrase = f"Among {_scope(rows, size)},"
     if close_rivals:
         doubt = f"these runs do not separate it from {_listed(close_rivals)}"
-        return f"{text} {among} none has a better mean, but {doubt}."
+        return f"{text} {scope_phrase} none has a better mean, but {doubt}."
     if leader.missing_seeds:  # earlier releases left no note of a diverged seed
-        return f"{text} {among} none has a better mean, but some of its seeds are missing."
-    return f"{text} {among} it is the best: its paired 95% interval against each other row excludes 0."
+        return f"{text} {scope_phrase} none has a better mean, but some of its seeds are missing."
+    return (
+        f"{text} {scope_phrase} it is the best: its paired 95% interval against each "
+        "other row excludes 0."
+    )
 
 
 def _scope(rows: Sequence[RowRuns], size: str) -> str:

@@ -1,4 +1,7 @@
-"""Warnings about settings that are valid but unlikely to do what the user wants."""
+"""Warnings about settings that are valid but unlikely to do what the user wants.
+
+Each check takes a run's `RunSpec` as `setup`, and returns a warning or None.
+"""
 
 import jax
 import numpy as np
@@ -20,10 +23,10 @@ from gossip_jax.runner.trainer.update import optimizer_needs
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.schedules import traffic
 
-# One warning has at most so many clauses, and a clause names at most so many workers.
+# One warning has at most this many clauses, and a clause names at most this many workers.
 _MOST_CLAUSES = 3
 _MOST_WORKERS = 8
-_SAMPLED_ROUNDS = 128
+_SAMPLED_ROUNDS = 128  # the rounds that are drawn to estimate wasted bytes
 
 
 def warnings(setup: RunSpec) -> list[str]:
@@ -81,28 +84,31 @@ def _disconnected(setup: RunSpec) -> str | None:
     graph = setup.draw.graph
     if setup.engine.are_all_there:
         cause = ""
-        remaining = graph
+        remaining_graph = graph
     else:
         cause = "without the lost workers, "
-        remaining = graph.subgraph(workers)
-    components = connected_components(remaining, 1, (1,) * len(workers))
-    why = f"{graph.name} does not connect them"
+        remaining_graph = graph.subgraph(workers)
+    components = connected_components(remaining_graph, 1, (1,) * len(workers))
+    reason = f"{graph.name} does not connect them"
     if len(components) == 1 and is_paced:
         components = connected_components(
-            remaining, config["period"], [pace[worker] for worker in workers]
+            remaining_graph, config["period"], [pace[worker] for worker in workers]
         )
         cause += f"with {flag('pace')} {' '.join(map(str, pace))}, "
-        why = (
+        reason = (
             f"a slow worker always takes part in the same of the {graph.num_turns} phases of "
             f"{graph.name}. Give {flag('pace')} numbers that share no factor with {graph.num_turns}"
         )
     if len(components) == 1:
         return None
-    listed = []
+    component_texts = []
     for component in components:
         members = " ".join(str(workers[index]) for index in component)
-        listed.append(f"({members})")
-    return f"{cause}the groups of workers {' and '.join(listed)} never learn from each other: {why}"
+        component_texts.append(f"({members})")
+    return (
+        f"{cause}the groups of workers {' and '.join(component_texts)} never learn from "
+        f"each other: {reason}"
+    )
 
 
 def _period_too_long(setup: RunSpec) -> str | None:
@@ -132,16 +138,19 @@ def _warmup_too_long(setup: RunSpec) -> str | None:
 def _milestones_after_the_end(setup: RunSpec) -> str | None:
     config = setup.config
     steps = setup.batches.num_steps
-    named = []
+    flag_texts = []
     for name in ("halve_after", "tenth_after"):
-        late = [epoch for epoch in config[name] if epoch * setup.engine.updates_per_epoch >= steps]
-        if late and name not in config.unused:
-            named.append(f"{flag(name)} {' '.join(map(str, late))}")
-    if not named:
+        late_epochs = [
+            epoch for epoch in config[name] if epoch * setup.engine.updates_per_epoch >= steps
+        ]
+        if late_epochs and name not in config.unused:
+            flag_texts.append(f"{flag(name)} {' '.join(map(str, late_epochs))}")
+    if not flag_texts:
         return None
     return (
-        f"the run ends before these milestones lower the learning rate: {' and '.join(named)}. They "
-        f"count epochs of {setup.engine.updates_per_epoch} steps, and the run has {steps} steps"
+        "the run ends before these milestones lower the learning rate: "
+        f"{' and '.join(flag_texts)}. They count epochs of {setup.engine.updates_per_epoch} steps, "
+        f"and the run has {steps} steps"
     )
 
 
@@ -159,7 +168,8 @@ def _outer_momentum_overshoots(setup: RunSpec) -> str | None:
             f"{flag('outer_momentum', 0)}"
         )
     synchronisations = setup.engine.steps_after(config.training.epochs) // config.sync_period
-    # The oscillation that a momentum β excites shrinks by about √β a step: by e in 2 / (1 - β) steps.
+    # The oscillation that a momentum β excites shrinks by a factor of about √β per outer step, and so
+    # by a factor of e in 2 / (1 - β) outer steps.
     has_settled = config["resume"] or (config["origin"] and config["origin"].has_outer_momentum)
     if has_settled or not (momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
         return None
@@ -186,6 +196,7 @@ def _weight_drains(setup: RunSpec) -> str | None:
 
 
 def _mixes_too_rarely(setup: RunSpec) -> str | None:
+    """Warns if a protocol that is designed for an exchange at every step communicates rarely."""
     config = setup.config
     if not config.spec.is_of_every_update or config.varies("p") or config.has_own_peers:
         return None
@@ -216,32 +227,33 @@ def _unequal_weights(setup: RunSpec) -> str | None:
             "undirected graph or push_sum"
         )
     if setup.engine.are_all_there:
-        who = f"with {flag('pace')}, workers do not"
+        subject = f"with {flag('pace')}, workers do not"
     else:
-        who = "without the lost workers, the others no longer"
+        subject = "without the lost workers, the others no longer"
     return (
-        f"{who} count equally, since they do not give each other equal weights on "
+        f"{subject} count equally, since they do not give each other equal weights on "
         f"{setup.draw.graph.name}. With non-IID data, use push_sum"
     )
 
 
 def _wire_bits_save_little(setup: RunSpec) -> str | None:
+    """Warns if small parameter arrays make --wire-bits send at least twice the expected bytes."""
     bits = setup.config.protocol_options.get("wire_bits")
     if not bits:
         return None
     leaves = jax.tree.leaves(setup.engine.worker_state.params)
-    sent = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
-    uncoded = traffic.num_bytes(leaves)
-    ideal = sum(leaf.size for leaf in leaves) * bits / 8
-    if sent < 2 * ideal:
+    sent_bytes = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
+    uncoded_bytes = traffic.num_bytes(leaves)
+    ideal_bytes = sum(leaf.size for leaf in leaves) * bits / 8
+    if sent_bytes < 2 * ideal_bytes:
         return None
     remedy = ""
-    if sent > ideal * 16 / bits:
+    if sent_bytes > ideal_bytes * 16 / bits:
         remedy = f". {flag('wire_dtype', 'bfloat16')} in its place sends less"
     return (
-        f"{flag('wire_bits', bits)} sends {sent / uncoded:.0%} of a replica's bytes instead of about "
-        f"{ideal / uncoded:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
-        f"entries, and sends smaller leaves as they are{remedy}"
+        f"{flag('wire_bits', bits)} sends {sent_bytes / uncoded_bytes:.0%} of a replica's "
+        f"bytes instead of about {ideal_bytes / uncoded_bytes:.0%}, since its leaves are small: "
+        f"it codes blocks of {_lattice.BLOCK:,} entries, and sends smaller leaves as they are{remedy}"
     )
 
 
@@ -257,8 +269,8 @@ def _unequal_shares(setup: RunSpec) -> str | None:
             f"{flag('shares')} fixes them"
         )
     if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
-        by_steps = config.communication.worker_weights == "steps"
-        cost = "its data counts by the square of its speed" if by_steps else "it reads less"
+        weighs_by_steps = config.communication.worker_weights == "steps"
+        cost = "its data counts by the square of its speed" if weighs_by_steps else "it reads less"
         return (
             f"the machines have different data: with {flag('balance', True)}, if one is slower, {cost}"
         )
@@ -266,7 +278,10 @@ def _unequal_shares(setup: RunSpec) -> str | None:
 
 
 def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
-    """Describes how much the data of slow workers counts after `steps` steps, or None without any."""
+    """Describes how much the data of slow workers counts after `steps` steps; None if none is slow.
+
+    A worker's share is the number of steps that it takes between exchanges, relative to the others.
+    """
     history = shares.up_to(steps).history
     starts = np.array([start for start, _ in history])
     weights = np.array([worker_shares for _, worker_shares in history])
@@ -278,31 +293,32 @@ def unequal_data(setup: RunSpec, shares: Shares, steps: int) -> str | None:
     # A slow worker takes fewer steps, and its replica weighs less in each exchange.
     influence = (steps_by_interval * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
     settings = setup.config.training
-    clauses = list[str]()
-    counts = np.unique(steps_taken[steps_taken < steps])
-    for count in counts[:_MOST_CLAUSES]:
-        workers = np.flatnonzero(steps_taken == count)
-        named = " ".join(map(str, workers[:_MOST_WORKERS]))
+    clauses: list[str] = []
+    slow_step_counts = np.unique(steps_taken[steps_taken < steps])
+    for step_count in slow_step_counts[:_MOST_CLAUSES]:
+        workers = np.flatnonzero(steps_taken == step_count)
+        worker_names = " ".join(map(str, workers[:_MOST_WORKERS]))
         if len(workers) > _MOST_WORKERS:
-            named += " ..."
+            worker_names += " ..."
         noun = "workers" if len(workers) > 1 else "worker"
         if setup.batches.shards is None:
-            unread = f"{1 - count / steps:.0%} of its batches stay unread"
+            unread = f"{1 - step_count / steps:.0%} of its batches stay unread"
         else:
             shard_size = sizes_of(setup.batches.shards)[workers].mean()
-            passes = count * (settings.batch_size // settings.workers) / shard_size
+            passes = step_count * (settings.batch_size // settings.workers) / shard_size
             if passes < 1:
                 unread = f"{1 - passes:.0%} of it stays unread"
             else:
                 unread = f"it gets {passes:.1f} passes"
         clauses.append(
-            f"the data of {noun} {named} is "
+            f"the data of {noun} {worker_names} is "
             f"{steps_taken[workers].sum() / steps_taken.sum():.0%} of the examples trained on, counts "
             f"{influence[workers].sum() / influence.sum():.1%} in the model, and {unread}"
         )
-    if len(counts) > _MOST_CLAUSES:
+    if len(slow_step_counts) > _MOST_CLAUSES:
         clauses.append(
-            f"{np.isin(steps_taken, counts[_MOST_CLAUSES:]).sum()} more workers skip fewer steps"
+            f"{np.isin(steps_taken, slow_step_counts[_MOST_CLAUSES:]).sum()} more "
+            "workers skip fewer steps"
         )
     return f"with unequal shares, {'; '.join(clauses)}" if clauses else None
 
@@ -332,42 +348,46 @@ def _wasted_bytes(setup: RunSpec) -> str | None:
         return None
     if config.varies("p") or config.has_own_peers or len(setup.engine.program.placement.devices) == 1:
         return None
+    # No route wastes bytes if each connects at most one pair of workers.
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None
     rounds = drawn_rounds.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
-    counted = traffic.point_to_point(rounds, np.zeros(1))
-    sent = counted.bytes_sent.sum()
-    needed = counted.bytes_needed.sum()
-    if sent <= 2 * needed:
+    sampled_traffic = traffic.point_to_point(rounds, np.zeros(1))
+    sent_bytes = sampled_traffic.bytes_sent.sum()
+    needed_bytes = sampled_traffic.bytes_needed.sum()
+    if sent_bytes <= 2 * needed_bytes:
         return None
     period = max(round(config["period"] / (2 * config["p"])), 1)
     return (
-        f"one contact makes a whole matching of workers send, so this run sends {sent / needed:.0f} "
-        f"times the bytes that its contacts need. {flag('peers', 'pairing')} {flag('p', 1)} "
+        "one contact makes a whole matching of workers send, so this run sends "
+        f"{sent_bytes / needed_bytes:.0f} times the bytes that its contacts need. "
+        f"{flag('peers', 'pairing')} {flag('p', 1)} "
         f"{flag('period', period)} has about as many exchanges and wastes none; so does "
         f"{flag('routes', 'pairs')}, for up to some dozens of workers"
     )
 
 
 def _unread_examples(setup: RunSpec) -> str | None:
+    """Warns if client sampling or unequal shards leave training examples unread."""
     config = setup.config
-    share = config["participation"]
+    participation = config["participation"]
     if setup.batches.shards is None:
-        unread = f"about {1 - share:.0%} of the stream's batches stay unread"
-        return f"with {flag('participation')}, {unread}" if share < 1 else None
-    if config["shards"] in EQUAL and share == 1:
+        unread = f"about {1 - participation:.0%} of the stream's batches stay unread"
+        return f"with {flag('participation')}, {unread}" if participation < 1 else None
+    if config["shards"] in EQUAL and participation == 1:
         return None
-    sizes = sizes_of(setup.batches.shards)
+    shard_sizes = sizes_of(setup.batches.shards)
     steps = setup.engine.steps_after(config["epochs"])
-    read = round(share * steps * config["batch_size"] / config["workers"])
-    unread = np.maximum(sizes - read, 0).sum()
+    examples_read = round(participation * steps * config["batch_size"] / config["workers"])
+    unread = np.maximum(shard_sizes - examples_read, 0).sum()
     if not unread:
         return None
-    about = "about " if share < 1 else ""
-    at_least = "at least " if share < 1 else ""
+    about = "about " if participation < 1 else ""
+    at_least = "at least " if participation < 1 else ""
     return (
-        f"a worker reads {about}{read:,} examples in this run, and the largest shard has "
-        f"{sizes.max():,}, so {at_least}{unread:,} of all {sizes.sum():,} stay unread: train for longer"
+        f"a worker reads {about}{examples_read:,} examples in this run, and the largest shard has "
+        f"{shard_sizes.max():,}, so {at_least}{unread:,} of all {shard_sizes.sum():,} stay "
+        "unread: train for longer"
     )
 
 
@@ -418,9 +438,9 @@ def _three_axes(setup: RunSpec) -> str | None:
     stacked_leaves = jax.tree.leaves(stacked_axes)
     if stacked_leaves:
         layer_axes = layer_axes - stacked_leaves
-    count = (layer_axes == 3).sum()
-    if not count:
+    num_arrays = (layer_axes == 3).sum()
+    if not num_arrays:
         return None
-    fate = "trains with Adam" if name == "muon" else "takes for one layer"
+    treatment = "trains with Adam" if name == "muon" else "takes for one layer"
     remedy = ". If they hold stacked layers, say so with Task(stacked=...)" if config["task"] else ""
-    return f"{name} {fate} each of the {count} array(s) with three axes{remedy}"
+    return f"{name} {treatment} each of the {num_arrays} array(s) with three axes{remedy}"

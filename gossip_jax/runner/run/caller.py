@@ -20,17 +20,20 @@ from gossip_jax.runner.util.flag_names import in_python
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 
 _CELL_WIDTH = 100  # characters
-_FROZEN_BY_PYTHON = 10_000  # If more objects than this are frozen, the caller has frozen them.
+# If the garbage collector has this many frozen objects or more, the caller has used `gc.freeze`.
+_FROZEN_BY_PYTHON = 10_000
 
 
 class _Console(Console):
     """Prints text literally. A quiet console turns its warnings into Python warnings."""
 
     def __init__(self, quiet: bool, cell: Cell | None):
-        in_cell = {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
+        cell_options = (
+            {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
+        )
         file = cast(IO[str], cell)
-        literal = {"markup": False, "emoji": False, "highlight": False}
-        super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal, **in_cell)
+        literal_options = {"markup": False, "emoji": False, "highlight": False}
+        super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal_options, **cell_options)
 
     def print(self, *objects: Any, **options: Any) -> None:
         if not self.quiet:  # rich would render the objects even if it is quiet.
@@ -43,7 +46,10 @@ class _Console(Console):
 
 @contextlib.contextmanager
 def call(quiet: bool) -> Iterator[Console]:
-    """Yields the console of a call. Do the work in a function, whose variables can then be freed."""
+    """Prepares the process for a Python call, yields the call's console, and frees memory afterwards.
+
+    Do the work in a separate function, so that its variables are gone when the memory is freed.
+    """
     loading.forget_edited()
     user_objects.forget_graphs()
     retracing.begin_call()

@@ -1,4 +1,7 @@
-"""Shows the progress of runs and a table of their results, on a terminal or in a notebook."""
+"""Shows the progress of runs and a table of their results, on a terminal or in a notebook.
+
+A log is an output that cannot redraw lines, such as a file. It gets occasional lines in place of a bar.
+"""
 
 import datetime
 import html
@@ -29,8 +32,9 @@ from gossip_jax.runner.util.text_tables import Grid, megabytes, percent
 _SECONDS_BETWEEN_LINES = 2.0
 _SECONDS_BETWEEN_FRAMES = 0.2
 _LONGEST_SILENCE = 10.0  # seconds, after which a log gets a line within an epoch
-_TIME_BETWEEN_LINES = 0.01  # minimum, as a share of the elapsed time: keeps long logs short
-_SECONDS_BETWEEN_UPDATES = 0.5  # of a cell
+# The shortest time between two lines, as a share of the elapsed time. It keeps a long run's log short.
+_TIME_BETWEEN_LINES = 0.01
+_SECONDS_BETWEEN_UPDATES = 0.5  # for a notebook's cell
 
 Position = tuple[float, str]
 """The share of some work that is done, and a line about it."""
@@ -40,7 +44,7 @@ class Cell:
     """The output of a Python call in a notebook: one display with its messages and one bar.
 
     It updates in place and needs no widget, so it also shows in a saved notebook.
-    It is a file for a console, and only its own thread draws it while the call runs.
+    A console writes to it as to a file. While the call runs, only the cell's own thread draws it.
 
     Attributes:
       most_messages: how many of the latest messages it shows. Warnings are always shown.
@@ -78,6 +82,7 @@ class Cell:
         """Does nothing: the next frame shows the messages."""
 
     def _follow(self) -> None:
+        """Redraws the cell at intervals until the call ends."""
         while not self._has_ended.wait(_SECONDS_BETWEEN_UPDATES):
             self._draw()
 
@@ -88,6 +93,7 @@ class Cell:
             self._handle.update(content, raw=True)
 
     def _content(self) -> dict[str, str]:
+        """Returns the messages, the bar and the status lines, by their MIME type."""
         messages = list(self._messages)
         first_recent = len(messages) - self.most_messages
         lines = [
@@ -96,7 +102,7 @@ class Cell:
         # Each attribute is read once, since the training thread may reset it.
         run_position = self.run
         table_position = self.table
-        positions = list[Position]()
+        positions: list[Position] = []
         if table_position is not None:
             positions.append(table_position)
         if run_position is not None:
@@ -125,7 +131,7 @@ class Status(NamedTuple):
     position: float
     total: int
     text: str
-    seconds: tuple[float, float] | None  # expected for the whole run, and for its rest
+    seconds: tuple[float, float] | None  # the expected total and remaining time
 
     @property
     def reached(self) -> str:
@@ -166,7 +172,7 @@ def _range_of(values: Sequence[float], format_spec: str) -> str:
 
 
 class EpochProgress:
-    """Shows the position, the loss, steps a second, the validation score, the time left and the phase.
+    """Shows a run's position, loss, steps per second, validation score, remaining time and phase.
 
     It draws a bar on a terminal and in a notebook, and prints occasional lines elsewhere.
     """
@@ -191,15 +197,16 @@ class EpochProgress:
         self._total = self._epochs if steps is None else steps
         self._last_line = -_SECONDS_BETWEEN_LINES  # when the last line about an epoch was printed
         self._loss = self._score = self._phase = ""
-        self._scored_at = 0
-        self._began = self._entered = awake_clock.seconds()
-        self._timed_from = self._began, done  # a time, and the steps done by then
+        self._scored_at = 0  # the step of the last validation
+        self._began = awake_clock.seconds()
+        self._entered = self._began  # when the current phase began
+        self._timed_from = self._began, done  # the time and the step from which the rate is measured
         self._is_settled = False  # whether an epoch has ended, after which everything is compiled
         self._cell = cell_of(console)
         self._has_bar = has_bars(console) or self._cell is not None
         self._status = ""
         self._first_step = done
-        self._seconds: tuple[float, float] | None = None  # see `Status.seconds`
+        self._seconds: tuple[float, float] | None = None  # the expected total and remaining time
         self._printed = self._began  # when the last line of any sort was printed
         self._has_ended = threading.Event()
         self._reminder = threading.Thread(target=self._remind, daemon=True)
@@ -217,8 +224,9 @@ class EpochProgress:
         else:
             self._reminder.start()
         if self._step:
-            within = f", step {self._step}" if self._position % 1 else ""
-            self._print(f"resumed at {self._unit} {int(self._position)} of {self._total}{within}")
+            is_within_epoch = self._position % 1 != 0
+            step_text = f", step {self._step}" if is_within_epoch else ""
+            self._print(f"resumed at {self._unit} {int(self._position)} of {self._total}{step_text}")
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -251,7 +259,7 @@ class EpochProgress:
         self._tell()
 
     def update(self, after: Sequence[Epoch]) -> None:
-        """Shows the progress after an epoch."""
+        """Shows the progress after an epoch. `after` holds the state and the metrics of each run."""
         progress, metrics = after[0]
         if metrics is not None:
             metric = self._engine.settings.metric
@@ -268,16 +276,16 @@ class EpochProgress:
         if not self._is_settled:
             self._is_settled = True
             self._timed_from = now, self._step
-        since_line = now - self._last_line
+        seconds_since_line = now - self._last_line
         min_interval = _TIME_BETWEEN_LINES * (now - self._began)
-        is_due = since_line >= max(_SECONDS_BETWEEN_LINES, min_interval)
+        is_due = seconds_since_line >= max(_SECONDS_BETWEEN_LINES, min_interval)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
             self._last_line = now
             self._print(f"{self._current_status().reached}, {self._status}")
         self._tell()
 
     def _tell(self) -> None:
-        """Passes the status to `on_status`, without the phase's clock, which would stand still."""
+        """Passes the status to `on_status`, without the phase's duration, which would go stale."""
         if not self._status:
             text = self._phase
         elif self._phase in ("", "training"):
@@ -295,16 +303,18 @@ class EpochProgress:
         seconds = awake_clock.seconds() - start_time
         if not seconds:
             return
-        rate = (step - start_step) / seconds  # This includes evaluations and checkpoints.
-        remaining = (self._engine.steps_after(self._epochs) - step) / rate
-        before_resuming = self._first_step / rate
-        total = before_resuming + awake_clock.seconds() - self._began + remaining
-        self._seconds = total, remaining
+        steps_per_second = (step - start_step) / seconds  # This includes evaluations and checkpoints.
+        remaining_seconds = (self._engine.steps_after(self._epochs) - step) / steps_per_second
+        seconds_before_resuming = self._first_step / steps_per_second
+        total_seconds = (
+            seconds_before_resuming + awake_clock.seconds() - self._began + remaining_seconds
+        )
+        self._seconds = total_seconds, remaining_seconds
         step_text = f"step {step}, " if self._unit == "epoch" else ""
         scored_at = f" at step {self._scored_at}" if 0 < self._scored_at < step else ""
         self._status = (
-            f"{step_text}{self._loss}{format_rate(rate)} steps/s{self._score}{scored_at}, "
-            f"left {datetime.timedelta(seconds=round(remaining))}"
+            f"{step_text}{self._loss}{format_rate(steps_per_second)} steps/s{self._score}{scored_at}, "
+            f"left {datetime.timedelta(seconds=round(remaining_seconds))}"
         )
 
     def _remind(self) -> None:
@@ -422,12 +432,12 @@ def result_grid(
     for label, result in results.items():
         rank0 = result.scores[f"rank0_{metric.name}"]
         aggregate = result.scores[f"aggregate_{metric.name}"]
-        workers = np.delete(result.scores[f"worker_{metric.name}"], gone)
-        worst, best = metric.worst_and_best(workers)
-        size = result.bytes_sent_per_worker
+        worker_scores = np.delete(result.scores[f"worker_{metric.name}"], gone)
+        worst, best = metric.worst_and_best(worker_scores)
+        num_bytes = result.bytes_sent_per_worker
         share = result.share_of_all_reduce_bytes
         if shows_needed:
-            size = result.bytes_needed_per_worker or 0.0
+            num_bytes = result.bytes_needed_per_worker or 0.0
             share = result.needed_share_of_all_reduce_bytes or 0.0
         lines.append(
             (
@@ -436,14 +446,14 @@ def result_grid(
                 metric.on_terminal(aggregate),
                 f"{metric.on_terminal(worst)}-{metric.on_terminal(best)}",
                 "unknown" if math.isnan(result.exchanges) else f"{result.exchanges:,}",
-                megabytes(size),
+                megabytes(num_bytes),
                 percent(share),
             )
         )
-    volume = "MB needed" if shows_needed else "MB sent"
+    bytes_heading = "MB needed" if shows_needed else "MB sent"
     return Grid(
         "",
-        ("run", "worker 0", "mean replica", "worst-best", "exchanges", volume, "of All-reduce"),
+        ("run", "worker 0", "mean replica", "worst-best", "exchanges", bytes_heading, "of All-reduce"),
         tuple(lines),
         f"The scores are the test {metric.label}. The bytes are those of an average worker.",
     )

@@ -21,37 +21,42 @@ def describe(setup: RunSpec) -> str:
 
 
 def _parameters(setup: RunSpec) -> str:
-    def size(tree: object) -> str:
+    def count_and_bytes(tree: object) -> str:
         count = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(tree))
         return f"{count:,} ({decimal(num_bytes(tree))})"
 
     frozen = setup.engine.program.frozen
-    trained = f"parameters: {size(setup.engine.worker_state.params)} trained"
+    trained = f"parameters: {count_and_bytes(setup.engine.worker_state.params)} trained"
     if registry.is_quantised(setup.config.data.task, frozen):
         return f"{trained}, {decimal(num_bytes(frozen))} frozen, with projections in 4 bits"
-    return trained if frozen is None else f"{trained}, {size(frozen)} frozen"
+    return trained if frozen is None else f"{trained}, {count_and_bytes(frozen)} frozen"
 
 
 def _memory(engine: Engine) -> str:
+    """Returns the line on memory: what stays allocated, what a step needs, and the host's copy."""
     program = engine.program
     if program.memory is None:
         return "memory: this backend gives no estimate"
-    (held, temporary), host = program.memory
+    (held_bytes, temporary_bytes), host = program.memory
     devices_sharing_memory, _ = memory_of(program.placement)
-    held *= devices_sharing_memory
-    temporary *= devices_sharing_memory
-    copied = decimal(host.needed)
-    parts = (
-        f"{decimal(held)} for weights, optimizer state and data, {decimal(temporary)} for activations, "
-        f"gradients and exchanges"
+    held_bytes *= devices_sharing_memory
+    temporary_bytes *= devices_sharing_memory
+    host_text = decimal(host.needed)
+    breakdown = (
+        f"{decimal(held_bytes)} for weights, optimizer state and data, "
+        f"{decimal(temporary_bytes)} for activations, gradients and exchanges"
     )
     if program.placement.devices[0].platform != "cpu":
-        return f"memory: {decimal(held + temporary)} a device: {parts}; and {copied} on the host"
-    total = decimal(held + temporary + host.needed)
-    return f"memory: {total} in this process: {parts}, and {copied} for the copy that is saved"
+        return (
+            f"memory: {decimal(held_bytes + temporary_bytes)} a device: {breakdown}; and "
+            f"{host_text} on the host"
+        )
+    total = decimal(held_bytes + temporary_bytes + host.needed)
+    return f"memory: {total} in this process: {breakdown}, and {host_text} for the copy that is saved"
 
 
 def _traffic(setup: RunSpec) -> str:
+    """Returns the lines on the bytes that a worker will send in the whole run."""
     config = setup.config
     steps = setup.engine.steps_after(config.training.epochs)
     if config.is_controlled:
@@ -60,20 +65,20 @@ def _traffic(setup: RunSpec) -> str:
     counted_steps = steps
     if is_steady:
         counted_steps = min(steps, max(_MAX_COUNTED_STEPS, config.sync_period))
-    sent = traffic_of(setup, drawn_rounds.draw(setup, 1, counted_steps))
-    protocol_bytes = float(sent.bytes_sent.mean()) * steps / counted_steps
+    counted_traffic = traffic_of(setup, drawn_rounds.draw(setup, 1, counted_steps))
+    protocol_bytes = float(counted_traffic.bytes_sent.mean()) * steps / counted_steps
     if math.isnan(protocol_bytes):
         return "network: unknown in advance, since the protocol has no Spec that counts its traffic"
     other_line = _other_traffic(setup, protocol_bytes)
     if not protocol_bytes:
         return f"network: no bytes are sent in these {steps:,} steps{other_line}"
     if config.spec.needs_schedule:
-        volume = sent.bytes_sent.sum()
+        counted_bytes = counted_traffic.bytes_sent.sum()
         unit = "an exchange between two workers"
     else:
-        volume = sent.bytes_sent.mean()
+        counted_bytes = counted_traffic.bytes_sent.mean()
         unit = "a synchronisation from each worker"
-    per_exchange = f"{decimal(round(volume / sent.exchanges))} {unit}"
+    per_exchange = f"{decimal(round(counted_bytes / counted_traffic.exchanges))} {unit}"
     total = decimal(round(protocol_bytes))
     return f"network: {per_exchange}; {total} from each worker in {steps:,} steps{other_line}"
 
@@ -95,6 +100,7 @@ def _other_traffic(setup: RunSpec, protocol_bytes: float) -> str:
         return bytes_of_mean(state, num_present, processes.size, is_coded) / settings.workers
 
     num_validations = math.ceil(settings.epochs / settings.validate_every)
+    # Each validation before the last one may form the mean replica too.
     earlier_bytes = (num_validations - 1) * bytes_per_mean(is_coded=False)
     if settings.evaluate_mean == "auto":
         earlier_bytes = min(earlier_bytes, MEAN_SHARE * protocol_bytes)

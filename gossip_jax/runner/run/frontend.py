@@ -77,16 +77,16 @@ def configure(
     parents = given["init_from"]
     if parents:  # The paths become absolute, since the run may be started again from another directory.
         values.require_types(given.training)
-        absolute = [os.path.join(Path.cwd(), parent) if parent else parent for parent in parents]
-        given = given.replace(init_from=absolute)
-    path = given.output.resume
-    if path is not None:
-        stored = resume.stored_config(path)
+        absolute_paths = [os.path.join(Path.cwd(), parent) if parent else parent for parent in parents]
+        given = given.replace(init_from=absolute_paths)
+    resumed_path = given.output.resume
+    if resumed_path is not None:
+        stored = resume.stored_config(resumed_path)
         given = resume.checked(stored, stored.replace(**given.given()))
     if may_use_jax:
         make_devices(given)
     config = resolve(given, may_use_jax)
-    if path is None:
+    if resumed_path is None:
         require_effect(config)
         unused = ", ".join(map(flag, config.without_effect(given)))
         if unused:
@@ -99,12 +99,14 @@ def configure(
     config = resume.located(config, given)
     if divide is None or resume.has_finished(config):
         return config
-    counts = divide(config)
-    return resolve(config.replace(workers_per_process=counts if len(set(counts)) > 1 else ()))
+    worker_counts = divide(config)
+    return resolve(
+        config.replace(workers_per_process=worker_counts if len(set(worker_counts)) > 1 else ())
+    )
 
 
 def _with_stored_spelling(given: Config) -> Config:
-    """Spells the arguments as the run that continues does, if they have its values."""
+    """Writes `task_args` and the like as the resumed run has stored them, if their values are equal."""
     arguments = given.select(values.ARGUMENTS)
     if not any(arguments.values()):
         return given
@@ -121,14 +123,15 @@ def with_workers(given: Config, count_workers: CountWorkers) -> Config:
     if given["workers"] != "auto":
         return given
     settings = auto_workers(given, count_workers)
-    size = given.training.batch_size
+    batch_size = given.training.batch_size
     is_default = "batch_size" not in given.given() and given.output.resume is None
     if is_default:
         workers = settings["workers"]
-        missing = -size % workers
-        if missing:
-            settings["batch_size"] = size + missing
-            log.info(f"with {workers} workers, {flag('batch_size')} is rounded up to {size + missing}")
+        remainder = batch_size % workers
+        if remainder:
+            rounded_size = batch_size + workers - remainder
+            settings["batch_size"] = rounded_size
+            log.info(f"with {workers} workers, {flag('batch_size')} is rounded up to {rounded_size}")
     return given.replace(**settings)
 
 
@@ -171,7 +174,7 @@ def make_devices(config: Config) -> None:
 
 def workers_for(platform: str | None, num_devices: int, devices_per_worker: int) -> int:
     """Returns the number that `--workers auto` stands for in a single process."""
-    # Sharded workers cannot share devices, and only those of a CPU can be created.
+    # Sharded workers cannot share devices, and more devices can be created only on a CPU.
     fewest = MIN_WORKERS if devices_per_worker == 1 or platform == "cpu" else 1
     return max(num_devices // devices_per_worker, fewest)
 
@@ -191,9 +194,10 @@ def prepare(
     processes: ProcessGroup = SINGLE_PROCESS,
     flags: str = "",
 ) -> Run:
-    """Loads the data, locks the run directory for as long as `held`, and starts or restores the run.
+    """Loads the data, locks the run directory until `held` is closed, and starts or restores the run.
 
     Of the processes that share a directory, the first writes its files, and only its console prints.
+    `flags` are appended to each command that is suggested for resuming.
 
     Raises:
       ValueError: the settings do not fit the data, the devices or the directory.
@@ -206,7 +210,7 @@ def prepare(
         require_free(out)
     elif config.output.resume is not None:
         resume.require_writable(out)
-    if config.output.profile is not None:  # before the run has files
+    if config.output.profile is not None:  # A bad path must fail before the run has files.
         make_directory(config.output.profile, flag("profile"))
     if config.output.export is not None:
         export.require_free(config)
@@ -239,7 +243,7 @@ def prepare(
         argument_warnings = factory_arguments.warnings(setup.config) if is_new else ()
         for warning in (*argument_warnings, *advice.warnings(setup)):
             log.warning(warning)
-        # The previous first process may be about to exit, or hang for good.
+        # The previous first process may still hold the lock: it may be about to exit, or hang forever.
         if directory.writes:
             is_locked = held.enter_context(lock_directory(out, processes.lock_timeout))
             if not is_locked:
@@ -260,11 +264,12 @@ def require_same_data(setup: RunSpec) -> None:
     """Raises ValueError if this process read other data than the first. Streams may differ."""
     if not setup.about or setup.batches.is_streamed:
         return
-    here = strict_json.dumps(setup.about)
-    there = setup.engine.processes.broadcast(here, "the same data")
-    if identity(json.loads(there)) != identity(setup.about):
+    local_description = strict_json.dumps(setup.about)
+    first_description = setup.engine.processes.broadcast(local_description, "the same data")
+    if identity(json.loads(first_description)) != identity(setup.about):
         raise ValueError(
-            f"the first process has read {there}, and this one {here}: give all the same data"
+            f"the first process has read {first_description}, and this one {local_description}: "
+            "give all the same data"
         )
 
 
@@ -393,35 +398,38 @@ def _changes_since(record: Record, current: Identity, num_workers: int) -> Chang
         return changes.since(record.provenance, current, range(num_workers)) or Changes()
     # With several streaming processes, this machine may have had the data of only some workers.
     # So nothing has changed if any worker matches.
-    by_worker = list[Changes]()
+    worker_changes: list[Changes] = []
     for worker in range(num_workers):
         differences = changes.since(record.provenance, current, [worker])
         if not differences:
             return Changes()
-        by_worker.append(differences)
-    return by_worker[0]
+        worker_changes.append(differences)
+    return worker_changes[0]
 
 
 def show_result(config: Resolved, record: Record, out: Path, console: Console) -> None:
     """Prints the table of a finished run."""
     result = record.result
     metric = config.task.metric
-    needed = result.bytes_needed_per_worker
-    sends_more = needed is not None and needed < result.bytes_sent_per_worker
+    needed_bytes = result.bytes_needed_per_worker
+    sends_more = needed_bytes is not None and needed_bytes < result.bytes_sent_per_worker
     # Workers on one device send nothing, so the bytes that their contacts need come first.
     shows_needed = sends_more and len(record.provenance[-1]["devices"]) == 1
     grid = result_grid({config.spec.name: result}, metric, record.gone, shows_needed)
     console.print(grid.rich(console.width))
-    before = result.scores.get(f"aggregate_initial_{metric.name}")
-    if before is not None:
-        after = result.scores[f"aggregate_{metric.name}"]
+    initial_score = result.scores.get(f"aggregate_initial_{metric.name}")
+    if initial_score is not None:
+        final_score = result.scores[f"aggregate_{metric.name}"]
         log.info(
-            f"held-out {metric.label}: {metric.on_terminal(before)} before, "
-            f"{metric.on_terminal(after)} after"
+            f"held-out {metric.label}: {metric.on_terminal(initial_score)} before, "
+            f"{metric.on_terminal(final_score)} after"
         )
         if metric.has_perplexity:
             with np.errstate(over="ignore"):
-                log.info(f"held-out perplexity: {np.exp(before):.2f} before, {np.exp(after):.2f} after")
+                log.info(
+                    f"held-out perplexity: {np.exp(initial_score):.2f} before, "
+                    f"{np.exp(final_score):.2f} after"
+                )
     if shows_needed:
         log.info(
             "on separate devices, idle workers would send too: "
@@ -430,15 +438,19 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
         )
     elif sends_more:
         log.info(
-            f"of those bytes, the protocol's contacts need {decimal(round(needed or 0))}, "
+            f"of those bytes, the protocol's contacts need {decimal(round(needed_bytes or 0))}, "
             f"{percent(result.needed_share_of_all_reduce_bytes or 0)} of All-reduce's"
         )
-    other = result.other_bytes_sent_per_worker
-    if other is not None:
-        sizes = result.bytes_sent_per_worker, other, result.bytes_sent_per_worker + other
-        protocol, beside, total = (decimal(round(size)) if size >= 0 else UNKNOWN for size in sizes)
+    other_bytes = result.other_bytes_sent_per_worker
+    if other_bytes is not None:
+        # An unknown count is NaN, which fails the comparison with 0.
+        sizes = result.bytes_sent_per_worker, other_bytes, result.bytes_sent_per_worker + other_bytes
+        protocol_text, other_text, total_text = (
+            decimal(round(size)) if size >= 0 else UNKNOWN for size in sizes
+        )
         log.info(
-            f"sent by each worker: {protocol} by the protocol and {beside} beside it, {total} in all"
+            f"sent by each worker: {protocol_text} by the protocol and {other_text} beside it, "
+            f"{total_text} in all"
         )
     if record.diverged:
         log.info("training diverged: a replica holds NaN or infinity, so the scores mean nothing")

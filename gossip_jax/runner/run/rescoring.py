@@ -38,7 +38,10 @@ _Scores = dict[str, float]
 
 
 def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | None) -> dict[str, Any]:
-    """Implements `runner.evaluate`, which documents the result and the errors."""
+    """Returns the scores of a stored run's replicas on a split, by their names in a run's result.
+
+    This implements `runner.evaluate`, which documents the arguments and the errors.
+    """
     if split not in get_args(Split):
         raise ValueError(f"evaluate: {flag('split')} must be test or validation; got {split!r}")
     if not isinstance(task, Task | str | None):
@@ -57,14 +60,14 @@ def scores(run: Path, task: Task | str | None, split: Split, data_dir: Path | No
         if identity.is_own:
             _require_same_eval_params(model, dataset, identity)
         by_worker = _of_replicas(model, config, program, examples, score)
-        named = _named(by_worker, config.training.workers)
+        named_scores = _named(by_worker, config.training.workers)
         if _scores_initial(config, dataset):
             initial = score(_initial_model(config, program))
             for name, value in initial.items():
-                named[f"aggregate_initial_{name}"] = value
+                named_scores[f"aggregate_initial_{name}"] = value
     for warning in model.warnings:
         log.warning(warning)
-    return named
+    return named_scores
 
 
 def _for_scoring(model: TrainedModel, data_dir: Path | None) -> Resolved:
@@ -102,7 +105,11 @@ def _validation_set(model: TrainedModel, dataset: Dataset, identity: Identity) -
 
 
 def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: Identity) -> None:
-    """Raises ValueError if the task would score other parameters than the run has stored."""
+    """Raises ValueError if the task would score other parameters than the run has stored.
+
+    A task's `eval_params` selects the parameters that are scored, such as an optimizer's average. The
+    run has stored its result, so an edited `eval_params` cannot take effect.
+    """
     task = identity.config.task.import_task()
     refusal = (
         f"evaluate scores the replicas that the run in {model.path} has stored, and cannot apply "
@@ -116,11 +123,13 @@ def _require_same_eval_params(model: TrainedModel, dataset: Dataset, identity: I
     is_for_scoring = task.optimizer is None and task.wrapper is None and task.eval_params is None
     if model.has_same_source or (is_for_scoring and model.config["optimizer"] == adapter.OWN):
         return
-    as_trained = Resolved.unchecked(model.with_present_task())
+    training_config = Resolved.unchecked(model.with_present_task())
     # A user's protocol or compressor is left out, so that it need not be imported.
-    if user_objects.is_own(as_trained["protocol"]) or as_trained.has_own_compressor:
-        as_trained = Resolved.unchecked(as_trained, protocol="no_communication", protocol_info=None)
-    current = Identity(as_trained, dataset, identity.frozen)
+    if user_objects.is_own(training_config["protocol"]) or training_config.has_own_compressor:
+        training_config = Resolved.unchecked(
+            training_config, protocol="no_communication", protocol_info=None
+        )
+    current = Identity(training_config, dataset, identity.frozen)
     stored_identities = model.provenance.get("identity", ())
     if not stored_identities:
         return
@@ -142,7 +151,7 @@ def _scorer(config: Resolved, program: Program, examples: PyTree) -> Callable[[M
             batch = data.batch_shapes(examples, min(task.eval_batch_size, data.number_of(examples)))
             inspection.inspect(config, program, batch, examples)
         used_columns.require_scored(program, examples)
-    examples = data.read_if_small(examples)  # once for all replicas
+    examples = data.read_if_small(examples)  # Small data is read once for all replicas.
     return lambda replica: program.scorer.finished(program.scorer.of_one(replica, examples), shapes)
 
 
@@ -153,10 +162,10 @@ def _of_replicas(
     examples: PyTree,
     score: Callable[[Model], _Scores],
 ) -> dict[int | None, _Scores]:
-    """Returns the scores of each worker on this machine, and under None those of the mean replica."""
+    """Returns the scores of each worker on this machine, and the mean replica's under the key None."""
     params, model_state = program.initial_model.result
-    by_worker = dict[int | None, _Scores]()
-    by_digest = dict[str, _Scores]()
+    by_worker: dict[int | None, _Scores] = {}
+    by_digest: dict[str, _Scores] = {}
     for worker, arrays in model.replicas():
         with prefixed(f"the task has another model than the run in {model.path}"):
             state = leaves.to_tree(arrays, WorkerState(params, (), model_state))
@@ -173,13 +182,13 @@ def _of_replicas(
 
 def _named(by_worker: Mapping[int | None, _Scores], num_workers: int) -> dict[str, Any]:
     """Returns the scores by their names in a run's result. An absent worker has NaN."""
-    named: dict[str, Any] = {}
+    named_scores: dict[str, Any] = {}
     for name, mean_replica_score in by_worker[None].items():
         worker_scores = [by_worker.get(worker, {}).get(name, math.nan) for worker in range(num_workers)]
-        named[f"rank0_{name}"] = worker_scores[0]
-        named[f"aggregate_{name}"] = mean_replica_score
-        named[f"worker_{name}"] = worker_scores
-    return named
+        named_scores[f"rank0_{name}"] = worker_scores[0]
+        named_scores[f"aggregate_{name}"] = mean_replica_score
+        named_scores[f"worker_{name}"] = worker_scores
+    return named_scores
 
 
 def _scores_initial(config: Resolved, dataset: Dataset) -> bool:
@@ -192,5 +201,6 @@ def _scores_initial(config: Resolved, dataset: Dataset) -> bool:
 
 
 def _initial_model(config: Resolved, program: Program) -> Model:
+    """Returns the untrained model of the run's seed, without the worker axis."""
     stacked = program.init_model(keys.run_key(config.training.seed), {FROZEN: program.frozen})
     return jax.tree.map(lambda leaf: leaf[0], stacked)

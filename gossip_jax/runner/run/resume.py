@@ -69,16 +69,19 @@ def located(config: Resolved, given: Config) -> Resolved:
     if original is not None and not (out.exists() and out.samefile(original)):
         _copy(original, out, may_exist)
     stored = stored_config(out)
-    kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if name not in given.given())
-    kept |= kept_defaults(config, stored.settings(), given.given())
-    kept |= outer.derived_earlier(config, stored.settings())
+    kept_settings = stored.select(name for name in _KEPT_UNLESS_GIVEN if name not in given.given())
+    kept_settings |= kept_defaults(config, stored.settings(), given.given())
+    kept_settings |= outer.derived_earlier(config, stored.settings())
     if config.training.steps is not None:  # The epochs were derived from the steps.
-        kept["epochs"] = stored.training.epochs
-    return resolve(checked(stored, config.replace(resume=out, out=None, **kept)))
+        kept_settings["epochs"] = stored.training.epochs
+    return resolve(checked(stored, config.replace(resume=out, out=None, **kept_settings)))
 
 
 def _copy(original: Path, out: Path, may_exist: bool) -> None:
-    """Copies a run to `out`, unless it is there. Only with `may_exist` may that copy have changed."""
+    """Copies a run to `out`, unless it is there. Raises ValueError if another run is there.
+
+    An earlier copy whose settings have changed since is accepted only with `may_exist`.
+    """
     directory = RunDirectory(original)
     if not RunDirectory(out).has_config:
         directory.copy_to(out)
@@ -96,9 +99,11 @@ def has_finished(config: Config) -> bool:
     path = config.output.resume
     if config["if_exists"] != "resume" or path is None:
         return False
-    length = ("epochs", "steps")
+    length_settings = ("epochs", "steps")
     directory = RunDirectory(path)
-    return directory.has_result and directory.read_config().select(length) == config.select(length)
+    return directory.has_result and directory.read_config().select(length_settings) == config.select(
+        length_settings
+    )
 
 
 def require_writable(path: Path) -> None:
@@ -135,12 +140,14 @@ def checked(stored: Resolved, config: Config) -> Config:
             f"{flag('out')} for a new run, or continue that one with {flag('resume')} alone"
         )
     config = _without_replaced_settings(stored, config)
-    moved = moved_task_args(task, config.data.task_args, stored.data.task_dir, config.data.task_dir)
-    config = config.replace(task_args=moved)
+    moved_args = moved_task_args(
+        task, config.data.task_args, stored.data.task_dir, config.data.task_dir
+    )
+    config = config.replace(task_args=moved_args)
     may_change = names_that_may_change()
     not_compared = {*may_change, "protocol_info"}
-    averages = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
-    if averages and stored["share_statistics"] is None:  # Release 0.10.0 left this setting open.
+    averages_all = stored.spec.averages_gradients or stored["protocol"] == "post_local_sgd"
+    if averages_all and stored["share_statistics"] is None:  # Release 0.10.0 left this setting open.
         not_compared.add("share_statistics")
     stored_values = portable(stored.select(names_of("result")))
     new_values = portable(config.select(names_of("result")))
@@ -150,17 +157,17 @@ def checked(stored: Resolved, config: Config) -> Config:
         if name == "task_info" and _ranks_alike(stored_values[name], new_values[name]):
             continue
         value = "left out" if config[name] is None else config[name]
-        differs = f"{flag(name)} is {value}, but {stored[name]} in the run in {path}"
+        difference = f"{flag(name)} is {value}, but {stored[name]} in the run in {path}"
         if name == "task_info":
-            differs = f"the task has other metrics than that of the run in {path}"
+            difference = f"the task has other metrics than that of the run in {path}"
         if config["if_exists"] == "resume":
             raise ValueError(
-                f"{differs}: give that run's settings, or name another {flag('out')}, and perhaps "
+                f"{difference}: give that run's settings, or name another {flag('out')}, and perhaps "
                 f"{how_to_branch(path)}"
             )
         allowed = ", ".join(map(flag, sorted(may_change)))
         raise ValueError(
-            f"{differs}, and {flag('resume')} cannot change it: leave it out, or "
+            f"{difference}, and {flag('resume')} cannot change it: leave it out, or "
             f"{how_to_branch(path)}. {flag('resume')} can change {allowed}"
         )
     _check_length(stored, config, path)
@@ -174,11 +181,11 @@ def _without_replaced_settings(stored: Resolved, config: Config) -> Config:
     if len(changed) == 1:
         (replaced,) = intervals - changed
         config = config.replace(**{replaced: None})
-    total = config["total_examples"]
+    total_examples = config["total_examples"]
     has_same_steps = config["steps"] == stored["steps"]
-    if total and total != stored["total_examples"] and has_same_steps:
-        return config.replace(steps=total // config["batch_size"])
-    if total == stored["total_examples"] and not has_same_steps:
+    if total_examples and total_examples != stored["total_examples"] and has_same_steps:
+        return config.replace(steps=total_examples // config["batch_size"])
+    if total_examples == stored["total_examples"] and not has_same_steps:
         return config.replace(total_examples=None)
     return config
 
@@ -190,34 +197,38 @@ def _ranks_alike(stored: TaskInfo | None, requested: TaskInfo | None) -> bool:
 
 def _check_length(stored: Resolved, config: Config, path: Path) -> None:
     """Raises ValueError if the run cannot have the requested length, or has nothing left to train."""
-    unit, other = ("epochs", "steps") if stored.training.steps is None else ("steps", "epochs")
-    if config[other] != stored[other]:
+    unit, other_unit = ("epochs", "steps") if stored.training.steps is None else ("steps", "epochs")
+    if config[other_unit] != stored[other_unit]:
         if config["total_examples"] and unit == "epochs":
-            other = "total_examples"
+            other_unit = "total_examples"
         raise ValueError(
-            f"the run in {path} is counted in {flag(unit)}: leave out {flag(other)}, or "
+            f"the run in {path} is counted in {flag(unit)}: leave out {flag(other_unit)}, or "
             f"{how_to_branch(path)}"
         )
     if stored["total_examples"] and config["total_examples"]:
         unit = "total_examples"
     stored_length = stored[unit]
     length = config[unit] or 0
+    # The length is fixed if some setting is defined relative to it.
     why_fixed = ""
-    scaled = stored.scaled_to_length
-    in_percent = [name for name in user_objects.RATES if "%" in str(config[name])]
-    if scaled:
-        why_fixed = f"with {flag(scaled, stored[scaled])}"
-    elif in_percent:
-        why_fixed = f"since {flag(in_percent[0], config[in_percent[0]])} counts in shares of the run,"
+    scaled_setting = stored.scaled_to_length
+    percent_schedules = [name for name in user_objects.RATES if "%" in str(config[name])]
+    if scaled_setting:
+        why_fixed = f"with {flag(scaled_setting, stored[scaled_setting])}"
+    elif percent_schedules:
+        why_fixed = (
+            f"since {flag(percent_schedules[0], config[percent_schedules[0]])} counts in "
+            "shares of the run,"
+        )
     elif config["byte_budget"] is not None:
         why_fixed = f"since {flag('byte_budget')} is spread over the whole run,"
-    differs = f"{flag(unit)} is {length}, but {stored_length} in the run in {path}"
+    difference = f"{flag(unit)} is {length}, but {stored_length} in the run in {path}"
     if why_fixed and length != stored_length:
         raise ValueError(
-            f"{differs}: {why_fixed} it cannot be changed; leave it out, or {how_to_branch(path)}"
+            f"{difference}: {why_fixed} it cannot be changed; leave it out, or {how_to_branch(path)}"
         )
     if length < stored_length:
-        raise ValueError(f"{differs}: it can only be made longer")
+        raise ValueError(f"{difference}: it can only be made longer")
     directory = RunDirectory(path)
     epochs = stored.training.epochs
     is_over = (

@@ -1,4 +1,9 @@
-"""`Run`: the one driver of training, for the command, `runner.train` and the rows of a table."""
+"""`Run`: the one driver of training, for the command, `runner.train` and the rows of a table.
+
+A `Journal` holds a run's history, and a `Progress` its state. An `Epoch` is a `Progress` with the
+metrics of its validation, if it had one; `after` holds an `Epoch` for each run. A snapshot is the copy
+of the state that a supervisor process holds in memory for recovery.
+"""
 
 import contextlib
 import functools
@@ -42,6 +47,7 @@ OnPhase = Callable[[str], object]
 """Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
 
 Callback = Callable[[EpochMetrics], object]
+"""Called with the metrics of each validation. It ends the run by returning True."""
 
 EpochTrainer = Callable[
     [Journal, Progress, Path, Callable[[int], bool], OnPhase], Generator[list[Epoch]]
@@ -123,13 +129,13 @@ class Run:
                 directory.require_checkpoints()
             log.info("there is no checkpoint to resume from: the run begins again at epoch 0")
         _require_usable_disk(journal)
-        if (
-            left_behind and directory.writes
-        ):  # The next saves could replace or delete those checkpoints.
+        # The next saves could replace or delete the checkpoints that the restored state has not passed.
+        if left_behind and directory.writes:
             log.warning(directory.set_aside(left_behind))
             directory.rewrite(journal)
         memory.trim()  # This frees the buffers of the restore, to make room for the snapshot.
-        # The snapshot precedes all files: without it, a restarted trainer takes them for another run's.
+        # The snapshot is taken before any file is written. A restarted trainer without a snapshot would
+        # take the files for another run's.
         snapshots.take_first(journal, progress, has_snapshot)
         processes.barrier("the first snapshot")
         if is_new:
@@ -195,10 +201,10 @@ class Run:
         self.saver.should_stop = should_stop
         hooks = Hooks(enter, shown.step, self.saver.pause_request)
         engine = self.group.engine
-        folders = log_folders
-        if not folders and self.directory is not None:
-            folders = [self.directory.path]
-        records = list[Record]()
+        writer_folders = log_folders
+        if not writer_folders and self.directory is not None:
+            writer_folders = [self.directory.path]
+        records: list[Record] = []
         with contextlib.ExitStack() as stack:
             # The variables of a `for` statement would keep a run's first state alive while it trains.
             writers = [
@@ -206,7 +212,7 @@ class Run:
                     logs.Log(journal.setup.config.output.log, journal, progress, folder)
                 )
                 for journal, progress, folder in zip(
-                    self.journals, self.progress, folders, strict=False
+                    self.journals, self.progress, writer_folders, strict=False
                 )
             ]
             stack.enter_context(self._saved_after_errors())
@@ -228,12 +234,12 @@ class Run:
                     self._check_scores(after)
                     if _ends_run(callback, after) or self.saver.is_stopped:
                         break
-                    if self.epoch < engine.settings.epochs:  # The steps need the mean replica's memory.
+                    if self.epoch < engine.settings.epochs:  # Free the mean replica for the steps.
                         self.progress = [progress._replace(mean=None) for progress in self.progress]
                         after.clear()
-            is_alone = engine.processes.size == 1
+            is_single_process = engine.processes.size == 1
             examples_at_once = loop.scored_at_once(engine)
-            with stoppable(lambda: is_alone and hooks.must_stop(), examples_at_once):
+            with stoppable(lambda: is_single_process and hooks.must_stop(), examples_at_once):
                 records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
                 writer.end(record.result)
@@ -242,7 +248,11 @@ class Run:
     def _saved_if_stuck(
         self, interrupts: Interrupts | None
     ) -> contextlib.AbstractContextManager[contextlib.AbstractContextManager[object]]:
-        """See `snapshots.saved_if_stuck`. Only a single run can have a supervisor, and so snapshots."""
+        """Returns a context that saves the snapshot if training does not pause soon after a signal.
+
+        The context yields a lock to hold while snapshots or checkpoints are written. Only a single run
+        can have a supervisor, and so snapshots.
+        """
         if self.group.engine.processes.snapshots is None:
             return contextlib.nullcontext(contextlib.nullcontext())
         (journal,) = self.journals
@@ -295,11 +305,12 @@ class Run:
         """Adds an epoch to each run's journal, snapshot and file of metrics."""
         try:
             self.saver.confirm_first()
-        finally:  # if that save has failed, this state is saved in its place
+        finally:  # If the previous save has failed, this state is saved in its place.
             for journal, epoch in zip(self.journals, after, strict=True):
                 journal.add(*epoch)
         for journal, (progress, metrics) in zip(self.journals, after, strict=True):
-            snapshots.take(journal, progress.resumable)  # first, since the disk may be full
+            # The snapshot comes before the file, since the disk may be full.
+            snapshots.take(journal, progress.resumable)
             if metrics is not None and self.directory is not None:
                 self.directory.append_metrics(metrics)
 
@@ -339,10 +350,12 @@ class Run:
         if len(engine.local_workers) < settings.num_workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
-        tested = group_evaluation.evaluate(self.group, self.progress, [setup.test for setup in members])
-        records = list[Record]()
+        test_evaluations = group_evaluation.evaluate(
+            self.group, self.progress, [setup.test for setup in members]
+        )
+        records: list[Record] = []
         for setup, journal, progress, evaluated in zip(
-            members, self.journals, self.progress, tested, strict=True
+            members, self.journals, self.progress, test_evaluations, strict=True
         ):
             result = _checked_result(setup, progress, evaluated)
             records.append(journal.record(progress, result))
@@ -385,6 +398,7 @@ def _ends_run(callback: Callback | None, after: Sequence[Epoch]) -> bool:
 
 
 def _require_usable_disk(journal: Journal) -> None:
+    """Checks that the disk supports the renaming of files, unless the run saves no checkpoints."""
     if journal.setup.config.output.checkpoint_every != 0:
         require_renames(journal.checkpoints.path, f"checkpoints in {journal.checkpoints.path}")
 
@@ -392,5 +406,6 @@ def _require_usable_disk(journal: Journal) -> None:
 def _checked_result(setup: RunSpec, progress: Progress, known: evaluation.Evaluated | None) -> Result:
     """Checks the task's scores on the final mean replica, and then evaluates the run."""
     mean = mean_replica.of(setup, progress)
+    # The first two fields of the mean replica are its parameters and its model state.
     score_checks.require_means(setup, lambda: mean[:2], seed=0)
     return evaluation.result(setup, progress._replace(mean=mean), known)

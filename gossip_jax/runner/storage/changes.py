@@ -2,6 +2,11 @@
 
 An identity consists of named parts, such as "loss" or "training data", each with a digest. A part that
 cannot be compared is reported as unknown, and never counts as equal.
+
+A run's provenance has a `Start` for each time that it began or resumed. Three kinds of evidence go with
+the digests. A sketch and an outline summarise a part's floats, so that rounding can be told from an
+edit. A reading is a digest of the batches that a worker has read. A replay runs a part again on what
+the run has recorded, and compares the results.
 """
 
 import contextlib
@@ -38,6 +43,7 @@ from gossip_jax.runner.util.messages import log
 Start = Mapping[str, Any]
 """An entry of a run's provenance, which describes its start or one resumption."""
 
+# The packages whose versions can change the digest of a program.
 _SOFTWARE = ("gossip_jax", "jax", "jaxlib", "optax", "flax", "python")
 _DISPLAY_NAMES = {"stream": "training data", "revision": "built-in task or protocol"} | IN_MEMORY
 # The key, in the last start of a finished run, of the entries that replace its identity.
@@ -83,8 +89,8 @@ class Changes(NamedTuple):
     @classmethod
     def of_all(cls, several: Iterable[Changes]) -> Changes:
         """Returns the union of several results, in order and without duplicates."""
-        changed = list[str]()
-        unknown = list[tuple[str, str]]()
+        changed: list[str] = []
+        unknown: list[tuple[str, str]] = []
         for changes in several:
             changed.extend(changes.changed)
             unknown.extend(changes.unknown)
@@ -117,7 +123,7 @@ def described(identity: Identity) -> dict[str, Any]:
     entry: dict[str, Any] = {"batch_size": batch_size, "parts": digests}
     if identity.is_own:
         entry["about"] = identity.data.description
-    floats_by_part = dict[str, Floats]()
+    floats_by_part: dict[str, Floats] = {}
     for name, digest in parts.items():
         floats = floats_of(digest)
         if floats is not None:
@@ -136,6 +142,7 @@ def warning(identity: Identity) -> str | None:
     if identity.data.has_version and identity.is_own:
         return None
     parts = identity.parts(identity.config.training.micro_batch)
+    # Comparing the parts with themselves leaves only those that cannot be compared.
     incomparable = differences({}, parts, parts)
     if not incomparable:
         return None
@@ -149,8 +156,10 @@ def starts_in(notes: Mapping[str, Any]) -> list[Start]:
     The last entry receives the controller's decisions, the readings of the data and the faults so far.
     """
     *previous, last = notes["provenance"]
-    so_far = {name: notes[name] for name in ("decisions", "readings", "faults") if name in notes}
-    return [*previous, last | so_far]
+    logged_entries = {
+        name: notes[name] for name in ("decisions", "readings", "faults") if name in notes
+    }
+    return [*previous, last | logged_entries]
 
 
 def since(
@@ -171,24 +180,24 @@ def since(
     """
     starts = [_with_accepted(start) for start in starts]
     workers = set(workers)
-    results = list[Changes]()
+    results: list[Changes] = []
 
     # Each worker is compared with the latest stored identity that includes it.
-    unmatched = set(workers)
+    unmatched_workers = set(workers)
     known_by_checksum = set(workers)  # the workers whose data has no stored description
     has_same_description = True
     for start in reversed(starts):
         for stored in start.get("identity", ()):
-            matched = unmatched & set(stored.get("workers", workers))
-            if not matched:
+            matched_workers = unmatched_workers & set(stored.get("workers", workers))
+            if not matched_workers:
                 continue
-            unmatched -= matched
+            unmatched_workers -= matched_workers
             results.append(_compare_identity(start, stored, present))
             if stored.get("about") is not None:
-                known_by_checksum -= matched
+                known_by_checksum -= matched_workers
                 if stored["about"] != present.data.description:
                     has_same_description = False
-    if unmatched:  # early releases stored no identity
+    if unmatched_workers:  # early releases stored no identity
         changed, unknown = earlier.changes(starts, present.config, present.frozen)
         results.append(Changes(changed, unknown))
 
@@ -200,9 +209,9 @@ def since(
 
     if replays:
         # A part that is in doubt already would only fail to replay, or be named twice.
-        so_far = Changes.of_all(results)
+        changes_so_far = Changes.of_all(results)
         for name in _REPLAYS:
-            if not so_far.concerns(name):
+            if not changes_so_far.concerns(name):
                 results.append(_replay(name, starts, present, workers))
     return Changes.of_all(results)
 
@@ -233,7 +242,7 @@ def has_same_training_data(starts: Sequence[Start], present: Identity, worker: i
     if not present.is_own or stored["about"] != present.data.description:
         return False
     parts = {name: part for name, part in present.data.parts().items() if name.startswith("training")}
-    if "training data" not in parts and "training data" in stored["parts"]:  # it is now a stream
+    if "training data" not in parts and "training data" in stored["parts"]:  # The data is now a stream.
         return False
     if of_parts(last, stored, parts, present).changed:
         return False
@@ -250,9 +259,8 @@ def of_split(start: Start, present: Identity, num_held_out: int) -> Changes:
     if start.get("validated_on_test") or start.get("validation_examples", num_held_out) != num_held_out:
         return Changes(("number of held-out examples",))
     stored = _first_identity(start)
-    if (
-        stored.get("about") is None or present.data.description is None
-    ):  # a checksum stands for the data
+    # Without a description of the data, only its checksum can be compared.
+    if stored.get("about") is None or present.data.description is None:
         has_other = _has_other_data([start], present, {0}, any_order=False)
         return Changes(("data",) if has_other else ())
     if present.data.has_version and stored["about"] != present.data.description:
@@ -268,8 +276,8 @@ def differences(
     An incomplete digest makes a part unknown, unless `has_version` says that the user has named a
     version of the dataset, which then stands for what the digest lacks.
     """
-    changed = list[str]()
-    unknown = list[tuple[str, str]]()
+    changed: list[str] = []
+    unknown: list[tuple[str, str]] = []
     for name in {**stored, **present}:
         before = stored.get(name, "")
         after = present.get(name, "")
@@ -291,15 +299,14 @@ def differences(
 
 
 def of_parts(start: Start, stored: Mapping[str, Any], parts: Parts, present: Identity) -> Changes:
-    """Compares some of the present parts with one of a start's identities. Rounding is no change."""
-    before = dict[str, str | None]()
+    """Compares some of the present parts with one of a start's identities. It allows for rounding."""
+    before: dict[str, str | None] = {}
     after = Parts()
-    doubts = list[tuple[str, str]]()
+    doubts: list[tuple[str, str]] = []  # each part that rounding may have changed, with the reason
     for name, digest in parts.items():
         old_digest = stored["parts"].get(name, "")
-        if (
-            name in IN_MEMORY and not old_digest
-        ):  # those columns were in a file, or were not yet compared
+        # The run has no digest of these columns if they were in a file, or were not yet compared.
+        if name in IN_MEMORY and not old_digest:
             continue
         if old_digest != digest and INCOMPLETE not in (old_digest, digest):
             stored_floats = Computed.stored(start, stored, name)
@@ -499,7 +506,8 @@ def are_mixed(starts: Sequence[Start]) -> bool:
     """Returns whether runs of one task and batch size are known to have trained different models."""
     if any("accepted_changes" in start or _ACCEPTED_LATER in start for start in starts):
         return True
-    first_by_setup = dict[object, Start]()  # digests are comparable only within one setup
+    # Digests are comparable only at the same batch size and software versions.
+    first_by_setup: dict[object, Start] = {}
     for start in starts:
         identities = start.get("identity")
         if not identities:
@@ -515,7 +523,8 @@ def _software_difference(start: Start) -> str:
     """Describes the first difference in software or hardware since a start; empty if there is none."""
     before = start["versions"] | {"the platform": start["devices"][0].partition(":")[0]}
     after = provenance.versions() | {"the platform": jax.default_backend()}
-    before["the processor"] = start.get("processor") or provenance.processor()  # it rounds constants
+    # The processor matters because it rounds a program's constants.
+    before["the processor"] = start.get("processor") or provenance.processor()
     after["the processor"] = provenance.processor()
     for name in (*_SOFTWARE, "the platform", "the processor"):
         if before.get(name) != after.get(name):
@@ -528,13 +537,14 @@ def _has_other_data(
 ) -> bool:
     """Returns whether a worker last trained on data with another checksum in `Dataset.about`."""
     num_workers = present.config.training.workers
-    stored_by_worker = dict[str, str]()
+    stored_by_worker: dict[str, str] = {}
     for start in starts:
         if "data" not in start:
             continue
         data = earlier.with_checksum(start["data"], present.about)
-        unordered = data.get("unordered_sha256", 0)  # 0, so that two absent checksums are unequal
-        if any_order and unordered == present.about.get("unordered_sha256"):
+        # The default differs from None, so that two absent checksums are unequal.
+        unordered_checksum = data.get("unordered_sha256", 0)
+        if any_order and unordered_checksum == present.about.get("unordered_sha256"):
             data = present.about
         stored_by_worker |= provenance.identities_by_worker(data, num_workers)
     checksum = provenance.identity(present.about)
