@@ -45,6 +45,7 @@ _TASK_SETTINGS = (
     "validation_examples",
     "aggregate_statistics",
 )
+"""The shared settings that are dropped when another task replaces a table's task."""
 
 
 def table(
@@ -74,7 +75,7 @@ def table(
     """Trains the missing runs of a table in this process, as `gossip-jax table` does.
 
     The same call resumes after an interrupt, and trains nothing if all runs have finished. If the
-    code or the data of a row have changed, it is trained anew. Its earlier runs stay in the folder,
+    code or the data of a row have changed, it is trained again. Its earlier runs stay in the folder,
     and count again if the edit is undone.
 
     Args:
@@ -92,14 +93,14 @@ def table(
         `config`, if it names them.
       epochs: train for this many epochs instead of the table's. Such runs are stored and shown
         separately.
-      steps: train for this many steps, with the same effect.
-      train_examples: train on a subset of this size, with the same effect.
+      steps: train for this many steps. Such runs are separate too.
+      train_examples: train on a subset of this size. Such runs are separate too.
       runs_at_once: the most runs to train together in one program. "auto": as many as fill a device,
         or with a `callback` one.
       jobs: only one, since this process holds the devices.
       on_nan: what to do when a worker diverges, as in `Config`.
       backend: where the replicas are placed, as in `Config`.
-      steps_per_launch: as in `Config`.
+      steps_per_launch: the steps in one call of a compiled program, as in `Config`.
       data_dir: the directory that holds the datasets.
       download: download a missing dataset into it.
       cache: cache compiled programs and decoded datasets.
@@ -198,11 +199,14 @@ def _plan_runs(file: TableFile, options: TableOptions) -> Agenda:
         *options.warnings(rows),
         *matcher.warnings,
     ]
-    without_model = [path for path in record_paths if path.exists() and not model_path(path).exists()]
-    if options.keep_models and without_model:
+    records_without_model = [
+        path for path in record_paths if path.exists() and not model_path(path).exists()
+    ]
+    if options.keep_models and records_without_model:
         warnings.append(
-            f"{len(without_model)} of the runs finished without {flag('keep_models')}, and have no "
-            f"model; to train one again, move its record out of {options.out / 'runs' / table.group}"
+            f"{len(records_without_model)} of the runs finished without {flag('keep_models')}, and "
+            f"have no model; to train one again, move its record out of "
+            f"{options.out / 'runs' / table.group}"
         )
     return Agenda(
         lambda: [list_runs()], lambda: list_runs(guess=True), [table], warnings, matcher.datasets
@@ -335,7 +339,10 @@ class _Converter:
     def _settings(
         self, settings: Mapping[str, Any], label: str, shared: Mapping[str, Any]
     ) -> dict[str, Any]:
-        """Converts a mapping of settings, and leaves out those that are None."""
+        """Converts a mapping of settings, and leaves out those that are None.
+
+        `shared` holds the table's settings, which a row cannot unset by None.
+        """
         require_known(settings.keys() - {"published", "expand", "baseline"}, SETTINGS)
         converted: dict[str, Any] = {}
         for name, value in settings.items():

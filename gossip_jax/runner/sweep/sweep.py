@@ -2,6 +2,11 @@
 
 It can be stopped at any time, and repeats no run. A failure stops only the runs that depend on what has
 failed. It needs neither the main thread nor a process of its own, and reports through `outlook`.
+
+A process trains a run only while it holds the run's *claim*, which is a file in the results folder. The
+*backlog* lists the runs that have no record. Once a run has passed its checks, the backlog also has its
+*kind*: a value that is equal for the runs that can train in one program. The backlog *has news* when
+a dataset's download has ended.
 """
 
 import contextlib
@@ -49,7 +54,7 @@ class Agenda(NamedTuple):
     """The runs that a command wants. Its functions are asked again when runs have finished."""
 
     stages: Callable[[], Iterable[Sequence[PlannedRun]]]
-    """Yields the runs that are known so far."""
+    """Yields the runs that are known so far, in lists (stages) that are trained in order."""
     expected: Callable[[], Sequence[PlannedRun]]
     """Returns all runs, to be counted, with a guess at the choices of rows that are still tuned."""
     tables: Sequence[Table] = ()
@@ -60,7 +65,7 @@ class Agenda(NamedTuple):
     is_by_priority: bool = False
     """Whether a run gives way when the data of an earlier one arrives."""
     callback: Callable[..., object] | None = None
-    """See `runner.table`."""
+    """The user's callback, as given to `runner.table`. It may end a run."""
 
 
 class Sweep:
@@ -72,10 +77,10 @@ class Sweep:
       console: shows each run's progress.
       report: gets the notes, the failures and the other events.
       deadline: a time of `time.monotonic`, at which the run is saved and the sweep ends.
-      should_stop: polled from any thread; True has the same effect.
+      should_stop: polled from any thread; returning True has the same effect as the deadline.
       command: an identifier that the processes of one command share. Default: a random one.
       skipped: the records of runs to leave out.
-      jobs: the number of the command's processes. Runs form at least so many groups.
+      jobs: the number of the command's processes. Compatible runs are divided among them.
     """
 
     def __init__(
@@ -98,7 +103,8 @@ class Sweep:
         self._deadline = deadline
         self._should_stop = should_stop
         self._jobs = jobs
-        self._most_that_fit = dict[Hashable, int]()
+        # For each kind of run that has run out of memory, this holds the largest group to try next.
+        self._most_that_fit: dict[Hashable, int] = {}
         self._claims = Claims(command or secrets.token_hex(8))
         self._backlog = Backlog(
             options.out, agenda.tables, agenda.datasets, self._claims, report, skipped
@@ -115,9 +121,10 @@ class Sweep:
         backlog.warn(self._agenda.warnings)
         with contextlib.closing(self._claims), contextlib.closing(backlog):
             while True:
-                before = len(backlog.known), len(backlog.missing)
+                old_counts = len(backlog.known), len(backlog.missing)
                 self._go_through_stages()
-                has_changed = backlog.has_news or before != (len(backlog.known), len(backlog.missing))
+                new_counts = len(backlog.known), len(backlog.missing)
+                has_changed = backlog.has_news or old_counts != new_counts
                 if not (backlog.missing or has_changed):
                     return
                 is_stopped = bool(backlog.missing) and self._is_stopped()
@@ -131,9 +138,9 @@ class Sweep:
         return self._should_stop() or time.monotonic() >= self._deadline
 
     def _go_through_stages(self) -> None:
-        """Trains what it can of each stage. It ends when data arrives, which changes the order."""
+        """Trains the available runs of each stage, until arriving data changes their order."""
         backlog = self._backlog
-        queue = dict[Key, None]()  # an ordered set
+        queue: dict[Key, None] = {}  # an ordered set
         backlog.collect_downloads()
         backlog.expected = distinct(self._agenda.expected())
         self._report(Expected(backlog.entries(backlog.expected)))
@@ -148,17 +155,17 @@ class Sweep:
                 return
 
     def _wait(self) -> bool:
-        """Waits until a run has ended, or there is one to train. Returns False if it is stopped."""
+        """Waits until a run has ended, or there is one to train. Returns False after a stop."""
         backlog = self._backlog
         num_missing = len(backlog.missing)
         downloading = [run.config.task.name for run in backlog.missing.values() if backlog.awaited(run)]
         for name in dict.fromkeys(downloading):
             self._report(Note(f"waiting for the download of {name}", is_common=True))
         # A checked run that is still missing is being trained by another process.
-        num_taken = len(backlog.missing.keys() & backlog.kinds.keys())
-        if num_taken:
-            noun = "runs" if num_taken > 1 else "run"
-            self._report(Note(f"waiting for {num_taken} {noun} of other processes", is_common=True))
+        num_claimed = len(backlog.missing.keys() & backlog.kinds.keys())
+        if num_claimed:
+            noun = "runs" if num_claimed > 1 else "run"
+            self._report(Note(f"waiting for {num_claimed} {noun} of other processes", is_common=True))
         while len(backlog.missing) == num_missing and not backlog.has_news:
             if self._train_next(list(backlog.missing)):
                 break
@@ -172,7 +179,7 @@ class Sweep:
         backlog = self._backlog
         results = self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
-        awaited = set[Download]()  # the downloads that more urgent runs wait for
+        awaited: set[Download] = set()  # the downloads that more urgent runs wait for
 
         def must_stop() -> bool:
             if self._is_stopped():
@@ -187,7 +194,7 @@ class Sweep:
                     awaited.add(download)
             if self._is_stopped() or backlog.has_news:
                 continue
-            run_claims = dict[PlannedRun, Claim]()
+            run_claims: dict[PlannedRun, Claim] = {}
             for run in group:
                 claim = self._claim(run)
                 if claim:
@@ -203,21 +210,22 @@ class Sweep:
 
     def _groups(self, runs: Sequence[PlannedRun]) -> Iterator[list[PlannedRun]]:
         """Yields the runs in groups that can train together, in the order of each group's first run."""
-        wanted = 1 if self._agenda.callback else self._options.runs_at_once  # a callback may end a run
-        alike: dict[tuple[int, Hashable], list[PlannedRun]] = {}
+        # A callback may end a run, so each run then trains alone.
+        wanted_size = 1 if self._agenda.callback else self._options.runs_at_once
+        compatible_runs: dict[tuple[int, Hashable], list[PlannedRun]] = {}
         for run in runs:
             kind, default_size = self._backlog.kinds.get(run.key, (None, 1))
             if kind is None:
                 max_size = 1
             else:
-                max_size = default_size if wanted == "auto" else wanted
+                max_size = default_size if wanted_size == "auto" else wanted_size
                 max_size = min(max_size, self._most_that_fit.get(kind, max_size))
             key = run.key if max_size == 1 else (kind, _position(run, self._results))
-            alike.setdefault((max_size, key), []).append(run)
-        for (max_size, _), compatible in alike.items():
+            compatible_runs.setdefault((max_size, key), []).append(run)
+        for (max_size, _), compatible in compatible_runs.items():
             num_groups = max(math.ceil(len(compatible) / max_size), self._jobs)
-            size = math.ceil(len(compatible) / num_groups)
-            for group in itertools.batched(compatible, size, strict=False):
+            group_size = math.ceil(len(compatible) / num_groups)
+            for group in itertools.batched(compatible, group_size, strict=False):
                 yield list(group)
 
     def _claim(self, run: PlannedRun) -> Claim | None:
@@ -243,7 +251,10 @@ class Sweep:
     def _train_or_give_up(
         self, run_claims: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]
     ) -> None:
-        """Trains runs together. If that fails, those that may be healthy resume from a checkpoint."""
+        """Trains claimed runs together, and gives up on those that fail.
+
+        If a group fails, its runs that may be healthy resume from a checkpoint, in smaller groups.
+        """
         backlog = self._backlog
         pending_groups = [list(run_claims)]
         while pending_groups and not must_stop():
@@ -263,7 +274,8 @@ class Sweep:
                 )
             except Exception as error:
                 failure = Failure.of(error, label)
-                group = [run for run in group if run.key in backlog.missing]  # some may have records
+                # Some runs may have got their records before the error.
+                group = [run for run in group if run.key in backlog.missing]
                 if isinstance(error, ClaimLost) or not all(run_claims[run].is_held for run in group):
                     self._report(Note(f"{label}: another process has taken it over"))
                 elif len(group) > 1 and (isinstance(error, DoesNotFitError) or is_out_of_memory(error)):
@@ -275,7 +287,8 @@ class Sweep:
                     pending_groups += [[run] for run in group]
                 elif group:
                     backlog.give_up(group, failure._replace(is_in_training=True))
-            # Programs and the frames of an error are in reference cycles. A run's arrays are not.
+            # Only programs and the frames of an error need a collection: they are in reference cycles,
+            # and a run's arrays are not.
             if backlog.free_programs(run_claims) or not is_finished:
                 gc.collect()
             self._report(Ended(is_finished))
@@ -313,25 +326,30 @@ class Sweep:
             callback = functools.partial(
                 keywords.call, self._agenda.callback, row=only.label, seed=only.seed, config=only.config
             )
-        folders = [run.logs(results) for run in runs] if self._options.log else []
-        for folder in folders:
+        log_folders = [run.logs(results) for run in runs] if self._options.log else []
+        for folder in log_folders:
             folder.mkdir(parents=True, exist_ok=True)
         with redirected(log, note):
             if len(runs) > 1:
                 log.info(f"training together: {'; '.join(backlog.label([run]) for run in runs)}")
             training = Run.of_table([backlog.set_up(run) for run in runs], checkpoints)
-            descriptions = list[str]()  # The runs may differ in the values that these show, such as p.
+            # Each run is described, since the runs may differ in values such as p.
+            descriptions: list[str] = []
             for setup in training.group.members:
                 descriptions.extend(factory_arguments.describe(setup.config))
             for line in dict.fromkeys(descriptions):
                 log.info(line)
             display = EpochProgress(self._console, label, training.group.engine, training.step, show)
             stopwatch = Stopwatch("compiling")
-            new_records = training.train(display, None, stopwatch.enter, must_stop, callback, folders)
+            new_records = training.train(
+                display, None, stopwatch.enter, must_stop, callback, log_folders
+            )
             if not new_records:
                 return False
-        ended = zip(runs, new_records, checkpoints, training.journals, training.progress, strict=True)
-        for run, record, saved, journal, progress in ended:
+        outcomes = zip(
+            runs, new_records, checkpoints, training.journals, training.progress, strict=True
+        )
+        for run, record, run_checkpoints, journal, progress in outcomes:
             run_claims[run].require_held()
             model = model_path(run.record_path(results))
             ownership.set_aside(model, "is from an earlier run", _rename_over_file)
@@ -342,7 +360,7 @@ class Sweep:
             backlog.drop([run])
             with contextlib.suppress(OSError):  # the next command deletes what is left
                 run.record_path(results).with_suffix(records.DIVERGED).unlink(missing_ok=True)
-                saved.delete()
+                run_checkpoints.delete()
             run_claims[run].finish()
         self._report(Note(f"{label}, took {stopwatch}"))
         return True
@@ -356,8 +374,8 @@ def _regrouped(
     Each new size of group compiles again, so only the first attempt forms a smaller group. The other
     seeds of the diverged row train alone, since they are likely to diverge too.
     """
-    together = list[PlannedRun]()
-    alone = list[list[PlannedRun]]()
+    together: list[PlannedRun] = []
+    alone: list[list[PlannedRun]] = []
     for run in group:
         if is_first_attempt and run.name != diverged.name:
             together.append(run)
@@ -375,17 +393,20 @@ def _position(run: PlannedRun, results: Path) -> object:
 
 
 def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress) -> None:
-    """Writes a finished run as a run directory with its last and its kept checkpoints, all at once."""
+    """Writes a finished run as a run directory, with its last checkpoint and those that it keeps.
+
+    The directory is filled under a hidden name, so it appears at `path` only when it is complete.
+    """
     directory = RunDirectory(path.with_name(f".{path.name}.partial"))
     shutil.rmtree(directory.path, ignore_errors=True)
     directory.make()
-    saved = journal.checkpoints
+    training_checkpoints = journal.checkpoints
     journal.checkpoints = directory.checkpoints
     journal.checkpoints.path.mkdir()
-    for position in saved.positions():
+    for position in training_checkpoints.positions():
         if journal.is_kept(position):
             name = folder_name(position)
-            copy_contents(saved.path / name, journal.checkpoints.path / name)
+            copy_contents(training_checkpoints.path / name, journal.checkpoints.path / name)
     journal.start_save(progress)
     journal.checkpoints.finish()
     directory.rewrite(journal)

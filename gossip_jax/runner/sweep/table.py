@@ -1,4 +1,9 @@
-"""A table of experiments: its rows, the settings of their runs, and the names of their folders."""
+"""A table of experiments: its rows, the settings of their runs, and the names of their folders.
+
+A table's `expand` makes several rows from one row of its file, which is their *origin*. A *size* is one
+combination of the expanded values, such as a number of workers and a model, and a *method* is what is
+compared at each size. A row's *grid* lists the values to tune, and a *choice* is one point of the grid.
+"""
 
 import dataclasses
 import hashlib
@@ -20,16 +25,20 @@ from gossip_jax.runner.util.flag_names import flag
 
 _IN_EVERY_NAME = ("protocol", "workers", "p", "period", "alpha")
 _MAX_FOLDER_BYTES = 255
-_MAX_SLUG = 80
-_POINTS_PER_CURVE = 25
+_MAX_SLUG = 80  # characters
+_POINTS_PER_CURVE = 25  # a long run validates about this many times
 
 LENGTH_IN_NAME = re.compile(r"(-\d+examples)?-\d+(epochs|steps|total)$")
+"""Matches the end of a folder's name, which gives the `Length` of its runs."""
 
 Choice = tuple[Any, ...]
 """One value for each name in a row's grid, in the grid's order."""
 
 Values = tuple[tuple[str, Any], ...]
-"""Values by name: that of a setting, or of an entry such as "optimizer_args.b2", which holds text."""
+"""Pairs of a name and a value. A name is a setting, or an argument such as "optimizer_args.b2".
+
+The value of an argument is text.
+"""
 
 TUNING_SEED = 0
 """The seed of the tuning runs. It counts in a tuned row's results only if it was asked for."""
@@ -50,9 +59,14 @@ class Length(NamedTuple):
     def of(cls, settings: Resolved | Mapping[str, Any]) -> Length:
         """Returns the length in a config, or in the settings of a record."""
         steps = settings["steps"]
-        size = settings["train_examples"]
-        total = settings["total_examples"]
-        return cls(None if steps else settings["epochs"], size, None if total else steps, total)
+        train_examples = settings["train_examples"]
+        total_examples = settings["total_examples"]
+        return cls(
+            None if steps else settings["epochs"],
+            train_examples,
+            None if total_examples else steps,
+            total_examples,
+        )
 
     @property
     def amount(self) -> tuple[int, str]:
@@ -74,7 +88,7 @@ class Length(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An item of a list in `expand`. It has several values if they are coupled."""
+    """An item of a list in `expand`. It has several values if it sets several settings together."""
 
     name: str  # as reports show it, such as "small" or "workers = 16"
     values: Values
@@ -132,13 +146,13 @@ class Row:
     eval_every: int | None = None
     """The setting as the table gives it. The default in `config` holds only for the full length."""
     once_in_names: Values = ()
-    """Settings with which its stored folders may be named; the migrations say which."""
+    """Settings from which an earlier release may have named its folders; the migrations say which."""
     suffix: str = ""
     """Added to the folder name if an earlier row with other settings has the same name."""
     version: str = ""
     """Tells the runs of the row's present code and data from others. It is part of the folder name."""
     kept: tuple[tuple[str, Any], ...] = ()
-    """The earlier defaults with which its runs began."""
+    """The defaults of an earlier release with which its runs began, and which they keep."""
     warnings: tuple[str, ...] = ()
     """Messages about the settings of the table that do not take effect in this row."""
 
@@ -196,10 +210,10 @@ class Row:
         elif validation_examples is not None and train_examples != config.data.train_examples:
             # Validation should not take longer than training on so few examples.
             validation_examples = min(validation_examples, max(train_examples // 5, 1))
-        is_supported = config.spec.tolerates_dropout or on_nan in ("stop", "continue")
+        is_on_nan_supported = config.spec.tolerates_dropout or on_nan in ("stop", "continue")
         shortened = config.replace(
             seed=seed,
-            on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
+            on_nan=on_nan if on_nan and is_on_nan_supported else config.faults.on_nan,
             epochs=epochs,
             steps=steps,
             total_examples=total_examples,
@@ -220,6 +234,7 @@ class Row:
         choice = []
         for name, values in self.grid:
             value = value_of(settings, name)
+            # An argument, which has a dotted name, may be spelled differently in the run's settings.
             if "." in name and value is not None and value not in values:
                 spellings = [text for text in values if keywords.is_spelling_of(text, value)]
                 if spellings:
@@ -254,8 +269,10 @@ class Row:
         if not (self.grid and self.configure):
             return self
         config = self.configure(choice)
-        tuned = (name.partition(".")[0] for name, _ in self.grid)
-        return dataclasses.replace(self, config=config, own_settings=(*self.own_settings, *tuned))
+        tuned_settings = (name.partition(".")[0] for name, _ in self.grid)
+        return dataclasses.replace(
+            self, config=config, own_settings=(*self.own_settings, *tuned_settings)
+        )
 
     def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
@@ -421,15 +438,16 @@ def best_choice(metric: Metric, scores: Mapping[Choice, float]) -> Choice:
 
 
 def value_of(settings: Resolved | Mapping[str, Any], name: str) -> Any:
-    """Returns the value of a setting, or the text of an entry; None if there is no such entry."""
-    setting, _, entry = name.partition(".")
-    return keywords.by_name(settings[setting]).get(entry) if entry else settings[setting]
+    """Returns a setting's value, or the text of an argument such as "optimizer_args.b2", or None."""
+    setting, _, argument = name.partition(".")
+    return keywords.by_name(settings[setting]).get(argument) if argument else settings[setting]
 
 
 def slug(text: str) -> str:
     """Returns a short name that is safe in paths and links. Different texts get different names."""
     if re.fullmatch(rf"(?!\.)[A-Za-z0-9._-]{{1,{_MAX_SLUG}}}", text):
         return text
+    # The hyphen and the digest take 9 characters.
     readable = re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip(".-")[: _MAX_SLUG - 9]
     return f"{readable}-{digest(text)}" if readable else digest(text)
 

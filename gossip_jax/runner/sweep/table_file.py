@@ -1,4 +1,9 @@
-"""The file format of tables: validation, limits, and the copy that a results folder keeps."""
+"""The file format of tables: validation, limits, and the copy that a results folder keeps.
+
+A table's `expand` makes several rows from one row of the file, whose label is their *origin*. A row's
+*version* tells the runs of its present code and data from others. A *copy* is the file's text, followed
+by all that a report would otherwise need from other files.
+"""
 
 import dataclasses
 import itertools
@@ -22,6 +27,7 @@ from gossip_jax.runner.sweep.table import CHOSEN_BY, Entry, Row, Table, slug
 from gossip_jax.runner.util import escaping, ownership
 
 MAX_BYTES = 2**20
+"""The largest size of a table's file."""
 MAX_ROWS = 1_000
 MAX_LABEL = 1_000
 """Characters in the title or in a row's label."""
@@ -31,7 +37,7 @@ _INSTALLED = Path(__file__).parent / "thesis"
 _RESOLVED = "resolved"
 """The section of a copy with what came from outside the file: its name, other tables and tasks."""
 _VERSIONS_HEADER = f"[{_RESOLVED}.versions]"
-"""The header of a copy's last part, which each command writes anew."""
+"""The header of a copy's last part, which each command rewrites."""
 _MAX_COPY_BYTES = 8 * MAX_BYTES
 
 # tomllib needs memory quadratic in the length of a dotted key, so a limit on size cannot catch these.
@@ -79,8 +85,8 @@ def locate(table: Path) -> Path:
 def dumps(content: dict[str, Any]) -> str:
     """Returns a table as TOML. Its `expand` keeps its order, on which the names of its rows depend."""
     others = {key: value for key, value in content.items() if key != "expand"}
-    first = f"expand = {_inline(content['expand'])}\n" if "expand" in content else ""
-    return first + tomli_w.dumps(others)
+    expand_line = f"expand = {_inline(content['expand'])}\n" if "expand" in content else ""
+    return expand_line + tomli_w.dumps(others)
 
 
 def _inline(value: object) -> str:
@@ -108,9 +114,8 @@ def save_copy(table: Table, results: Path) -> None:
         "versions": {row.label: row.version for row in table.rows if row.version or row.expanded},
         "command": {"file": os.fsencode(table.file).decode(errors="replace"), "seeds": sorted(seeds)},
     }
-    first_part = table.copy.partition(f"\n{_VERSIONS_HEADER}\n")[
-        0
-    ].rstrip()  # The table may be a copy itself.
+    # The table may have been read from a copy, whose last part is then replaced.
+    first_part = table.copy.partition(f"\n{_VERSIONS_HEADER}\n")[0].rstrip()
     text = f"{first_part}\n\n{tomli_w.dumps({_RESOLVED: last_part})}"
     ownership.write(copy_path(table, results), text.encode())
 
@@ -131,7 +136,7 @@ def stored_versions(table: Table, results: Path) -> dict[str, str]:
 
 
 def with_stored_versions(table: Table, results: Path) -> Table:
-    """Returns a table whose rows have the runs that were trained last, with the seeds asked for."""
+    """Returns the table with the rows' versions and the seeds that its copy in `results` records."""
     versions = stored_versions(table, results)
     copy = _stored_copy(table, results)
     versioned_rows = (
@@ -161,7 +166,15 @@ class TableFile:
         where: str | None = None,
         content: dict[str, Any] | None = None,
     ):
-        """Parses the text of the file `where`, unless Python gives its `content`."""
+        """Parses a table and checks its top-level keys, or raises ValueError.
+
+        Args:
+          name: the table's name, which is that of its file without the suffix.
+          text: the table as TOML.
+          directory: where the table's relative paths start.
+          where: the file's path as the user gave it. Default: messages use `name`.
+          content: the parsed table, if it comes from Python. `text` is then not parsed.
+        """
         self.name = name
         self._text = text
         self.directory = directory
@@ -203,19 +216,20 @@ class TableFile:
     def max_workers(self) -> int:
         """The most workers of any row. CPU devices must be made before a task's code uses JAX."""
         shared_workers = self._content.get("settings", {}).get("workers", DEFAULTS["workers"])
-        most = 1
+        most_workers = 1
         for origin, entries in self._expanded:
             expanded = rows.values_of(self._lists[origin], entries)
             settings = self._content["rows"][origin] | dict(expanded)
             workers = settings.get("workers", shared_workers)
             if type(workers) is int and workers <= LIMITS["workers"]:  # `table` refuses other values
-                most = max(most, workers)
-        return most
+                most_workers = max(most_workers, workers)
+        return most_workers
 
     def table(self, import_tasks: bool = True) -> Table:
         """Returns the validated table, or raises ValueError."""
         content = self._content
         rows_by_full_label = self._rows(import_tasks)
+        # Several full labels may lead to the same row, which the table holds once.
         table_rows = list({row.label: row for row in rows_by_full_label.values()}.values())
         shared = self._shared()
         for row in table_rows:
@@ -228,11 +242,11 @@ class TableFile:
         if len(metrics) > 1:
             labels = " and ".join(sorted(metric.label for metric in metrics))
             raise ValueError(f"{self._where}: all rows must be scored by one metric; got {labels}")
-        allowed = dict.fromkeys([*content["rows"], *(row.label for row in table_rows)])
+        allowed_baselines = dict.fromkeys([*content["rows"], *(row.label for row in table_rows)])
         for name in (content.get("baseline"), *(row.baseline for row in table_rows)):
             if name is not None and not any(name in row.aliases for row in table_rows):
                 raise ValueError(
-                    f"{self._where}: baseline must be {' or '.join(allowed)}; got {name!r}"
+                    f"{self._where}: baseline must be {' or '.join(allowed_baselines)}; got {name!r}"
                 )
         table = Table(
             name=slug(self.name),
@@ -281,7 +295,7 @@ class TableFile:
         return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else self._file
 
     def _expand(self) -> list[tuple[str, tuple[Entry, ...]]]:
-        """Returns the label in the file of each row, with one entry of each of its lists."""
+        """Returns each expanded row as its origin, and one entry from each list of its `expand`."""
         expanded_rows: list[tuple[str, tuple[Entry, ...]]] = []
         for origin, row in self._content["rows"].items():
             with prefixed(f"{self._where}, row {origin}"):
@@ -290,10 +304,10 @@ class TableFile:
                 rows.require_whole_label(origin, row)
                 self._lists[origin] = rows.expansions(self._content.get("expand", {}), row)
                 lists = [expansion.entries for expansion in self._lists[origin]]
-                count = len(expanded_rows) + math.prod(len(entries) for entries in lists)
-                if count > MAX_ROWS:
+                num_rows = len(expanded_rows) + math.prod(len(entries) for entries in lists)
+                if num_rows > MAX_ROWS:
                     raise ValueError(
-                        f"expand makes {count:,} rows up to here; the limit is {MAX_ROWS:,}"
+                        f"expand makes {num_rows:,} rows up to here; the limit is {MAX_ROWS:,}"
                     )
             expanded_rows += [(origin, entries) for entries in itertools.product(*lists)]
         return expanded_rows
@@ -324,7 +338,7 @@ class TableFile:
         """
         shared = self._shared()
         label_by_full_label: dict[str, str] = {}
-        by_label: dict[str, Row] = {}
+        rows_by_label: dict[str, Row] = {}
         num_choices = 0
         for origin, entries in self._expanded:
             expanded = rows.values_of(self._lists[origin], entries)
@@ -341,23 +355,23 @@ class TableFile:
                 row = rows.make(origin, expanded, inherited, row_in_file, place)
                 row = dataclasses.replace(row, version=self.versions.get(row.label, ""))
 
-                first = by_label.setdefault(row.label, row)
-                if (first.origin, first.expanded) != (origin, row.expanded):
+                first_row = rows_by_label.setdefault(row.label, row)
+                if (first_row.origin, first_row.expanded) != (origin, row.expanded):
                     raise ValueError("another row has this label too")
-                by_label[row.label] = rows.placed(first, self._lists[origin], entries)
+                rows_by_label[row.label] = rows.placed(first_row, self._lists[origin], entries)
                 label_by_full_label[full_label] = row.label
 
-                if first is row:
+                if first_row is row:
                     num_choices += math.prod(len(values) for _, values in row.grid)
                 if num_choices > MAX_CHOICES:
                     raise ValueError(
                         f"the grids up to this row have {num_choices:,} combinations of values; the "
                         f"limit is {MAX_CHOICES:,}"
                     )
-        return {full_label: by_label[label] for full_label, label in label_by_full_label.items()}
+        return {full_label: rows_by_label[label] for full_label, label in label_by_full_label.items()}
 
     def _place(self, label: str, settings: dict[str, Any], import_tasks: bool) -> dict[str, Any]:
-        """Returns where a row's code is, and what a copy says about that code."""
+        """Returns the settings that locate a row's code, and those by which a copy describes it."""
         if import_tasks and self._is_copy and _has_objects(settings):
             raise ValueError("it has objects from Python, so only that program can run it")
         place: dict[str, Any] = {"task_dir": self.directory}
@@ -421,9 +435,9 @@ def _loads(text: str) -> dict[str, Any]:
     except RecursionError:
         raise ValueError("values are nested too deeply") from None
     except ValueError as error:
-        number = re.search(r"at line (\d+)", str(error))
-        index = int(number[1]) - 1 if number else -1
-        line = text.split("\n")[index][:1000]
+        line_match = re.search(r"at line (\d+)", str(error))
+        line_index = int(line_match[1]) - 1 if line_match else -1
+        line = text.split("\n")[line_index][:1000]
         raise ValueError(f"not TOML: {error}{_syntax_hint(line)}") from error
 
 
@@ -443,14 +457,14 @@ def _syntax_hint(line: str) -> str:
 
 def _has_objects(settings: dict[str, Any]) -> bool:
     """Returns whether the settings in a copy stand for objects that Python gave."""
-    if "task" in settings and ":" not in str(
-        settings["task"]
-    ):  # the name of a `Task`, and no FILE:NAME
+    # A task that does not have the form FILE:NAME is the name of a `Task` object.
+    if "task" in settings and ":" not in str(settings["task"]):
         return True
     return any(is_from_python(value) for value in settings.values())
 
 
 def _section(value: Any, key: str) -> dict[str, Any]:
+    """Returns the value of `key`, or raises ValueError if it is not a TOML table."""
     if not isinstance(value, dict):
         raise ValueError(f"{key} must be a table; got {value!r}")
     return value

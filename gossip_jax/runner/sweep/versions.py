@@ -1,7 +1,10 @@
 """Finds the stored runs of each row as it is now, and sets aside those of other code or data.
 
+A run's *identity* holds the digests of the code and the data that it depends on. Its *provenance* has
+an entry for each time that it started or resumed. A *choice* is one point of a row's tuning grid.
+
 A row's `version` is a part of its folders' names. It is chosen by comparing the identities that the
-folders hold, so that an upgrade, which may change every digest, never starts a row anew by itself.
+folders hold, so that an upgrade, which may change every digest, never restarts a row by itself.
 """
 
 import contextlib
@@ -34,7 +37,7 @@ from gossip_jax.runner.trainer.programs.program import Programs
 from gossip_jax.runner.util.flag_names import flag
 from gossip_jax.runner.util.messages import log
 
-_VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
+_VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")  # a folder's stem and its version
 _PER_RUN_SETTINGS = ("seed", "epochs", "steps", "total_examples", "eval_every")
 """The settings in which the runs of one row may differ."""
 
@@ -46,7 +49,7 @@ class _StoredRun(NamedTuple):
     kept: dict[str, Any]  # the earlier defaults with which it began
     settings: Mapping[str, Any]
     provenance: Sequence[changes.Start]
-    record: Path | None
+    record: Path | None  # None if the run is unfinished
     has_other_parent: bool = False  # whether it started from another run than the row does now
 
 
@@ -76,26 +79,30 @@ class Matcher:
         rows: list[Row] = []
         labels_by_note: dict[str, list[str]] = {}
         folders = _folders_by_stem(table, out)
-        latest = table_file.stored_versions(table, out)
+        latest_versions = table_file.stored_versions(table, out)
         table = respelled(table, _first_runs(out, table.group, folders))
         for row in table.rows:
             row = dataclasses.replace(row, version="")
-            stored = self._stored_runs(table, row, folders)
+            runs_by_version = self._stored_runs(table, row, folders)
             is_selected = labels is None or row.label in labels
             if is_selected and row.config["init_from"]:
                 table_so_far = dataclasses.replace(table, rows=(*rows, row))
-                for version, runs in stored.items():
-                    stored[version] = [
+                for version, runs in runs_by_version.items():
+                    runs_by_version[version] = [
                         self._with_parent_compared(table_so_far, row, run) for run in runs
                     ]
-            version, note = self._version(row, stored, latest.get(row.label), is_selected)
+            version, note = self._version(
+                row, runs_by_version, latest_versions.get(row.label), is_selected
+            )
             config = self._options.config_of(row) if is_selected else row.config
             length = Length.of(config) if is_selected else None
-            runs = [run for run in stored.get(version, ()) if Length.of(run.settings) == length]
-            kept = {name: value for run in runs for name, value in run.kept.items()}
-            rows.append(dataclasses.replace(row, version=version, kept=tuple(kept.items())))
+            runs = [
+                run for run in runs_by_version.get(version, ()) if Length.of(run.settings) == length
+            ]
+            earlier_defaults = {name: value for run in runs for name, value in run.kept.items()}
+            rows.append(dataclasses.replace(row, version=version, kept=tuple(earlier_defaults.items())))
             starts = [start for run in runs for start in run.provenance]
-            for text in (note, describe_kept(kept, config, starts)):
+            for text in (note, describe_kept(earlier_defaults, config, starts)):
                 if text:
                     labels_by_note.setdefault(text, []).append(row.label)
         for text, noted_labels in labels_by_note.items():
@@ -117,7 +124,7 @@ class Matcher:
         return None
 
     def _with_parent_compared(self, table: Table, row: Row, run: _StoredRun) -> _StoredRun:
-        """Returns a stored run with a note on whether the row now starts from another run or step."""
+        """Returns a stored run with `has_other_parent` set, if the row now starts from elsewhere."""
         planned_parent = self._options.parent_run(table, row, run.config["seed"])
         if planned_parent is not None:
             stored_folder = Path(run.provenance[0]["started_from"]["folder"]).parent.name
@@ -136,9 +143,16 @@ class Matcher:
     def _version(
         self, row: Row, stored: Mapping[str, list[_StoredRun]], latest: str | None, is_selected: bool
     ) -> tuple[str, str]:
-        """Returns the version that a row has now, and a note if that is not simply the latest one."""
+        """Returns the version that a row has now, and a note if that is not simply the latest one.
+
+        Args:
+          row: the row, without a version.
+          stored: the row's stored runs, by version.
+          latest: the version with which the row was last run, if the table's copy records it.
+          is_selected: whether the command is to train this row.
+        """
         if not stored:
-            version = self._new_version(row, taken=()) if is_selected else ""
+            version = self._new_version(row, taken_versions=()) if is_selected else ""
             return version, ""
         if latest is None or latest not in stored:
             latest = max(
@@ -174,14 +188,18 @@ class Matcher:
             record = changes.accepted_later(records.read(run.record), differences, identity)
             records.write(run.record, record)
 
-    def _new_version(self, row: Row, taken: Collection[str]) -> str:
-        """Returns a name from the row's identity, which processes with other code will not choose."""
+    def _new_version(self, row: Row, taken_versions: Collection[str]) -> str:
+        """Returns a version for a row that no stored runs match.
+
+        It is a digest of the row's identity, so processes with other code choose another. The first
+        version of a row with a published dataset and no code of the user's is empty.
+        """
         config = self._options.placed(row.config)
         is_published = registry.is_published(
             config.data.task, config.data.dataset, config.data.text_file
         )
         has_user_code = any(user_objects.is_own(config[name]) for name in user_objects.SETTINGS)
-        if is_published and not has_user_code and not taken:
+        if is_published and not has_user_code and not taken_versions:
             return ""
         parts = None
         identity = self._traced_identity(config)
@@ -193,7 +211,9 @@ class Matcher:
                 config["task_info"],
             ]
         version = digest(repr(parts))
-        while version in taken:  # The row differs from that version in another choice of its grid.
+        while (
+            version in taken_versions
+        ):  # The row differs from that version in another choice of its grid.
             version = digest(version)
         return version
 
@@ -233,7 +253,7 @@ class Matcher:
         return Identity(config, dataset, frozen, programs.digests)
 
     def _traced_identity(self, config: Resolved) -> Identity | None:
-        """Like `_identity`, but returns None if the task fails.
+        """Returns the computed identity of a run, or None if its data is absent or its task fails.
 
         The row's runs then report the failure, and the other rows can still train.
         """
@@ -288,9 +308,9 @@ def _has_other_info(run: _StoredRun) -> bool:
     present_info = run.config["task_info"]
     if stored_info is None or present_info is None:
         return stored_info != present_info
-    edited = {
-        name for name, _ in set(stored_info.defaults) ^ set(present_info.defaults)
-    } - run.config.named
+    differing_defaults = set(stored_info.defaults) ^ set(present_info.defaults)
+    # A default does not matter if the row sets that setting itself.
+    edited = {name for name, _ in differing_defaults} - run.config.named
     return stored_info.scored != present_info.scored or bool(edited)
 
 
@@ -337,7 +357,8 @@ def _runs_in(
         if path.name in finished:
             continue
         checkpoints = Checkpoints(path)
-        with contextlib.suppress(OSError):  # resuming reports what cannot be read
+        # An unfinished run is described by its newest readable checkpoint. Resuming reports any damage.
+        with contextlib.suppress(OSError):
             for position in reversed(checkpoints.positions()):
                 with contextlib.suppress(ValueError, KeyError, TypeError):
                     notes = checkpoints.notes(position, WHOLE)

@@ -13,6 +13,8 @@ __path__: list[str] = []
 
 
 class _Finder:
+    """Finds a module of this package at the path that its name encodes."""
+
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         package, _, hex_path = name.rpartition(".")

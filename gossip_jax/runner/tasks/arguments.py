@@ -13,6 +13,7 @@ from gossip_jax.runner.util import keywords
 SCORED_STEP = 2**30
 """The `step` of a loss that serves as the score. By then, any annealing has ended."""
 
+# For each function of a task: the arguments that it always gets, and those that it may name.
 _POSITIONAL = {
     "init": ("key",),
     "loss": ("params", "batch"),
@@ -63,7 +64,7 @@ def needs_key(score: Function) -> bool:
 
 
 def _takes_after_batch(function: Function, name: str) -> bool:
-    """Returns whether a function takes a keyword argument, beyond its parameters and its batch."""
+    """Returns whether a function takes the argument `name`, other than in its first two places."""
     first_two = list(parameters_of(function).values())[:2]
     positional = [parameter.name for parameter in first_two if parameter.kind not in _VARIADIC]
     return keywords.takes(function, name) and name not in positional

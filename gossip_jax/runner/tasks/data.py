@@ -72,8 +72,8 @@ class LazyExamples:
 
     Attributes:
       fetch: `(indices, is_batch) -> arrays`. Unless `is_batch`, the result also has the columns that
-        cannot be stacked, such as strings. An index plus k times the length of the source means that
-        example in pass k of the training.
+        cannot be stacked, such as strings. The index `i + k * len(source)` means example i in the
+        k-th pass over the training set.
       require: takes the columns that the task reads, which must be stackable from then on.
       indices: the positions of these examples in the source.
       sample: a few examples from all parts of the source, as arrays without strings.
@@ -110,8 +110,8 @@ class LazyExamples:
         """
         example_bytes = sum(leaf[0].nbytes for leaf in jax.tree.leaves(self.sample))
         max_examples = min(_PART_BYTES // max(example_bytes, 1), _PART_EXAMPLES)
-        size = max(max_examples // multiple, 1) * multiple
-        return (self[start : start + size] for start in range(0, len(self), size))
+        part_length = max(max_examples // multiple, 1) * multiple
+        return (self[start : start + part_length] for start in range(0, len(self), part_length))
 
 
 def read(examples: PyTree) -> PyTree:
@@ -139,7 +139,8 @@ def classes_of(
 ) -> np.ndarray | None:
     """Returns a task's `labels` or `groups` of some examples, or None if it has no such function.
 
-    A source is read from end to end on the first call, and the result is cached.
+    `classify` applies that function to arrays of examples, and `indices` selects among `examples`. A
+    source is read from end to end on the first call, and the result is cached.
     """
     if not isinstance(examples, LazyExamples):
         return classify(take(examples, indices))
@@ -209,9 +210,10 @@ def checksum(arrays: Iterable[np.ndarray]) -> str:
     digest = hashlib.sha256()
     for array in arrays:
         digest.update(repr(array.shape).encode())
-        rows = max(2**20 * len(array) // max(array.size, 1), 1)
-        for start in range(0, len(array), rows):
-            digest.update(array[start : start + rows].tobytes())
+        # A chunk holds about 2**20 values.
+        rows_per_chunk = max(2**20 * len(array) // max(array.size, 1), 1)
+        for start in range(0, len(array), rows_per_chunk):
+            digest.update(array[start : start + rows_per_chunk].tobytes())
     return digest.hexdigest()
 
 
@@ -275,6 +277,7 @@ def shard[T](train: T, num_workers: int) -> T:
 
 
 def _split_order(num_examples: int, key: Array) -> np.ndarray:
+    """Returns the permutation [num_examples] whose first entries are held out for validation."""
     return permutations(key, Purpose.SPLIT, np.empty((1, 0)), num_examples)[0]
 
 
@@ -310,7 +313,7 @@ def is_numeric(array: np.ndarray) -> bool:
 
 def without_strings(examples: PyTree) -> PyTree:
     """Returns the examples without strings and other objects. Only `groups` and `labels` read those."""
-    if isinstance(examples, LazyExamples):  # `read` leaves them out
+    if isinstance(examples, LazyExamples):  # `read` leaves out a source's strings.
         return examples
     if all(is_numeric(leaf) for leaf in jax.tree.leaves(examples)):
         return examples

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-_AUTOMATIC = ".4g"
+_AUTOMATIC = ".4g"  # the `report_format` with which `in_report` chooses the digits
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -38,7 +38,7 @@ class Metric:
     has_perplexity: bool = False
     format: str = ".4g"
     report_format: str = _AUTOMATIC
-    # It only waives a check, so it is not stored, and runs with and without it are the same.
+    # This field only waives a check, so it is not stored, and does not tell runs apart.
     is_in_batch: bool = dataclasses.field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:

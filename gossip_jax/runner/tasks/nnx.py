@@ -2,6 +2,8 @@
 
 All three are NNX's pure dicts. They do not hold the random streams: each call reseeds the streams from
 its key, so the streams differ between workers, steps and micro-batches, and need no checkpoint.
+
+A *sown* value is one that a module stores with `Module.sow` during a call, such as an auxiliary loss.
 """
 
 import dataclasses
@@ -41,7 +43,7 @@ class LossAsScore:
     Attributes:
       loss: `(params, batch, state, frozen, key) -> (loss, state, values)` in evaluation mode. The
         trainer traces it to find whether it is still random or stateful in that mode.
-      names: the names of the task's metrics. Further values of the loss with these names are scores.
+      names: the names of the task's metrics. The loss's other values with these names are scores.
       is_declared: whether the user gave `score=loss`.
     """
 
@@ -92,6 +94,7 @@ def parts(
         return model
 
     def first_model() -> Any:
+        """Returns the model of seed 0, with concrete arrays."""
         # The model is not traced, since NNX would take a plain array for a static attribute and store
         # its tracer. `ensure_compile_time_eval` would also fold constants within JAX's lowering.
         with jax.core.eval_context():
@@ -100,6 +103,7 @@ def parts(
     # This is lazy, since the first use of JAX fixes the number of CPU devices.
     @retracing.once_per_call
     def shapes() -> _Split:
+        """Returns the model's graph, and the shapes of its variables."""
         split = _Split(*nnx.split(first_model(), nnx.RngState, trained_filter, nnx.Param, ...))
         if not split.params:
             raise ValueError(f"the model has no variable to train: none matches wrt={trained_filter!r}")
@@ -141,6 +145,7 @@ def parts(
         )
 
     def init(key: Array) -> tuple[PyTree, ...]:
+        """Returns the initial parameters and state."""
         if not shapes().frozen:
             return initial(make(key))[:2]
         # The frozen values are those of the first model, whatever the key. Values that are drawn from
@@ -178,6 +183,7 @@ def parts(
             model, spare_key = merge(params, state, frozen, key, trains)
             nnx.pop(model, lambda path, _: path in sown)
             result = keywords.call(function, model, batch, key=spare_key)
+        # Sown variables, and in evaluation all intermediates, keep their values from before the call.
         unchanged = {
             path: variable
             for path, variable in nnx.to_flat_state(_filled(shapes().state, state))
@@ -197,15 +203,17 @@ def parts(
         key: Array,
         step: Array | None = None,
     ) -> Any:
+        """The task's loss: returns the user's loss, the new state, and any other values."""
         result, state = run(
             functools.partial(loss_at, step), params, batch, state, frozen, key, trains=True
         )
         if not isinstance(result, tuple):
             return result, state
-        value, *further = result
-        return value, state, *further
+        value, *other_values = result
+        return value, state, *other_values
 
     def evaluate(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
+        """Returns the loss in evaluation mode, the new state, and the loss's other values."""
         result, state = run(
             functools.partial(loss_at, None), params, batch, state, frozen, key, trains=False
         )
@@ -213,13 +221,13 @@ def parts(
         return value, state, values
 
     def score(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree) -> Any:
-        def of_model(model: PyTree, batch: PyTree, key: Array) -> PyTree:
+        def score_model(model: PyTree, batch: PyTree, key: Array) -> PyTree:
             function = task_arguments["score"]
             offered = {"key": key} if arguments.needs_key(function) else {}
             with arguments.naming_unknown(function, "score", ("key",)):
                 return function(model, batch, **offered)
 
-        return run(of_model, params, batch, state, frozen, jax.random.key(0), trains=False)[0]
+        return run(score_model, params, batch, state, frozen, jax.random.key(0), trains=False)[0]
 
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
@@ -252,18 +260,18 @@ def parts(
 def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
     """Returns the streams' keys and counts as `nnx.reseed` sets them, and the next key."""
     leaves, structure = jax.tree.flatten(streams)
-    fresh = []
-    number = 0
+    new_leaves = []
+    num_streams = 0
     for leaf in leaves:
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-            stream_key = jax.random.fold_in(key, number)
-            number += 1
+            stream_key = jax.random.fold_in(key, num_streams)
+            num_streams += 1
             if leaf.shape:  # stacked layers have a key each
                 stream_key = jax.random.split(stream_key, leaf.shape)
-            fresh.append(stream_key)
+            new_leaves.append(stream_key)
         else:
-            fresh.append(jnp.zeros(leaf.shape, leaf.dtype))
-    return jax.tree.unflatten(structure, fresh), jax.random.fold_in(key, number)
+            new_leaves.append(jnp.zeros(leaf.shape, leaf.dtype))
+    return jax.tree.unflatten(structure, new_leaves), jax.random.fold_in(key, num_streams)
 
 
 def _filled(template: PyTree, values: PyTree) -> PyTree:
@@ -290,9 +298,11 @@ def _sown_paths(model: Any, before: PyTree) -> set[_Path]:
     nodes = dict(nnx.iter_graph(model))
     paths: set[_Path] = set()
     for path, variable in nnx.to_flat_state(before):
-        old = [jnp.shape(leaf) for leaf in jax.tree.leaves(variable)]
-        new = [jnp.shape(leaf) for leaf in jax.tree.leaves(nodes.get(path))]
-        if len(old) != len(new) or (old != new and isinstance(variable, nnx.Intermediate)):
+        old_shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(variable)]
+        new_shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(nodes.get(path))]
+        if len(old_shapes) != len(new_shapes) or (
+            old_shapes != new_shapes and isinstance(variable, nnx.Intermediate)
+        ):
             paths.add(path)
     return paths
 

@@ -37,16 +37,18 @@ def entries(folder: Path) -> list[Path]:
 def files(folder: Path, parents: frozenset[Path] = frozenset()) -> Iterator[Path]:
     """Yields the visible files at any depth. It follows links, but not in a cycle.
 
+    `parents` holds the resolved paths of the enclosing folders, which are not entered again.
+
     Raises:
       OSError: a folder cannot be read, or a link is broken.
     """
-    real = folder.resolve()
-    if real in parents:
+    resolved = folder.resolve()
+    if resolved in parents:
         return
     for path in entries(folder):
         path.stat()  # raises for a broken link, which the tests below would skip
         if path.is_dir():
-            yield from files(path, parents | {real})
+            yield from files(path, parents | {resolved})
         elif path.is_file():
             yield path
 

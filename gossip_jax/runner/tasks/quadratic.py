@@ -67,10 +67,10 @@ def load(data_dir: Path | None) -> Dataset:
     random = np.random.default_rng(0)
     label = np.repeat(np.arange(_NUM_CLASSES, dtype=np.int32), _CLASS_SIZE)
     solutions = 1 + random.normal(size=(_NUM_CLASSES, _DIMENSION))
-    lengths = random.uniform(0.5, 1.5, size=(_NUM_CLASSES, _DIMENSION))
-    inputs = lengths[label] * random.normal(size=(len(label), _DIMENSION))
+    input_scales = random.uniform(0.5, 1.5, size=(_NUM_CLASSES, _DIMENSION))
+    inputs = input_scales[label] * random.normal(size=(len(label), _DIMENSION))
     target = (inputs * solutions[label]).sum(axis=1)
-    # Shuffled, so that --train-examples takes examples of all classes.
+    # The examples are shuffled, so that --train-examples takes examples of all classes.
     order = random.permutation(len(label))
     train = take(Equations(inputs.astype(np.float32), target.astype(np.float32), label), order)
     # The score ignores its examples, so one is enough.

@@ -18,7 +18,7 @@ Shards = Literal["iid", "dirichlet", "by_label", "two_pieces", "dirichlet_unequa
 EQUAL = ("iid", "dirichlet", "by_label")
 """The partitions of `divide`. The others are those of `divide_unequally`."""
 
-_MAX_DRAWS = 1_000
+_MAX_DRAWS = 1_000  # attempts of `dirichlet_unequal` to give every worker an example
 
 
 def divide[T](
@@ -57,16 +57,19 @@ def divide[T](
     classes, class_index = np.unique(labels[order], return_inverse=True)
     if shards == "by_label":
         rank = random.permutation(len(classes))
-        taken = order[np.argsort(rank[class_index], kind="stable")]
+        example_order = order[np.argsort(rank[class_index], kind="stable")]
     else:
-        taken = order[_dirichlet_order(class_index, len(classes), num_workers, alpha, random)]
-    return data.shard(data.take(train, taken), num_workers)
+        example_order = order[_dirichlet_order(class_index, len(classes), num_workers, alpha, random)]
+    return data.shard(data.take(train, example_order), num_workers)
 
 
 def divide_unequally[T](
     train: T, ids: np.ndarray, num_workers: int, shards: Shards, alpha: float, key: Array
 ) -> T:
-    """Like `divide`, but uses every example. Each leaf is an array of W objects, the workers' arrays.
+    """Divides the whole training set into shards that may differ in size.
+
+    Each leaf of the result is an array of W objects, the workers' arrays. The arguments are those of
+    `divide`, except for `ids` [n].
 
     `ids` are the examples' classes or, for `by_group`, their group IDs. `by_group` deals the IDs to the
     workers round-robin, in ascending order. `two_pieces` sorts by class, cuts 2 W pieces, and gives
@@ -77,26 +80,29 @@ def divide_unequally[T](
       ValueError: a worker would have no example.
     """
     random = _generator(key)
-    names, index = np.unique(ids, return_inverse=True)
+    distinct_ids, id_index = np.unique(ids, return_inverse=True)
     if shards == "by_group":
-        available = len(names)
+        max_workers = len(distinct_ids)
         unit = "groups"
     else:
-        available = len(ids) // 2
+        max_workers = len(ids) // 2
         unit = "pairs of examples"
-    if available < num_workers:
+    if max_workers < num_workers:
         raise ValueError(
-            f"with {flag('shards', shards)}, {flag('workers')} must be at most the {available} {unit} "
-            f"in the training set; got {num_workers}"
+            f"with {flag('shards', shards)}, {flag('workers')} must be at most the {max_workers} "
+            f"{unit} in the training set; got {num_workers}"
         )
-    owner = index % num_workers
-    by_class = np.argsort(index, kind="stable")
+    # `owner` [n] is the worker of each example. It starts as for `by_group`; other modes overwrite it.
+    owner = id_index % num_workers
+    class_order = np.argsort(id_index, kind="stable")
     if shards == "two_pieces":
         piece = np.arange(len(ids)) * 2 * num_workers // len(ids)
-        owner[by_class] = random.permutation(2 * num_workers)[piece] // 2
+        owner[class_order] = random.permutation(2 * num_workers)[piece] // 2
     elif shards == "dirichlet_unequal":
-        counts = _dirichlet_counts(np.bincount(index), num_workers, alpha, random)
-        owner[by_class] = np.repeat(np.tile(np.arange(num_workers), len(names)), counts.ravel())
+        counts = _dirichlet_counts(np.bincount(id_index), num_workers, alpha, random)
+        owner[class_order] = np.repeat(
+            np.tile(np.arange(num_workers), len(distinct_ids)), counts.ravel()
+        )
     ends = np.cumsum(np.bincount(owner))
     indices_by_worker = np.split(np.argsort(owner, kind="stable"), ends[:-1])
 
@@ -140,24 +146,27 @@ def _dirichlet_order(
     alpha: float,
     random: np.random.Generator,
 ) -> np.ndarray:
-    """Returns the indices of the first worker's examples, then the second's, and so on: int [n]."""
+    """Returns the indices of the first worker's examples, then the second's, and so on: int [n].
+
+    `class_index` is int [n], the class of each example, from 0 to `num_classes - 1`.
+    """
     remaining = [list(np.flatnonzero(class_index == number)) for number in range(num_classes)]
-    size = len(class_index) // num_workers
-    taken: list[int] = []
+    shard_size = len(class_index) // num_workers
+    example_order: list[int] = []
     for _ in range(num_workers):
-        wanted = random.dirichlet(np.full(num_classes, alpha))
-        needed = size
-        while needed:
+        drawn_proportions = random.dirichlet(np.full(num_classes, alpha))
+        num_needed = shard_size
+        while num_needed:
             available = np.array([len(examples) for examples in remaining])
-            proportions = np.where(available > 0, wanted, 0.0)
+            proportions = np.where(available > 0, drawn_proportions, 0.0)
             if not proportions.sum() > 0:  # all its classes have run out
                 proportions = available.astype(float)
-            counts = random.multinomial(needed, proportions / proportions.sum())
+            counts = random.multinomial(num_needed, proportions / proportions.sum())
             possible_counts = np.minimum(counts, available).tolist()
             for examples, count in zip(remaining, possible_counts, strict=True):
-                taken += [examples.pop() for _ in range(count)]
-                needed -= count
-    return np.array(taken)
+                example_order += [examples.pop() for _ in range(count)]
+                num_needed -= count
+    return np.array(example_order)
 
 
 def label_counts(labels: np.ndarray) -> np.ndarray:

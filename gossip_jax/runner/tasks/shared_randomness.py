@@ -30,7 +30,9 @@ def related(jaxpr: Jaxpr, chosen: set[int]) -> set[int]:
 def _draws_of_results(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
     """Returns, for each result, the numbers of the derived keys from which it was drawn.
 
-    Keys that are derived in the same way get the same number, as in two calls of `nnx.Rngs(key)`.
+    This is value numbering: two variables get the same number if the same operation computes them from
+    inputs with the same numbers. So keys that are derived in the same way count as one key, as in two
+    calls of `nnx.Rngs(key)`.
     """
     numbers: dict[Var, int] = {}
     number_of_operation: dict[Hashable, int] = {}
@@ -57,6 +59,7 @@ def _draws_of_results(jaxpr: Jaxpr) -> list[frozenset[Hashable]]:
                 (operation, position), len(number_of_operation)
             )
             if random_inputs:
+                # Deriving a key from another draws nothing. Any other result draws from its input keys.
                 draws[result] = inherited if is_key(result) else inherited | keys
     return [
         frozenset() if isinstance(variable, Literal) else draws.get(variable, frozenset())

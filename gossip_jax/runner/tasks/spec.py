@@ -16,7 +16,7 @@ from gossip_jax.runner.tasks.task import Task
 
 
 class Reader(enum.IntEnum):
-    """The versions of the reading of a user's files. Each also has the limits of all later ones."""
+    """The versions of the code that reads a user's files. Each also has the limits of later ones."""
 
     JSON_OR_TEXT = 1  # reads every file, as JSON or else as plain text
     UNREPAIRED = 2  # reads records as they stand, from all files that a dataset's card may mean
@@ -29,23 +29,26 @@ class Learner(NamedTuple):
     """A model on a dataset, as pure functions of one worker's parameters."""
 
     init: Callable[[Array], tuple[Any, Any]]
-    """key -> (params, model_state)"""
+    """Initialises the model: key -> (params, model_state)"""
     loss: Callable[[PyTree, PyTree, PyTree, Array], tuple[Array, tuple[PyTree, dict[str, Array]]]]
-    """(params, model_state, batch, key) -> (mean loss, (model_state, float32 scalars by name))"""
+    """The training loss.
+
+    (params, model_state, batch, key) -> (mean loss, (model_state, float32 scalars by name))
+    """
     score: Callable[[Any, Any, Any], dict[str, Array]]
-    """(params, model_state, examples) -> a scalar for each metric, by name"""
+    """Evaluates a model: (params, model_state, examples) -> a scalar for each metric, by name"""
     write: Callable[[Any, Any, Array], Array | str] | None = None
-    """(params, model_state, key) -> generated text, a string or uint8 [n]; called on the host"""
+    """Generates text, and is called on the host: (params, model_state, key) -> a string or uint8 [n]"""
     count: Callable[[Any], Array] | None = None  # pyright: ignore[reportIncompatibleMethodOverride]
-    """examples -> float32, the number of units that `loss` and `score` average over; None: examples"""
+    """Counts the units that `loss` and `score` average over, as float32. None counts the examples."""
     eval_batch_size: int | None = None
-    """The number of examples that `score` gets at once; None: all"""
+    """The number of examples that `score` gets at once, or None for all."""
     backward: Callable[[PyTree, PyTree, PyTree, Array], tuple[PyTree, PyTree]] | None = None
-    """If given, `gradient` calls this function instead of differentiating `loss`"""
+    """If given, `gradient` calls this function instead of differentiating `loss`."""
     finish: Callable[[PyTree], Mapping[str, float]] | None = None
-    """total of the results of `score`, which are then sums -> each metric; called on the host"""
+    """If given, `score` returns sums, and this computes each metric from their totals, on the host."""
     loss_at: Callable[[Array], Callable[..., tuple[Array, PyTree]]] | None = None
-    """steps done -> the `loss` of that step; None if the loss does not take the step"""
+    """Returns the `loss` after a number of steps. It is None if the loss does not take the step."""
 
     def at(self, steps_done: Array | None) -> Learner:
         """Returns the functions for the step that follows `steps_done` steps."""
@@ -80,8 +83,10 @@ class TaskSpec:
       uses_data_dir: whether `--data-dir` can have an effect.
       labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
       groups: `examples -> [n]`, the IDs for `--shards by_group`, or None.
-      stacked: `params -> booleans`, see `Task`; or None if the task does not say.
-      outputs_first: `params -> booleans`, see `Task`; or None if the task does not say.
+      stacked: `params -> booleans`, which mark the arrays whose first axis counts layers; or None if
+        the task does not say.
+      outputs_first: `params -> booleans`, which mark the weights of the shape [outputs, inputs, ...];
+        or None if the task does not say.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
       import_task: imports a user's task. Only for `--task`.

@@ -69,15 +69,16 @@ class Task:
         gradients. A batch with a count of 0 has loss and gradient 0, even if `loss` divides by it.
         Default: the number of examples.
       metrics: describes some or all results of `score` or `finish`; the first is the main one.
-      frozen: `() -> pytree`. These parameters are held once a device, and never trained, exchanged or
-        saved.
+      frozen: `() -> pytree`. These parameters are held once per device, and never trained, exchanged
+        or saved.
       labels: `examples -> int [n]`, the classes by which `--shards` makes non-IID shards.
       groups: `examples -> [n]`, integers or strings such as the ID of each example's user or site.
         `--shards by_group` gives worker i the i-th in ascending order.
       stacked: `params -> booleans`, a prefix of their tree that marks arrays whose first axis counts
         layers. A named `--optimizer` that works on a matrix or a layer then sees each by itself.
-      outputs_first: `params -> booleans`, likewise for weights of the shape [outputs, inputs, ...], as
-        in Equinox and PyTorch. Muon takes all others for [..., inputs, outputs], as in Flax.
+      outputs_first: `params -> booleans`, a prefix of their tree that marks weights of the shape
+        [outputs, inputs, ...], as in Equinox and PyTorch. Muon takes all others for
+        [..., inputs, outputs], as in Flax.
       sample: `params -> str`, called on the host with the mean replica and printed after training.
       export: `(params, folder)`, replaces the file that `gossip-jax export` writes by a folder.
       optimizer: each worker's optimizer, instead of `--optimizer`. Either a function
@@ -148,7 +149,7 @@ class Task:
           data: as for `Task`.
           wrt: an NNX filter of the variables to train. Any other `nnx.Param` is frozen. Default:
             `nnx.Param`.
-          **parts: further arguments of `Task`, except `init` and `frozen`. `score`, `sample` and
+          **parts: other arguments of `Task`, except `init` and `frozen`. `score`, `sample` and
             `export` get the model, in evaluation mode, in place of the parameters. The default score
             is the loss in that mode, unless it is still random or stateful there.
         """
@@ -206,6 +207,7 @@ _OPTIONAL_FUNCTIONS = (
     "eval_params",
     "finish",
 )
+# The settings that `Task.defaults` may hold, each with its type and that type's name in messages.
 _MAY_HAVE_DEFAULTS = {
     "optimizer": (str, "a name (your own is Task(optimizer=...))"),
     "learning_rate": (numbers.Real, "a number (a schedule is Task(schedule=...))"),

@@ -1,4 +1,9 @@
-"""Exact digests that also describe the floats behind them, to tell rounding from an edit."""
+"""Exact digests that also describe the floats behind them, to tell rounding from an edit.
+
+A *part* is something that a run depends on, such as a set of examples. Its floats have two short
+summaries: a *sketch* tolerates differences in the last bits, and an *outline* tolerates the coarser
+rounding of another kind of device.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple, Self

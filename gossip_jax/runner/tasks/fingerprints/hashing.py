@@ -22,9 +22,9 @@ def of_arrays(tree: PyTree) -> str:
         array = np.atleast_1d(on_host(leaf))
         dtype = jax.dtypes.canonicalize_dtype(array.dtype)
         digest.update(f"{dtype.name}{np.shape(leaf)}".encode())
-        rows = max(_CHUNK * len(array) // max(array.nbytes, 1), 1)
-        for start in range(0, len(array), rows):
-            chunk = np.ascontiguousarray(array[start : start + rows], dtype)
+        rows_per_chunk = max(_CHUNK * len(array) // max(array.nbytes, 1), 1)
+        for start in range(0, len(array), rows_per_chunk):
+            chunk = np.ascontiguousarray(array[start : start + rows_per_chunk], dtype)
             digest.update(chunk.reshape(-1).view(np.uint8).data)
     return digest.hexdigest()
 

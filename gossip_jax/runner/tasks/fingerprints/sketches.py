@@ -28,7 +28,7 @@ Sketch = Int64[np.ndarray, " 33"]
 
 _CHUNK = 1024 * _BUCKETS  # values, which fit a processor's cache
 _SHIFTS = 4093  # the number of offsets into the weights, so that chunks get different weights
-_MEAN_WEIGHT = 96
+_MEAN_WEIGHT = 96  # the mean magnitude of `_weights`
 _TOLERANCE_OF_ONE = 512  # the units by which rounding may move a single value
 _TOLERANCE_OF_EACH = 32  # the units by which rounding may move every value
 _NARROW_BITS = 7  # the last bit of a float with less than 32 bits is 2**7 units
@@ -50,9 +50,9 @@ def of(tree: PyTree, place: object = 0) -> Sketch:
         for part in parts:
             floor = _floor(part)
             exact.append((dtype.name, array.shape, floor))
-            shift = xxhash.xxh32_intdigest(repr((place, len(exact))).encode())
+            weight_shift = xxhash.xxh32_intdigest(repr((place, len(exact))).encode())
             sketch[1] += part.size
-            sketch[2:] += _buckets(part, floor, shift)
+            sketch[2:] += _buckets(part, floor, weight_shift)
     sketch[0] = int.from_bytes(bytes.fromhex(hashing.of_text(exact)), signed=True)
     return sketch
 
@@ -63,8 +63,8 @@ def are_close(sketch: Sketch, other: Sketch) -> bool:
         return False
     moved = np.abs((sketch - other)[2:].astype(float)) / _MEAN_WEIGHT
     # If some bucket has not moved at all, only a few values differ, and their errors cannot add up.
-    summed = _TOLERANCE_OF_EACH * math.sqrt(sketch[1] / _BUCKETS) if moved.all() else 0
-    return bool(moved.max() <= _TOLERANCE_OF_ONE + summed)
+    accumulated_tolerance = _TOLERANCE_OF_EACH * math.sqrt(sketch[1] / _BUCKETS) if moved.all() else 0
+    return bool(moved.max() <= _TOLERANCE_OF_ONE + accumulated_tolerance)
 
 
 def has_as_many_floats(sketch: Sketch, other: Sketch) -> bool:
@@ -86,10 +86,10 @@ def _floor(array: np.ndarray) -> float:
     """Returns the magnitude of an array's small values, below which units do not shrink any further.
 
     A value near 0 is often a difference, and has the rounding error of the larger values. The result is
-    a power of two, and the odd factor keeps round numbers away from where rounding could change it.
+    a power of two, and the factor 0.7391 keeps round numbers away from where it would jump to the next.
     """
-    count = min(array.size, _SAMPLED)
-    positions = np.arange(count) * array.size // count
+    num_sampled = min(array.size, _SAMPLED)
+    positions = np.arange(num_sampled) * array.size // num_sampled
     sample = np.abs(array.flat[positions].astype(np.float32))
     sample = np.sort(sample[(sample > 1e-30) & (sample < 1e30)])
     if not len(sample):
@@ -100,17 +100,22 @@ def _floor(array: np.ndarray) -> float:
 
 
 def _buckets(array: np.ndarray, floor: float, shift: int) -> np.ndarray:
-    """Adds up the values in units of their last bit. The bits of a float are about its logarithm."""
-    dropped = max(23 - jnp.finfo(array.dtype).nmant - _NARROW_BITS, 0)
+    """Returns the weighted sums [_BUCKETS] of an array's values, in units of their last bit.
+
+    The bits of a float, read as an integer, grow about as its logarithm, and by 1 for each last bit.
+    `floor` is added to each magnitude first, and `shift` selects the weights.
+    """
+    # A float32 has a mantissa of 23 bits.
+    dropped_bits = max(23 - jnp.finfo(array.dtype).nmant - _NARROW_BITS, 0)
     total = np.zeros(_BUCKETS, np.int64)
-    zero = np.float32(floor).view(np.int32)
+    floor_bits = np.float32(floor).view(np.int32)
     flat = array.reshape(-1) if array.flags.c_contiguous else array.flat  # neither copies the array
-    for number, start in enumerate(range(0, array.size, _CHUNK)):
+    for chunk_index, start in enumerate(range(0, array.size, _CHUNK)):
         with np.errstate(all="ignore"):
             values = flat[start : start + _CHUNK].astype(np.float32, copy=False)
-            units = ((np.abs(values) + np.float32(floor)).view(np.int32) - zero) >> dropped
+            units = ((np.abs(values) + np.float32(floor)).view(np.int32) - floor_bits) >> dropped_bits
         weighted = np.zeros(math.ceil(len(values) / _BUCKETS) * _BUCKETS, np.int64)
-        offset = (shift + number) % _SHIFTS
+        offset = (shift + chunk_index) % _SHIFTS
         weights = _weights()[offset : offset + len(values)]
         signs = values.view(np.int32) >> 31 | 1  # -1 or 1, by the sign bit
         np.multiply(units * signs, weights, out=weighted[: len(values)])
@@ -120,6 +125,7 @@ def _buckets(array: np.ndarray, floor: float, shift: int) -> np.ndarray:
 
 @functools.cache
 def _weights() -> np.ndarray:
+    """Returns fixed random weights of either sign, with magnitudes from 64 to 128."""
     random = np.random.RandomState(0)  # unlike a Generator's, its stream is the same in every NumPy
     drawn = random.randint(-64, 64, _CHUNK + _SHIFTS, np.int64)
     return drawn + np.where(drawn < 0, -64, 64)

@@ -2,6 +2,9 @@
 
 Equivalent forms give identical datasets: pixels as bytes or as floats, with the channels first, last or
 missing; labels as numbers, strings or one-hot rows.
+
+`is_partial` selects the earlier behaviour of `Reader.PARTIAL`, which skips data that is now read or
+refused. *White* is the input value that is scaled to 1.
 """
 
 import math
@@ -31,6 +34,7 @@ SPLIT_WORDS = {
     "validation": ("val", "valid", "validation"),
     "test": ("test", "testing"),
 }
+"""The words that name each split, also as part of a longer name such as seg_train."""
 _SPLIT_NAMES = SPLIT_WORDS | {
     "validation": (*SPLIT_WORDS["validation"], "dev", "eval", "evaluation"),
     "test": (*SPLIT_WORDS["test"], "holdout", "heldout"),
@@ -40,6 +44,7 @@ _SPLIT_NAMES = SPLIT_WORDS | {
 _TEST_SHARE = 5  # without a test set, one example in five is held out
 _BLOCK = 2**20  # numbers converted at once, which bounds temporary memory
 
+# The key of an array in an .npz file joins one of these words with a split's word, as in x_train.
 _INPUTS = ("x", "images", "image", "inputs", "features", "data")
 _LABELS = ("y", "labels", "label", "targets", "target")
 _NPZ_SPLITS = _SPLIT_NAMES | {"train": ("train", "", "training")}
@@ -98,12 +103,14 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
         test = validation
         validation = None
     elif validation and not is_partial and all(map(np.array_equal, test, validation)):
-        validation = test  # see `Images.selects_by`
+        # A copy of the test set must not select models. `Images.selects_by` knows it by identity.
+        validation = test
     if test is None or validation is not None:
+        # The first examples will be held out, or taken by `--train-examples`, so they must be random.
         train = data.take(train, np.random.default_rng(0).permutation(len(train.label)))
     if test is None:
-        held_out = max(len(train.label) // _TEST_SHARE, 1)
-        train, test = data.take(train, slice(held_out, None)), data.take(train, slice(held_out))
+        num_test = max(len(train.label) // _TEST_SHARE, 1)
+        train, test = data.take(train, slice(num_test, None)), data.take(train, slice(num_test))
     if len(train.label) < 2:
         raise ValueError("it has too few examples to train and validate on")
     unseen = np.setdiff1d(test.label, train.label)
@@ -142,6 +149,7 @@ def _class_indices(labels: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarr
     if values.dtype.kind == "U":
         classes.sort(key=paths.natural_key)
     index_of = {value: index for index, value in enumerate(classes)}
+    # `values` are in NumPy's order, and this holds the class index of each.
     rank = np.array([index_of[value] for value in values.tolist()], np.int32)
     return {split: rank[np.searchsorted(values, column)] for split, column in columns.items()}, classes
 
@@ -220,6 +228,7 @@ def _channels_last(array: np.ndarray) -> np.ndarray:
     if array.ndim != 4:
         return array.reshape(len(array), -1)
     _, first, middle, last = array.shape
+    # An axis of at most 4 is taken for the channels, and so is a smaller axis before a square.
     is_channels_first = last > 4 and (first <= 4 or first < middle == last)
     return array.transpose(0, 2, 3, 1) if is_channels_first else array
 
@@ -261,21 +270,26 @@ def _as_finite_floats(split: str, array: np.ndarray) -> np.ndarray:
 
 
 def _shape_of_flat_inputs(train: np.ndarray) -> tuple[int, int, int]:
-    """Returns the image shape for flat inputs [n, size].
+    """Returns the image shape for flat inputs [n, features].
 
     Pixels become a square or a row. Other features become channels, so that each feature is normalised
-    separately.
+    separately. At least 64 features count as pixels if they lie in [0, 1] or have at most 256 values.
     """
-    size = train.shape[1]
-    side = math.isqrt(size)
-    are_pixels = size >= 64 and (_in_unit_range(train) or len(np.unique(next(_blocks(train)))) <= 256)
+    num_features = train.shape[1]
+    side = math.isqrt(num_features)
+    are_pixels = num_features >= 64 and (
+        _in_unit_range(train) or len(np.unique(next(_blocks(train)))) <= 256
+    )
     if not are_pixels:
-        return 1, 1, size
-    return (side, side, 1) if side**2 == size else (1, size, 1)
+        return 1, 1, num_features
+    return (side, side, 1) if side**2 == num_features else (1, num_features, 1)
 
 
 def _statistics(images: np.ndarray, white: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Returns each channel's mean and standard deviation. A constant channel gets a deviation of 1."""
+    """Returns each channel's mean and standard deviation, in units of `white`.
+
+    `images` is [n, height, width, channels]. A constant channel gets a deviation of 1.
+    """
     channels = images.shape[-1]
     origin = images[0, 0, 0].astype(np.float64)[:, None]  # avoids cancellation if the mean is large
     total = np.zeros(channels)
@@ -285,16 +299,16 @@ def _statistics(images: np.ndarray, white: int) -> tuple[tuple[float, ...], tupl
         values -= origin
         total += values.sum(axis=1)
         squares += np.square(values, out=values).sum(axis=1)
-    count = images.size // channels
-    mean = (origin[:, 0] + total / count) / white
-    std = np.sqrt(np.maximum(squares / count - (total / count) ** 2, 0)) / white
+    num_pixels = images.size // channels
+    mean = (origin[:, 0] + total / num_pixels) / white
+    std = np.sqrt(np.maximum(squares / num_pixels - (total / num_pixels) ** 2, 0)) / white
     return tuple(mean.tolist()), tuple(np.where(std > 0, std, 1).tolist())
 
 
 def _blocks(array: np.ndarray) -> Iterator[np.ndarray]:
     """Yields views of consecutive examples, with about `_BLOCK` numbers in each view."""
-    rows = max(_BLOCK * len(array) // array.size, 1)
-    return (array[start : start + rows] for start in range(0, len(array), rows))
+    rows_per_block = max(_BLOCK * len(array) // array.size, 1)
+    return (array[start : start + rows_per_block] for start in range(0, len(array), rows_per_block))
 
 
 def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
@@ -322,8 +336,8 @@ def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
                 train_shape, _ = headers[train_inputs]
                 for name in sorted(set(archive.namelist()) - headers.keys()):
                     _check_unused(archive, name, train_shape)
-            size = sum(math.prod(shape) * dtype.itemsize for shape, dtype in headers.values())
-            check_size(size, "use fewer examples, or save images as uint8")
+            num_bytes = sum(math.prod(shape) * dtype.itemsize for shape, dtype in headers.values())
+            check_size(num_bytes, "use fewer examples, or save images as uint8")
 
             def read_array(name: str) -> np.ndarray:
                 _, dtype = headers[name]
@@ -344,14 +358,16 @@ def _array_names(
     names: list[str], split_names: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, str]]:
     """Returns the names under which an archive holds each split's inputs and labels."""
-    by_spelling = {re.sub(r"[^a-z0-9]", "", name.lower().removesuffix(".npy")): name for name in names}
+    names_by_spelling = {
+        re.sub(r"[^a-z0-9]", "", name.lower().removesuffix(".npy")): name for name in names
+    }
 
     def find(roles: tuple[str, ...], split_words: tuple[str, ...]) -> str | None:
         for word in split_words:
             for role in roles:
                 for spelling in (role + word, word + role):
-                    if spelling in by_spelling:
-                        return by_spelling[spelling]
+                    if spelling in names_by_spelling:
+                        return names_by_spelling[spelling]
         return None
 
     members = {}
@@ -377,10 +393,10 @@ def _check_unused(archive: zipfile.ZipFile, name: str, train_shape: tuple[int, .
     except ValueError:  # such as a pickled description
         return
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]", key)
-    is_named = len(shape) == len(train_shape) and any(word.lower() in _INPUTS for word in words)
-    is_alike = math.prod(shape[1:]) == math.prod(train_shape[1:]) > 1
+    has_input_name = len(shape) == len(train_shape) and any(word.lower() in _INPUTS for word in words)
+    has_input_size = math.prod(shape[1:]) == math.prod(train_shape[1:]) > 1
     has_several_rows = len(shape) > 0 and shape[0] > 1
-    if dtype.kind in "biuf" and has_several_rows and (is_named or is_alike):
+    if dtype.kind in "biuf" and has_several_rows and (has_input_name or has_input_size):
         raise ValueError(
             f"{key} looks like inputs, but is not its training, validation or test set; name the "
             f"arrays x_train, y_train, x_val, y_val, x_test and y_test, and leave out other examples"
@@ -396,7 +412,7 @@ def _header(archive: zipfile.ZipFile, name: str, is_input: bool) -> tuple[tuple[
             is_first_version = npy.read_magic(stream) == (1, 0)
             read = npy.read_array_header_1_0 if is_first_version else npy.read_array_header_2_0
             shape, _, dtype = read(stream)
-            size = archive.getinfo(name).file_size - stream.tell()
+            num_stored_bytes = archive.getinfo(name).file_size - stream.tell()
     except (ValueError, TypeError, SyntaxError, tokenize.TokenError) as error:
         raise ValueError(f"{key} is not a NumPy array: {brief(error)}") from error
     if dtype.hasobject:
@@ -404,7 +420,7 @@ def _header(archive: zipfile.ZipFile, name: str, is_input: bool) -> tuple[tuple[
             f"{key} holds pickled Python objects, which are unsafe to load; save it with "
             f".astype({'float' if is_input else 'str'}), all examples in one shape"
         )
-    if not dtype.itemsize or math.prod(shape) * dtype.itemsize != size:
+    if not dtype.itemsize or math.prod(shape) * dtype.itemsize != num_stored_bytes:
         raise ValueError(f"{key} is damaged: its size does not match its shape {shape}")
     if is_input and dtype.kind in "iuf" and dtype.itemsize > 4:
         return shape, np.dtype(np.float32)

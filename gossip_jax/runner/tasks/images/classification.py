@@ -127,6 +127,7 @@ def _make_learner(
 def _task(
     name: str, load: Callable[..., Images], uses_data_dir: bool, reads: tuple[str, ...] = ()
 ) -> TaskSpec:
+    """Returns the classification task of a dataset. `reads` names the settings that `load` takes."""
     return TaskSpec(
         name=name,
         metrics=(ACCURACY,),
@@ -173,7 +174,9 @@ def random_crop_and_flip(key: Array, images: Array, padding: int = 4) -> Array:
     def augment(image: Array, offset: Array, flip: Array) -> Array:
         if axis.is_on_cpu() or axis.is_on_gpu():
             image = lax.dynamic_slice(image, (*offset, 0), images.shape[1:])
-        else:  # under vmap, a dynamic slice is a gather, which a TPU may run as a loop over the images
+        else:
+            # Under vmap, a dynamic slice is a gather, which a TPU may run as a loop over the images.
+            # So this selects among static slices, first for the height and then for the width.
             for side, size in enumerate(images.shape[1:3]):
                 shifts = [
                     lax.slice_in_dim(image, i, i + size, axis=side) for i in range(2 * padding + 1)

@@ -70,9 +70,9 @@ def convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding, 
     is_large = min(kernel.shape[2:]) >= 64 and x.size * kernel.shape[3] >= 2**25
     if max(strides) > 1 and (is_large or kernel.shape[:2] == (1, 1)):
         return _convolve_by_patches(x, kernel, strides, padding)
-    is_usual = kernel.shape[:2] == (3, 3) and strides == (1, 1) and padding == ((1, 1), (1, 1))
+    is_plain_3x3 = kernel.shape[:2] == (3, 3) and strides == (1, 1) and padding == ((1, 1), (1, 1))
     has_tiles = min(x.shape[1:3]) >= 4 and x.shape[1] <= _MAX_ROWS
-    if is_large and is_usual and has_tiles and x.dtype == kernel.dtype == jnp.float32:
+    if is_large and is_plain_3x3 and has_tiles and x.dtype == kernel.dtype == jnp.float32:
         return _winograd(x, kernel)
     return _convolve(x, kernel, strides, padding)
 
@@ -84,18 +84,19 @@ def _convolve_by_patches(x: Array, kernel: Array, strides: Sequence[int], paddin
     """
     x = jnp.pad(x, [(0, 0), *padding, (0, 0)])
     n, height, width, channels = x.shape
-    down, across = strides
-    rows = (height - kernel.shape[0]) // down + 1
-    columns = (width - kernel.shape[1]) // across + 1
+    row_stride, column_stride = strides
+    rows = (height - kernel.shape[0]) // row_stride + 1
+    columns = (width - kernel.shape[1]) // column_stride + 1
     # A phase holds the pixels whose row and column have the same remainders modulo the strides. The
     # gradient of each strided slice would be as large as the images, but that of a phase is smaller.
-    x = jnp.pad(x, [(0, 0), (0, -height % down), (0, -width % across), (0, 0)])
-    x = x.reshape(n, x.shape[1] // down, down, -1, across, channels)
+    # Here and below, `-a % b` is the padding that makes a divisible by b.
+    x = jnp.pad(x, [(0, 0), (0, -height % row_stride), (0, -width % column_stride), (0, 0)])
+    x = x.reshape(n, x.shape[1] // row_stride, row_stride, -1, column_stride, channels)
     phases = [jnp.unstack(row_phase, axis=3) for row_phase in jnp.unstack(x, axis=2)]
     windows = []
     for i, j in np.ndindex(kernel.shape[:2]):
-        phase = phases[i % down][j % across]
-        shifted = phase[:, i // down :, j // across :]
+        phase = phases[i % row_stride][j % column_stride]
+        shifted = phase[:, i // row_stride :, j // column_stride :]
         windows.append(shifted[:, :rows, :columns])
     patches = jnp.concatenate(windows, -1)
     outputs = patches.reshape(-1, patches.shape[-1]) @ kernel.reshape(-1, kernel.shape[-1])
@@ -104,6 +105,7 @@ def _convolve_by_patches(x: Array, kernel: Array, strides: Sequence[int], paddin
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(2, 3))
 def _convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding) -> Array:
+    """Convolves images with a kernel, in the shapes of `convolve`, with gradients by `_backward`."""
     return _without_swap(x, kernel, strides, padding, (1, 1))
 
 
@@ -126,26 +128,27 @@ def _forward(x: Array, kernel: Array, strides: Any, padding: Any) -> tuple[Array
     return _convolve(x, kernel, strides, padding), (x, kernel)
 
 
-def _backward(strides: Any, padding: Any, residuals: Any, out: Array) -> tuple[Array, Array]:
+def _backward(strides: Any, padding: Any, residuals: Any, cotangent: Array) -> tuple[Array, Array]:
+    """Returns the gradients of the images and of the kernel, as convolutions in the usual layout."""
     x, kernel = residuals
     # These paddings give the two convolutions below the sizes of the images and of the kernel.
-    pad_output = []
-    pad_images = []
+    cotangent_padding = []
+    image_padding = []
     for axis, stride, (before, _) in zip((1, 2), strides, padding, strict=True):
         image_size = x.shape[axis]
         kernel_size = kernel.shape[axis - 1]
-        dilated_size = (out.shape[axis] - 1) * stride + 1
-        pad_output.append((kernel_size - 1 - before, image_size - dilated_size + before))
-        pad_images.append((before, kernel_size - 1 - image_size - before + dilated_size))
+        dilated_size = (cotangent.shape[axis] - 1) * stride + 1
+        cotangent_padding.append((kernel_size - 1 - before, image_size - dilated_size + before))
+        image_padding.append((before, kernel_size - 1 - image_size - before + dilated_size))
     # The image's gradient: convolve with the kernel, flipped and with its in and out channels swapped.
     flipped = lax.rev(kernel, (0, 1)).swapaxes(2, 3)
-    image_gradient = _without_swap(out, flipped, (1, 1), pad_output, strides)
+    image_gradient = _without_swap(cotangent, flipped, (1, 1), cotangent_padding, strides)
     # The kernel's gradient: swap the batch and channel axes, so that examples are summed over.
     kernel_gradient = lax.conv_general_dilated(
         x.transpose(3, 1, 2, 0),
-        out.transpose(1, 2, 0, 3),
+        cotangent.transpose(1, 2, 0, 3),
         (1, 1),
-        pad_images,
+        image_padding,
         rhs_dilation=strides,
         dimension_numbers=_LAYOUT,
     )
@@ -168,8 +171,9 @@ def _winograd(x: Images, kernel: Float[Array, "3 3 channels features"]) -> Image
 def _winograd_backward(residuals: tuple[Images, Array], cotangent: Images) -> tuple[Images, Array]:
     """Returns the gradients of the images and of the kernel, which share the tiles of the cotangent.
 
-    The images' gradient is its convolution with the flipped kernel. That kernel's gradient is the one
-    that the same convolution would have if the images were its cotangent.
+    The images' gradient is the convolution of the cotangent with the flipped kernel. The flipped
+    kernel's gradient is the one that this convolution would have if the images were its cotangent.
+    In the einsums, p is one of a tile's 36 positions, t a tile, c a channel and k a feature.
     """
     x, kernel = residuals
     weights = _transformed(_KERNEL.reshape(36, 9)[:, ::-1], kernel)
@@ -180,7 +184,8 @@ def _winograd_backward(residuals: tuple[Images, Array], cotangent: Images) -> tu
         total += jnp.einsum("ptc,ptk->pck", _tiles(_A, images), tiles)
         return total, _output_images(jnp.einsum("ptk,pck->ptc", tiles, weights), images.shape)
 
-    zeros = jnp.zeros_like(cotangent, shape=weights.shape)  # they vary over the cotangent's mesh axes
+    # With `zeros_like`, the initial total varies over the same mesh axes as the cotangent.
+    zeros = jnp.zeros_like(cotangent, shape=weights.shape)
     total, image_gradient_parts = lax.scan(add_part, zeros, (_split_batch(x), _split_batch(cotangent)))
     image_gradient = _join_batch(image_gradient_parts, x.shape)
     kernel_gradient = _transformed(_KERNEL.T[::-1], total).reshape(kernel.shape)
@@ -193,10 +198,10 @@ _winograd.defvjp(lambda x, kernel: (_winograd(x, kernel), (x, kernel)), _winogra
 def _split_batch(x: Images) -> Float[Array, "parts n height width channels"]:
     """Splits the batch into equal parts. Zeros fill the last part, and the last tile of each side."""
     n, height, width, _ = x.shape
-    tiles = n * math.ceil(height / 4) * math.ceil(width / 4)
-    count = min(max(tiles // _TILES_AT_ONCE, 1), n)
-    x = jnp.pad(x, [(0, -n % count), (0, -height % 4), (0, -width % 4), (0, 0)])
-    return x.reshape(count, -1, *x.shape[1:])
+    num_tiles = n * math.ceil(height / 4) * math.ceil(width / 4)
+    num_parts = min(max(num_tiles // _TILES_AT_ONCE, 1), n)
+    x = jnp.pad(x, [(0, -n % num_parts), (0, -height % 4), (0, -width % 4), (0, 0)])
+    return x.reshape(num_parts, -1, *x.shape[1:])
 
 
 def _join_batch(parts: Array, shape: tuple[int, ...]) -> Images:
@@ -205,12 +210,12 @@ def _join_batch(parts: Array, shape: tuple[int, ...]) -> Images:
 
 
 def _transformed(matrix: np.ndarray, x: Array) -> Array:
-    """Multiplies the leading axes of [..., a, b], flattened, by a matrix."""
+    """Applies a matrix [m, k] to the k entries in the leading axes of x [..., a, b]: [m, a, b]."""
     return jnp.matmul(matrix, x.reshape(matrix.shape[1], -1)).reshape(-1, *x.shape[-2:])
 
 
 def _tiles(matrix: np.ndarray, x: Images) -> Tiles:
-    """Returns M d Mᵀ for each 6 x 6 tile d, ordered by image, row and column.
+    """Returns M d Mᵀ for the 6 x 6 `matrix` M and each tile d, ordered by image, row and column.
 
     M is applied down the columns by a product, which reads the images in order and needs no padding,
     and along the rows by a sum, which also moves each tile's entries to the leading axis.
@@ -218,9 +223,10 @@ def _tiles(matrix: np.ndarray, x: Images) -> Tiles:
     n, height, width, channels = x.shape
     matrix = matrix.astype(np.float32)
     bands = [np.pad(matrix, [(0, 0), (top, height - 4 - top)])[:, 1:-1] for top in range(0, height, 4)]
-    down = np.stack(bands, axis=1).reshape(-1, height)
-    x = jnp.broadcast_to(down, (n, *down.shape)) @ x.reshape(n, height, -1)
+    vertical_transform = np.stack(bands, axis=1).reshape(-1, height)
+    x = jnp.broadcast_to(vertical_transform, (n, *vertical_transform.shape)) @ x.reshape(n, height, -1)
     x = x.reshape(n, 6, height // 4, width // 4, 4, channels).swapaxes(0, 1)[:, None]
+    # A tile has four inner columns, and takes its first and last column from the neighbouring tiles.
     inner = jnp.unstack(x, axis=5)
     columns = zip(matrix.T, [_shifted(inner[3], 1), *inner, _shifted(inner[0], -1)], strict=True)
     terms = [factors.reshape(1, 6, 1, 1, 1, 1) * column for factors, column in columns if factors.any()]
@@ -234,7 +240,7 @@ def _shifted(x: Float[Array, "... tiles channels"], by: int) -> Array:
 
 
 def _output_images(tiles: Tiles, shape: tuple[int, ...]) -> Images:
-    """Returns Aᵀ m A for each tile, as images of this size."""
+    """Returns Aᵀ m A for each tile m, joined into images with the first three sizes of `shape`."""
     n, height, width, _ = shape
     outputs = _transformed(_OUTPUT, tiles).reshape(4, 4, n, height // 4, width // 4, -1)
     return outputs.transpose(2, 3, 0, 4, 1, 5).reshape(n, height, width, -1)

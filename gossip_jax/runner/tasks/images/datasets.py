@@ -1,4 +1,8 @@
-"""Loads the classification dataset that `--dataset` names: built in, a file, a folder or from tfds."""
+"""Loads the classification dataset that `--dataset` names: built in, a file, a folder or from tfds.
+
+A *standard* dataset is MNIST, Fashion-MNIST or CIFAR-10. It is read from its *published* files, as its
+authors distribute them, or from a copy that tensorflow-datasets (tfds) has *prepared*.
+"""
 
 import difflib
 import hashlib
@@ -89,12 +93,14 @@ def load(name: str, data_dir: Path | None = None, download: bool = False) -> Ima
 
 def blank(name: str) -> Images:
     """Returns black images in the shapes of a published dataset, to size a run before its download."""
-    count, shape = (50_000, (32, 32, 3)) if name == "cifar10" else (60_000, (28, 28, 1))
+    num_train, shape = (50_000, (32, 32, 3)) if name == "cifar10" else (60_000, (28, 28, 1))
 
-    def black_images(size: int) -> Examples:
-        return Examples(np.zeros((size, *shape), np.uint8), np.arange(size, dtype=np.int32) % 10)
+    def black_images(num_images: int) -> Examples:
+        return Examples(
+            np.zeros((num_images, *shape), np.uint8), np.arange(num_images, dtype=np.int32) % 10
+        )
 
-    train = black_images(count)
+    train = black_images(num_train)
     test = black_images(10_000)
     return Images(train, test, num_classes=10, white=255, **_STANDARD[name]._asdict())
 
@@ -108,7 +114,7 @@ def _find(name: str, data_dir: Path | None) -> tuple[Path, _Read]:
     if is_cifar and not (published_files or version_folder or data_dir):
         keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
         published_files = standard.find(name, Path(keras, "datasets"))
-    # The published files need no extra, and give the same examples in the same order.
+    # The published files need no optional package, and give the same examples in the same order.
     if published_files and not (version_folder and importlib.util.find_spec("tensorflow_datasets")):
         return published_files, standard.read
     if version_folder:
@@ -218,9 +224,9 @@ def _not_found(dataset: str, directory: Path, built_in: Sequence[str]) -> str:
     if not may_be_prepared(dataset):
         return message
     message += f", and no such dataset is built in ({', '.join(built_in)}) or prepared in {directory}"
-    close = difflib.get_close_matches(dataset.lower(), built_in, n=1, cutoff=0.75)
-    if close:
-        message += f". Did you mean {close[0]}? Otherwise"
+    close_names = difflib.get_close_matches(dataset.lower(), built_in, n=1, cutoff=0.75)
+    if close_names:
+        message += f". Did you mean {close_names[0]}? Otherwise"
     else:
         message += ". To use one of tensorflow-datasets"
     return (
@@ -234,4 +240,5 @@ def _load_digits() -> Images:
     everything = Examples(rows[:, :-1].reshape(-1, 8, 8, 1), rows[:, -1].astype(np.int32))
     with jax.threefry_partitionable(True):  # the split must not depend on the user's setting
         train, test = data.hold_out(everything, 360, keys.run_key(0))
+    # Holding out 237 examples for validation leaves 1,200 to train on.
     return Images(train, test, 237, num_classes=10, white=16, mean=(0.3053,), std=(0.3760,))

@@ -39,8 +39,9 @@ def _multiply(x: Array, kernel: Array) -> Array:
 def _(primals: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Array, Array]:
     x, kernel = primals
     d_x, d_kernel = tangents
-    slices = math.gcd(len(kernel), 4)
-    parts = x.reshape(len(x), slices, -1).swapaxes(0, 1) @ kernel.reshape(slices, -1, kernel.shape[1])
+    num_slices = math.gcd(len(kernel), 4)
+    x_slices = x.reshape(len(x), num_slices, -1).swapaxes(0, 1)
+    parts = x_slices @ kernel.reshape(num_slices, -1, kernel.shape[1])  # [num_slices, B, features]
     product = functools.reduce(jnp.add, jnp.unstack(parts))
     # In the backward pass, the barrier makes XLA compute the transposed gradient of the inputs.
     d_x = lax.optimization_barrier(d_x.T).T

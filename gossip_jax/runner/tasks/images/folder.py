@@ -1,4 +1,9 @@
-"""Reads a folder of images that has a subfolder for each class, optionally inside train/ and test/."""
+"""Reads a folder of images that has a subfolder for each class, optionally inside train/ and test/.
+
+An image is *deep* if it has more than 8 bits per channel. Deep and transparent images are *surveyed*
+before they are decoded, so that one conversion (`Shades`) can be chosen for the whole dataset.
+`is_partial` selects the earlier behaviour of `Reader.PARTIAL`, which skips what is now read or refused.
+"""
 
 import concurrent.futures
 import contextlib
@@ -97,10 +102,10 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
         size = pixels.common_size(sizes, image_size)
         channels = 1 if all(header.is_grey for header in headers.values()) else 3
         # Threads pay only for large images, but very large ones must not be in memory together.
-        largest = max(width * height for width, height in sizes)
-        threads = min(os.cpu_count() or 1, 8, MAX_PIXELS // largest) if largest > 2**14 else 1
+        max_pixels = max(width * height for width, height in sizes)
+        num_threads = min(os.cpu_count() or 1, 8, MAX_PIXELS // max_pixels) if max_pixels > 2**14 else 1
         surveyed = [file for file in files if headers[file].needs_survey]
-        surveys = _map_images(lambda image: pixels.survey(upright(image)), surveyed, threads)
+        surveys = _map_images(lambda image: pixels.survey(upright(image)), surveyed, num_threads)
         shades = Shades.of(surveys, is_partial)
         shape = len(files), size[1], size[0], channels
         arrays.check_size(math.prod(shape) * shades.dtype.itemsize)
@@ -110,23 +115,23 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
             return pixels.to_array(shades.apply(upright(image)), size, channels)
 
         images = np.empty(shape, shades.dtype)
-        for index, image in enumerate(_map_images(decode, files, threads)):
+        for index, image in enumerate(_map_images(decode, files, num_threads)):
             images[index] = image
     is_grey_in_colour = channels == 3 and all((image == image[..., :1]).all() for image in images)
     return images[..., :1].copy() if is_grey_in_colour else images
 
 
 def _map_images[T](
-    function: Callable[[Image.Image], T], files: list[Path], threads: int
+    function: Callable[[Image.Image], T], files: list[Path], num_threads: int
 ) -> Iterator[T]:
     """Yields the result of a function for the image of each file, and shows progress."""
 
-    def of_file(file: Path) -> T:
+    def apply_to_file(file: Path) -> T:
         with _opened(file) as image:
             return function(image)
 
-    with concurrent.futures.ThreadPoolExecutor(threads) as pool:
-        results = pool.map(of_file, files) if threads > 1 else map(of_file, files)
+    with concurrent.futures.ThreadPoolExecutor(num_threads) as pool:
+        results = pool.map(apply_to_file, files) if num_threads > 1 else map(apply_to_file, files)
         yield from counted(results, len(files))
 
 
@@ -137,8 +142,9 @@ def _header(file: Path) -> _Header:
         )
         # Without the first test, Pillow would decode every PNG to look for the tag.
         orientation = image.getexif().get(ExifTags.Base.Orientation) if "exif" in image.info else None
+        # The EXIF orientations 5 to 8 swap the width and the height.
         size = (image.height, image.width) if orientation in (5, 6, 7, 8) else image.size
-        # The further frames of a photo (MPO) are previews or depth maps.
+        # The additional frames of a photo (MPO) are previews or depth maps.
         has_frames = getattr(image, "is_animated", False) and image.format != "MPO"
         is_grey = image.mode in ("1", "L", "LA") or pixels.is_deep_grey(image)
         return _Header(size, is_grey, needs_survey, has_frames)
@@ -148,7 +154,7 @@ def _header(file: Path) -> _Header:
 def _opened(file: Path) -> Iterator[Image.Image]:
     """Opens an image file. Raises ValueError if the image is damaged or too large."""
     try:
-        # Given a path, Pillow maps an uncompressed TIFF into memory, and scrambles it if it is turned.
+        # Given a path, Pillow maps an uncompressed TIFF into memory, and scrambles it if it is rotated.
         with file.open("rb") as stream, Image.open(stream, formats=_FORMATS) as image:
             if image.width * image.height > MAX_PIXELS:
                 raise Image.DecompressionBombError
@@ -197,11 +203,11 @@ def _files_by_split(folder: Path, is_partial: bool = False) -> dict[str, list[tu
         )
     if not is_partial:
         for root in roots.values():
-            loose = [path for path in paths.entries(root) if _is_image(path) and path.is_file()]
-            if loose:
+            unlabelled = [path for path in paths.entries(root) if _is_image(path) and path.is_file()]
+            if unlabelled:
                 raise ValueError(
-                    f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a "
-                    f"subfolder for their class, or away"
+                    f"{len(unlabelled)} image(s) have no class, such as {unlabelled[0]}; move them "
+                    f"into a subfolder for their class, or away"
                 )
     return {split: files for split, files in labelled.items() if files}
 
@@ -236,7 +242,7 @@ def _split_folders(folder: Path) -> dict[str, Path]:
 
 
 def _with_other_folders(folder: Path, roots: dict[str, Path]) -> dict[str, Path]:
-    """Adds splits such as holdout, and refuses any other folder of images."""
+    """Returns the splits' folders with those of rarer names, such as holdout. Refuses other images."""
     roots = dict(roots)
     for path in _subfolders(folder):
         if path in roots.values() or not any(_is_image(file) for file in paths.files(path)):
@@ -263,8 +269,8 @@ def _split_named_in(path: Path) -> str | None:
 def _refuse_splits_as_classes(folder: Path) -> None:
     """Refuses subfolders that are more likely to be splits than classes."""
     classes = _subfolders(folder)
-    named = {_split_named_in(path) for path in classes}
-    if len(named) > 1 and None not in named:
+    named_splits = {_split_named_in(path) for path in classes}
+    if len(named_splits) > 1 and None not in named_splits:
         raise ValueError(
             f"{', '.join(path.name for path in classes)} in {folder} are splits, not classes; it needs "
             f"train/CLASS/IMAGE, and optionally val/ and test/"
@@ -274,11 +280,11 @@ def _refuse_splits_as_classes(folder: Path) -> None:
     inner_names = []
     for class_folder in classes:
         inner_names.append({path.name for path in _subfolders(class_folder)})
-    shared = sorted(inner_names[0] & inner_names[1])
-    if len(shared) > 1 and arrays.split_named(folder.name) != "train":
+    shared_names = sorted(inner_names[0] & inner_names[1])
+    if len(shared_names) > 1 and arrays.split_named(folder.name) != "train":
         raise ValueError(
-            f"{classes[0].name} and {classes[1].name} in {folder} both hold {shared[0]} and "
-            f"{shared[1]}, so either pair may be the classes; arrange it as train/CLASS, and "
+            f"{classes[0].name} and {classes[1].name} in {folder} both hold {shared_names[0]} and "
+            f"{shared_names[1]}, so either pair may be the classes; arrange it as train/CLASS, and "
             f"optionally val/CLASS and test/CLASS"
         )
 

@@ -1,7 +1,8 @@
 """Brings images of mixed sizes and colour modes into one array.
 
-A deep image has more than 8 bits a channel. Deep and transparent images become opaque shades, in the
-same way for a whole dataset.
+A *deep* image has more than 8 bits per channel. Deep and transparent images are converted to opaque
+values from 0 to 255, called *shades*. One conversion serves a whole dataset, and is chosen from a
+*survey* of each such image.
 """
 
 import collections
@@ -22,6 +23,7 @@ MAX_KEPT_SIDE = 128
 """Larger images are scaled down by default, because the built-in models are made for small ones."""
 
 DEFAULT_SIDE = 64
+"""The largest side, in pixels, of the square that large or unequal images are scaled to by default."""
 
 REVISION = 3
 """The version of the decoding of images. Increasing it invalidates the cached arrays."""
@@ -31,10 +33,12 @@ Size = tuple[int, int]  # width, height
 Picture = Image.Image | np.ndarray
 """An image of 8 bits, or the values [height, width, grey or RGB or RGBA] of a deeper one."""
 
-_FULL_SCALES = (1, 255, 65_535)
+_FULL_SCALES = (1, 255, 65_535)  # the usual values of white: in floats, in 8 bits and in 16 bits
 _LIGHT, _DARK = 208, 47  # mean values of content that vanishes on white, and on black
-_RESOLUTION = 2**-20  # of the range: float32 keeps 16 shades of an image that spans this much
+# The least share of the dataset's range that an image must span. float32 then keeps 16 of its shades.
+_RESOLUTION = 2**-20
 
+# Pillow's raw modes name big-endian (B), little-endian (L) and native (N) values.
 _OTHER_BYTE_ORDER = {"16B": "16L", "16L": "16B", "16N": "16B" if sys.byteorder == "little" else "16L"}
 
 
@@ -76,8 +80,8 @@ class Survey(NamedTuple):
     """The properties of an image from which `Shades` chooses a conversion that preserves content."""
 
     kind: str | None = None  # "integer" or "float" if it has more than 8 bits
-    low: float = 0.0
-    high: float = 0.0
+    low: float = 0.0  # the least finite value of a deep image
+    high: float = 0.0  # the greatest
     is_light: bool = False  # whether the content on its transparent background is nearly white
     is_dark: bool = False  # whether that content is nearly black
 
@@ -112,7 +116,7 @@ class Shades:
         """Chooses ranges and a background that keep the content of all surveyed images.
 
         Raises:
-          ValueError: no range does.
+          ValueError: the common range is so wide that some image would lose its content.
         """
         surveys = list(surveys)
         ranges = {}
@@ -142,12 +146,12 @@ class Shades:
             alpha = image[..., 3:]
             if alpha.any():  # the alpha channel may also use only some of its bits
                 opacity = alpha / alpha.max()
-                behind = ImageColor.getrgb(self.background)[0]
-                values = values * opacity + behind * (1 - opacity)
+                background_shade = ImageColor.getrgb(self.background)[0]
+                values = values * opacity + background_shade * (1 - opacity)
             return values.astype(np.float32)
         if image.has_transparency_data:
-            behind = Image.new("RGBA", image.size, self.background)
-            return Image.alpha_composite(behind, image.convert("RGBA"))
+            backdrop = Image.new("RGBA", image.size, self.background)
+            return Image.alpha_composite(backdrop, image.convert("RGBA"))
         return image
 
 
@@ -168,10 +172,12 @@ def _value_range(kind: str, spans: list[tuple[float, float]], resolution: float)
     high = float(highs.max())
     if kind == "integer" and 0 <= low <= high <= 255:
         return 0, 255
-    fitting = [scale for scale in _FULL_SCALES if low >= 0 and scale / 2 < high - low and high <= scale]
-    if fitting:
+    fitting_scales = [
+        scale for scale in _FULL_SCALES if low >= 0 and scale / 2 < high - low and high <= scale
+    ]
+    if fitting_scales:
         low = 0
-        high = fitting[0]
+        high = fitting_scales[0]
     elif low == high:
         high = low + max(abs(low), 1)
     else:
@@ -211,21 +217,21 @@ def deep_colours(image: Any) -> np.ndarray:
     Raises:
       ValueError: its layout is not supported.
     """
-    first = image.tile[0]
-    rawmode = first.args if isinstance(first.args, str) else first.args[0]
-    if first.codec_name == "ppm":
+    first_tile = image.tile[0]
+    rawmode = first_tile.args if isinstance(first_tile.args, str) else first_tile.args[0]
+    if first_tile.codec_name == "ppm":
         rawmode = "RGB;16B"
-    bands, _, order = rawmode.partition(";")
+    bands, _, byte_order = rawmode.partition(";")
     has_planes = image.format == "TIFF" and image.tag_v2.get(ExifTags.Base.PlanarConfiguration) == 2
-    if bands not in ("RGB", "RGBX", "RGBA", "LA") or order not in _OTHER_BYTE_ORDER or has_planes:
+    if bands not in ("RGB", "RGBX", "RGBA", "LA") or byte_order not in _OTHER_BYTE_ORDER or has_planes:
         raise ValueError("16-bit colours are read only as interleaved, binary RGB or RGBA")
     image.fp.seek(0)
     content = image.fp.read()
 
     def decoded(rawmode: str) -> np.ndarray:
         copy: Any = Image.open(io.BytesIO(content), formats=[image.format])
-        if first.codec_name == "ppm":  # this codec would scale to 8 bits
-            copy.tile = [first._replace(codec_name="raw", args=rawmode)]
+        if first_tile.codec_name == "ppm":  # this codec would scale to 8 bits
+            copy.tile = [first_tile._replace(codec_name="raw", args=rawmode)]
         copy.tile = [
             tile._replace(args=rawmode if isinstance(tile.args, str) else (rawmode, *tile.args[1:]))
             for tile in copy.tile
@@ -235,6 +241,6 @@ def deep_colours(image: Any) -> np.ndarray:
 
     if bands == "LA":  # the four bytes of a grey value and an alpha value are decoded as RGBA
         return decoded("RGBA").view(">u2").astype(np.uint16)[..., [0, 0, 0, 1]]
-    upper_bytes = decoded(f"{bands};{order}").astype(np.uint16)
-    lower_bytes = decoded(f"{bands};{_OTHER_BYTE_ORDER[order]}")
+    upper_bytes = decoded(f"{bands};{byte_order}").astype(np.uint16)
+    lower_bytes = decoded(f"{bands};{_OTHER_BYTE_ORDER[byte_order]}")
     return upper_bytes << 8 | lower_bytes

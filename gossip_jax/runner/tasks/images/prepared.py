@@ -1,4 +1,8 @@
-"""Decodes a classification dataset that tensorflow-datasets has prepared."""
+"""Decodes a classification dataset that tensorflow-datasets has prepared.
+
+Images that must be scaled are first *surveyed*, so that one conversion to opaque values from 0 to 255
+(`Shades`) can be chosen for the whole dataset.
+"""
 
 import itertools
 import math
@@ -51,57 +55,67 @@ def read(
 
 def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict[str, np.ndarray]:
     """Returns the arrays SPLIT_image and SPLIT_label of each split that has labels."""
-    sizes = {name: split.num_examples for name, split in dataset.info.splits.items()}
-    if "train" not in sizes:
-        raise ValueError(f"it has no split train, only {list(sizes)}; give another {flag('data_dir')}")
-    inputs, labels = _feature_names(dataset.info)
+    split_sizes = {name: split.num_examples for name, split in dataset.info.splits.items()}
+    if "train" not in split_sizes:
+        raise ValueError(
+            f"it has no split train, only {list(split_sizes)}; give another {flag('data_dir')}"
+        )
+    input_key, label_key = _feature_names(dataset.info)
     # `splits` gives the stored name of each split, such as dev for validation.
-    synonyms = {} if is_partial else {arrays.split_named(stored): stored for stored in sizes}
+    synonyms = (
+        {}
+        if is_partial
+        else {arrays.split_named(stored_name): stored_name for stored_name in split_sizes}
+    )
     splits: dict[str, str] = {}
     for split in arrays.SPLIT_WORDS:
-        if split in sizes:
+        if split in split_sizes:
             splits[split] = split
         elif split in synonyms:
             splits[split] = synonyms[split]
-    others = ", ".join(stored for stored in sizes if stored not in splits.values())
-    if others:
+    unused_splits = ", ".join(
+        stored_name for stored_name in split_sizes if stored_name not in splits.values()
+    )
+    if unused_splits:
         if len(splits) == 1 and not is_partial:
             raise ValueError(
-                f"none of its splits {others} is named as a test set; write a {flag('task')}"
+                f"none of its splits {unused_splits} is named as a test set; write a {flag('task')}"
             )
-        progress.info(f"{dataset.info.name}: left out the split(s) {others}")
+        progress.info(f"{dataset.info.name}: left out the split(s) {unused_splits}")
 
-    def examples(stored: str) -> Iterator[dict[str, Any]]:
-        return counted(dataset.examples(stored), sizes[stored])
+    def examples(stored_name: str) -> Iterator[dict[str, Any]]:
+        return counted(dataset.examples(stored_name), split_sizes[stored_name])
 
-    feature = dataset.info.features[inputs]
-    shape, dtype = _input_type(dataset, inputs, image_size)
+    feature = dataset.info.features[input_key]
+    shape, dtype = _input_type(dataset, input_key, image_size)
     is_opaque_bytes = feature.np_dtype == np.uint8 and feature.shape[-1:] in ((1,), (3,))
     surveys: list[pixels.Survey] = []
     if feature.shape != shape and not is_opaque_bytes:
-        for stored in splits.values():
-            surveys += [pixels.survey(_picture(example[inputs])) for example in examples(stored)]
+        for stored_name in splits.values():
+            surveys += [
+                pixels.survey(_picture(example[input_key])) for example in examples(stored_name)
+            ]
     shades = Shades.of(surveys, is_partial)
     if dtype == np.uint8:
         dtype = shades.dtype
-    total = sum(sizes[stored] for stored in splits.values())
-    arrays.check_size(total * math.prod(shape) * dtype.itemsize)
+    num_examples = sum(split_sizes[stored_name] for stored_name in splits.values())
+    arrays.check_size(num_examples * math.prod(shape) * dtype.itemsize)
     decoded = {}
-    for split, stored in splits.items():
-        images = np.empty((sizes[stored], *shape), dtype)
-        label = np.empty(sizes[stored], np.int32)
-        for index, example in enumerate(examples(stored)):
-            values = np.asarray(example[inputs])
+    for split, stored_name in splits.items():
+        images = np.empty((split_sizes[stored_name], *shape), dtype)
+        labels = np.empty(split_sizes[stored_name], np.int32)
+        for index, example in enumerate(examples(stored_name)):
+            values = np.asarray(example[input_key])
             if values.shape != shape or (len(shape) == 3 and values.dtype != dtype):
                 values = pixels.to_array(shades.apply(_picture(values)), (shape[1], shape[0]), shape[2])
             images[index] = values
-            label[index] = example[labels]
-        if split != "train" and (label == -1).all():  # the labels of some test sets are secret
+            labels[index] = example[label_key]
+        if split != "train" and (labels == -1).all():  # the labels of some test sets are secret
             continue
-        if not 0 <= label.min() <= label.max() < dataset.info.features[labels].num_classes:
-            raise ValueError(f"{split} has labels from {label.min()} to {label.max()}")
+        if not 0 <= labels.min() <= labels.max() < dataset.info.features[label_key].num_classes:
+            raise ValueError(f"{split} has labels from {labels.min()} to {labels.max()}")
         decoded[f"{split}_image"] = images
-        decoded[f"{split}_label"] = label
+        decoded[f"{split}_label"] = labels
     return decoded
 
 
@@ -109,12 +123,14 @@ def _feature_names(info: Any) -> tuple[str, str]:
     """Returns the names of the features that hold the inputs and the labels."""
     features = dict(info.features.items()) if hasattr(info.features, "items") else {}
     kinds = {key: type(feature).__name__ for key, feature in features.items()}
-    usual = [key for key in (*(info.supervised_keys or ()), "image", "label") if isinstance(key, str)]
+    usual_names = [
+        key for key in (*(info.supervised_keys or ()), "image", "label") if isinstance(key, str)
+    ]
 
     def choose(wanted_kind: str) -> str | None:
         """Returns the feature of this kind that has a usual name, or that is the only one."""
         candidates = [key for key, kind in kinds.items() if kind == wanted_kind]
-        for key in usual:
+        for key in usual_names:
             if key in candidates:
                 return key
         return candidates[0] if len(candidates) == 1 else None
@@ -130,16 +146,20 @@ def _feature_names(info: Any) -> tuple[str, str]:
     )
 
 
-def _input_type(dataset: Prepared, inputs: str, side: int | None) -> tuple[tuple[int, ...], np.dtype]:
+def _input_type(
+    dataset: Prepared, input_key: str, side: int | None
+) -> tuple[tuple[int, ...], np.dtype]:
     """Returns the shape and dtype of one input, after images are scaled to a common size."""
-    feature = dataset.info.features[inputs]
+    feature = dataset.info.features[input_key]
     if type(feature).__name__ != "Image":
         return feature.shape, np.dtype(feature.np_dtype)
     height, width, channels = feature.shape
     sizes = [(width, height)]
     if None in (height, width):
-        first = itertools.islice(dataset.examples("train"), _SIZES_SAMPLED)
-        sizes = [(example[inputs].shape[1], example[inputs].shape[0]) for example in first]
+        first_examples = itertools.islice(dataset.examples("train"), _SIZES_SAMPLED)
+        sizes = [
+            (example[input_key].shape[1], example[input_key].shape[0]) for example in first_examples
+        ]
     size = pixels.common_size(sizes, side)
     if size == (width, height) and channels:
         return feature.shape, np.dtype(feature.np_dtype)
@@ -147,6 +167,7 @@ def _input_type(dataset: Prepared, inputs: str, side: int | None) -> tuple[tuple
 
 
 def _picture(values: np.ndarray) -> Picture:
+    """Returns [height, width, channels] as a Pillow image if it holds bytes, and else unchanged."""
     if values.dtype != np.uint8:
         return values
     return Image.fromarray(values[..., 0] if values.shape[-1] == 1 else values)

@@ -116,9 +116,10 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
             if os.path.lexists(path) and not file.is_in(folder):
                 ownership.set_aside(path, "is not the published file")
             write_atomically(path, contents[file])
-        unpacked = path.with_suffix("")  # `standard.read` prefers it
-        is_rival = dataset != "cifar10" and unpacked.is_file()
-        if is_rival and unpacked.read_bytes() != gzip.decompress(path.read_bytes()):
+        # `standard.read` prefers an unpacked file, so that file must have the published content too.
+        unpacked = path.with_suffix("")
+        has_unpacked_file = dataset != "cifar10" and unpacked.is_file()
+        if has_unpacked_file and unpacked.read_bytes() != gzip.decompress(path.read_bytes()):
             ownership.set_aside(unpacked, f"would be read in place of {path.name}")
     return folder
 
@@ -144,19 +145,21 @@ def _fetch_once(url: str, file: File, control: Control) -> bytes:
     progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
     report = Reporter()
     buffer = io.BytesIO()
-    size = 0
+    num_received_bytes = 0
     try:
         with requests.get(url, headers=_UNCOMPRESSED, stream=True, timeout=_TIMEOUT) as response:
             _require_success(response)
-            # Some servers give a .gz file this header, and requests would then unpack the file.
+            # Some servers send a .gz file with a Content-Encoding, and requests would unpack it.
             response.raw.headers.discard("Content-Encoding")
             for chunk in response.iter_content(2**16):
                 _require_running(control)
-                size += buffer.write(chunk)
-                if size > file.size:
+                num_received_bytes += buffer.write(chunk)
+                if num_received_bytes > file.size:
                     raise OSError("it is longer than the published file")
                 control.trouble = ""
-                report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
+                report(
+                    f"downloaded {decimal(num_received_bytes)} of {decimal(file.size)} of {file.name}"
+                )
     except (requests.RequestException, ValueError) as error:  # some malformed URLs raise ValueError
         control.trouble = _cause(error)
         progress.info(f"{file.name}: {control.trouble}")

@@ -78,7 +78,7 @@ class _File(NamedTuple):
 
 
 def find(dataset: str, data_dir: Path) -> Path | None:
-    """Returns the archive or the folder with most of a dataset's files. `data_dir` may be either."""
+    """Returns the archive or the folder with most of a dataset's files. It may be `data_dir` itself."""
     is_cifar = dataset == "cifar10"
     files_by_split = _BATCHES if is_cifar else IDX
     names = list(chain(*files_by_split.values()))
@@ -88,8 +88,8 @@ def find(dataset: str, data_dir: Path) -> Path | None:
             return len(names)
         return len(_paths_in(place, names))
 
-    within = _CIFAR_PLACES if is_cifar else ("raw", "")
-    places = [data_dir / folder / place for folder in _FOLDERS[dataset] for place in within]
+    inner_places = _CIFAR_PLACES if is_cifar else ("raw", "")
+    places = [data_dir / folder / place for folder in _FOLDERS[dataset] for place in inner_places]
     best = max(places, key=num_files)
     return best if num_files(best) else None
 
@@ -131,7 +131,7 @@ def _paths_in(folder: Path, names: list[str]) -> dict[str, Path]:
 
 
 def _read_folder(folder: Path, names: list[str]) -> Iterator[tuple[str, _File]]:
-    """Yields the files with these names. A gzipped file is decompressed, whatever its name."""
+    """Yields the files with these names. A file that starts with gzip's magic bytes is decompressed."""
     for name, path in _paths_in(folder, names).items():
         with path.open("rb") as stream:
             unpacked = (
@@ -183,21 +183,23 @@ def _from_idx(image_file: _File, label_file: _File) -> Examples:
 
 def _idx_array(name: str, content: bytes, num_dimensions: int) -> np.ndarray:
     """Decodes a uint8 array of this rank."""
-    wanted = bytes([0, 0, 8, num_dimensions])
-    header = 4 * (1 + num_dimensions)
-    if content[:4] != wanted:
+    expected_magic = bytes([0, 0, 8, num_dimensions])
+    header_bytes = 4 * (1 + num_dimensions)
+    if content[:4] != expected_magic:
         noun = "dimensions" if num_dimensions > 1 else "dimension"
         raise ValueError(
-            f"{name} begins with {content[:4].hex() or 'nothing'} instead of {wanted.hex()}: it "
-            f"is not an IDX file of bytes in {num_dimensions} {noun}"
+            f"{name} begins with {content[:4].hex() or 'nothing'} instead of {expected_magic.hex()}: "
+            f"it is not an IDX file of bytes in {num_dimensions} {noun}"
         )
-    size = len(content) - header
-    if size < 0:
-        raise ValueError(f"{name} has {len(content)} bytes, less than its header of {header}")
-    shape = struct.unpack(f">{num_dimensions}I", content[4:header])
-    if size != math.prod(shape):
-        raise ValueError(f"{name} has {size} bytes after its header, which gives {_shape_text(shape)}")
-    return np.frombuffer(content, np.uint8, offset=header).reshape(shape)
+    data_bytes = len(content) - header_bytes
+    if data_bytes < 0:
+        raise ValueError(f"{name} has {len(content)} bytes, less than its header of {header_bytes}")
+    shape = struct.unpack(f">{num_dimensions}I", content[4:header_bytes])
+    if data_bytes != math.prod(shape):
+        raise ValueError(
+            f"{name} has {data_bytes} bytes after its header, which gives {_shape_text(shape)}"
+        )
+    return np.frombuffer(content, np.uint8, offset=header_bytes).reshape(shape)
 
 
 def _shape_text(sizes: tuple[int, ...]) -> str:
@@ -243,7 +245,12 @@ class _Call:
         self.state = state
 
 
-class _Unpickler(pickle._Unpickler):  # the C version allocates as much memory as a damaged index says
+class _Unpickler(pickle._Unpickler):
+    """Loads plain values, and `_Call`s in place of arrays. It refuses any other class or function.
+
+    The base is the Python version, since the C version allocates as much as a damaged index says.
+    """
+
     def find_class(self, module: str, name: str) -> type[_Call]:
         full_name = f"{module}.{name}"
         if not _ARRAY_PARTS.fullmatch(full_name):
@@ -291,6 +298,7 @@ def _bytes(content: object) -> bytes:
 
 
 def _integer_dtype(dtype: object) -> np.dtype:
+    """Rebuilds an integer dtype from the `_Call` that stands for it, or raises TypeError."""
     match dtype:
         case _Call(arguments=(str(code), *_), state=(_, str(byte_order), *_)):
             if re.fullmatch(r"[<>|][iu][1248]", byte_order + code):

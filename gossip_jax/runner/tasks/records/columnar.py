@@ -22,8 +22,8 @@ def records(member: containers.Member) -> Iterator[tuple[str, object]]:
     Raises:
       ValueError: the file is damaged or past a limit.
     """
-    number = 0
-    expanded = 0
+    num_records = 0
+    expanded_bytes = 0
     with contextlib.ExitStack() as stack:
         path = member.file
         if path is None:  # Parquet's index is at the end of the file, so a stream is copied to disk
@@ -34,44 +34,49 @@ def records(member: containers.Member) -> Iterator[tuple[str, object]]:
         file = stack.enter_context(pa.OSFile(os.fsencode(path)))
         try:
             for batch in _batches(file):
-                expanded += batch.nbytes
-                containers.require_expansion(member.name, file.size(), expanded)
+                expanded_bytes += batch.nbytes
+                containers.require_expansion(member.name, file.size(), expanded_bytes)
                 batch.validate(full=True)  # damaged offsets would be followed blindly
                 columns = [_values(column) for column in batch.columns]
                 for row in zip(*columns, strict=True):
-                    number += 1
+                    num_records += 1
                     record = dict(zip(batch.schema.names, row, strict=True))
-                    yield f"{member.name}, record {number}", record
+                    yield f"{member.name}, record {num_records}", record
         except (pa.ArrowException, OSError, UnicodeError, OverflowError, json.JSONDecodeError) as error:
             raise ValueError(
-                f"{member.name} is damaged or incomplete from record {number + 1} on: {brief(error)}"
+                f"{member.name} is damaged or incomplete from record {num_records + 1} on: "
+                f"{brief(error)}"
             ) from error
 
 
 def _batches(file: pa.NativeFile) -> Iterator[pa.RecordBatch]:
+    """Yields small batches of rows from Parquet, an Arrow file or an Arrow stream."""
     magic = file.read(6)
     file.seek(0)
     if magic.startswith(b"PAR1"):
-        # Buffered, because a row group may be as large as the file.
+        # Reads are buffered, because a row group may be as large as the file.
         table = pyarrow.parquet.ParquetFile(
             file, buffer_size=2**16, pre_buffer=False, page_checksum_verification=True
         )
         for index in range(table.num_row_groups):
             row_group = table.metadata.row_group(index)
-            rows = _BATCH_BYTES * row_group.num_rows // max(row_group.total_byte_size, 1)
-            yield from table.iter_batches(min(rows + 1, _MAX_BATCH_ROWS), [index], use_threads=False)
+            rows_per_batch = _BATCH_BYTES * row_group.num_rows // max(row_group.total_byte_size, 1)
+            yield from table.iter_batches(
+                min(rows_per_batch + 1, _MAX_BATCH_ROWS), [index], use_threads=False
+            )
         return
     if magic == b"ARROW1":
         indexed = pa.ipc.open_file(file)
-        stored = map(indexed.get_batch, range(indexed.num_record_batches))
+        stored_batches = map(indexed.get_batch, range(indexed.num_record_batches))
     else:
-        stored = pa.ipc.open_stream(file)
-    for batch in stored:
+        stored_batches = pa.ipc.open_stream(file)
+    for batch in stored_batches:
         for start in range(0, batch.num_rows, _MAX_BATCH_ROWS):
             yield batch.slice(start, _MAX_BATCH_ROWS)
 
 
 def _values(column: pa.Array) -> list[object]:
+    """Returns a column as the Python values that JSON would give."""
     arrow_type = column.type
     if pa.types.is_temporal(arrow_type):  # times are never text, and some have no Python value
         return [None] * len(column)

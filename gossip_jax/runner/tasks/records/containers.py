@@ -39,7 +39,7 @@ class Member(NamedTuple):
     name: str
     chunks: Iterator[bytes]
     is_alone: bool  # False inside a folder or an archive
-    split: str
+    split: str  # train, validation or test
     file: Path | None = None  # the same bytes on disk, if they are there
 
 
@@ -52,16 +52,17 @@ class _Budget:
     """Counts the bytes that one file expands to, to stop a decompression bomb."""
 
     name: str
-    stored: int
-    expanded: int = 0
+    stored_bytes: int
+    expanded_bytes: int = 0
 
-    def require(self, size: int) -> None:
-        require_expansion(self.name, self.stored, self.expanded + size)
+    def require(self, num_bytes: int) -> None:
+        """Raises ValueError unless the file may expand by `num_bytes` more."""
+        require_expansion(self.name, self.stored_bytes, self.expanded_bytes + num_bytes)
 
     def counted(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in chunks:
             self.require(len(chunk))
-            self.expanded += len(chunk)
+            self.expanded_bytes += len(chunk)
             yield chunk
 
 
@@ -108,7 +109,10 @@ def is_archive(head: bytes) -> bool:
 def _unpack(
     stream: IO[bytes], member: Member, choose: Choose, budget: _Budget, depth: int = 0
 ) -> Iterator[Member]:
-    """Yields `member` with the content of a stream, or the members of the archive that it holds."""
+    """Yields `member` with the content of a stream, or the members of the archive that it holds.
+
+    `depth` is the number of archives that enclose the stream.
+    """
     with _damage_reported(member.name):
         opened = xopen(stream, "rb", threads=0)  # pyright: ignore[reportArgumentType, reportCallIssue]
     with opened, contextlib.ExitStack() as stack:
@@ -167,10 +171,12 @@ def _damage_reported(name: str) -> Iterator[None]:
     """Turns the errors of decompression into a ValueError that names the file. I/O errors pass."""
     try:
         yield
-    except (RuntimeError, MemoryError) as error:  # encrypted, an unknown method, a huge dictionary
+    except (RuntimeError, MemoryError) as error:
+        # The file is encrypted, or has an unknown compression method or a huge dictionary.
         cause = "it is encrypted" if "encrypted" in str(error) else brief(error)
         raise ValueError(f"{name} cannot be unpacked: {cause}") from error
-    except Exception as error:  # each decompressor has its own class
-        if isinstance(error, OSError) and error.errno is not None:  # gzip and bz2 raise it without one
+    except Exception as error:  # Each decompressor has its own exception class.
+        # A true I/O error has an errno. For damage, gzip and bz2 raise an OSError without one.
+        if isinstance(error, OSError) and error.errno is not None:
             raise
         raise ValueError(f"{name} is damaged or incomplete: {brief(error)}") from error

@@ -33,7 +33,7 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
       ValueError: the file is not valid in that encoding. `NotTextError` if it is binary.
     """
     pending_cr = ""
-    ends_lines_with_cr = None
+    ends_lines_with_cr = None  # The first text decides whether a CR alone ends a line.
     for text in _characters(chunks, name, encoding or "utf-8"):
         if not text:
             continue

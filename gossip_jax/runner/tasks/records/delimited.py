@@ -20,15 +20,15 @@ _DELIMITERS = ",;\t|"
 _NO_DELIMITER = "\x1f"  # for a single column, whose commas need no quotes
 _SAMPLE_CHARACTERS = 2**16
 _MAX_TITLE_ROWS = 20
-_END = "\x1e"  # a row that is added last: an unclosed quote swallows it
-_COLUMN_NAME = re.compile(r"([^\W\d][\w-]*( \w+){0,2})?")
+_END = "\x1e"  # a sentinel row at the end; if it turns up inside a cell, a quote was never closed
+_COLUMN_NAME = re.compile(r"([^\W\d][\w-]*( \w+){0,2})?")  # up to three words, or nothing
 
 
 class _Dialect(NamedTuple):
     delimiter: str
     header: list[str]
     header_row: int  # from 1
-    start: int  # the character after the header
+    start: int  # the offset of the character after the header
     has_known_column: bool
     fit: float  # the share of rows that have as many cells as the header
     is_padded: bool = False  # whether spaces around cells are to be dropped
@@ -37,7 +37,7 @@ class _Dialect(NamedTuple):
 class _Row(NamedTuple):
     number: int  # from 1
     cells: list[str]
-    end: int  # the character after the row
+    end: int  # the offset of the character after the row
 
 
 def records(
@@ -128,6 +128,7 @@ def _dialect(
     if is_padded and not _has_padded_delimiters(sample[: header.end], delimiter):
         return None
     width = len(header.cells)
+    # A single column fits any text, so it wins only against a delimiter that fits few rows.
     fit = widths[width] / len(rows) if width > 1 else 0.5
     return _Dialect(
         delimiter, header.cells, header.number, header.end, bool(named_rows), fit, is_padded
@@ -144,6 +145,7 @@ def _has_padded_delimiters(text: str, delimiter: str) -> bool:
 def _strip_cells(path: str, delimiter: str) -> None:
     """Removes the spaces around each cell from a file, but not those within its quotes."""
     ends = re.escape(delimiter) + "\n"
+    # The first group is a cell without its leading spaces, and the second is the character after it.
     cell = re.compile(f' *+((?:"[^"]*+")*+[^{ends}]*+)([{ends}]?)'.encode())
     with open(path, "r+b") as file:
         # The file is rewritten in place. Cells only shrink, so the writing stays behind the reading.
@@ -166,15 +168,19 @@ def _is_quoted(path: str, delimiter: str) -> bool:
 
 
 def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[str, object]]:
+    """Yields the place and cells of each row in `path`, a copy of the file `name` after its header.
+
+    Empty rows and repetitions of the header are skipped.
+    """
     delimiter = dialect.delimiter
     header = dialect.header
-    number = dialect.header_row
+    row_number = dialect.header_row
     quoting = csv.QUOTE_MINIMAL if _is_quoted(path, delimiter) else csv.QUOTE_NONE
     with open(path, encoding="utf-8", newline="") as file:
         try:
             for row in csv.reader(file, delimiter=delimiter, quoting=quoting):
-                number += 1
-                place = f"{name}, row {number}"
+                row_number += 1
+                place = f"{name}, row {row_number}"
                 if row and row[-1].endswith(f"\n{_END}"):
                     raise ValueError(f"{place} is damaged or incomplete: a quote is never closed")
                 if row in (header, [_END]) or not "".join(row).strip(f" \n{_DELIMITERS}"):
@@ -187,6 +193,6 @@ def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[str, object
                 yield place, dict(zip(header, row, strict=True))
         except csv.Error as error:  # without `strict`, only for a cell past the limit
             raise ValueError(
-                f"{name}, row {number + 1} has more than {json_lines.MAX_RECORD_CHARACTERS:,} "
+                f"{name}, row {row_number + 1} has more than {json_lines.MAX_RECORD_CHARACTERS:,} "
                 f"characters, which is the limit, or a quote that is never closed"
             ) from error

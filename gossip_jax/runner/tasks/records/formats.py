@@ -1,4 +1,9 @@
-"""Decides what the records of a file are (documents, chats or instructions), and converts them."""
+"""Decides what the records of a file are (documents, chats or instructions), and converts them.
+
+A *row* is a value as the file holds it, and comes with its *place*, the file and line for messages. A
+*part* is a role in a record, such as "user", "assistant", "system" or "messages", and a *field* is the
+row's key that holds a part. A *turn* is one message of a chat.
+"""
 
 import itertools
 import re
@@ -47,7 +52,7 @@ LABEL_FIELD = re.compile(r"|(.*[_ ])?(id|uuid|idx|index|url|label|source)|unname
 class Document(NamedTuple):
     """A text in which every token counts: a whole file, or one record."""
 
-    pieces: Iterator[str]
+    pieces: Iterator[str]  # consecutive portions of the text
     is_record: bool
 
 
@@ -75,7 +80,7 @@ class Format(NamedTuple):
     """What a file's records are, and the field that holds each part of one."""
 
     name: str
-    fields: Mapping[str, str]
+    fields: Mapping[str, str]  # by part; for text, each field is its own part
     optional: tuple[str, ...] = ()  # parts that any record may have, under their usual names
 
     def fields_among(self, keys: Iterable[str]) -> dict[str, str]:
@@ -90,11 +95,11 @@ class Format(NamedTuple):
 
     def unused(self, row: Mapping[str, object]) -> dict[str, object]:
         """Returns the fields of a row that hold none of its parts."""
-        used = self.fields_among(row).values()
-        return {key: value for key, value in row.items() if key not in used}
+        used_fields = self.fields_among(row).values()
+        return {key: value for key, value in row.items() if key not in used_fields}
 
     def overridden(self, row: Mapping[str, object], chat: Chat) -> dict[str, object]:
-        """Returns the fields of a row that its chat lacks, because turns have taken their place."""
+        """Returns the fields of a row whose text its chat lacks, as when it has a system turn too."""
         if self.name != CHAT:
             return {}
         fields = self.fields_among(row)
@@ -110,11 +115,11 @@ class Format(NamedTuple):
     def describe(self, rows: Sequence[tuple[str, object]]) -> str:
         """Names the format, the fields of these rows that it uses, and those that it ignores."""
         keys = dict.fromkeys(key for _, row in rows if isinstance(row, dict) for key in row)
-        used = self.fields_among(keys).values()
-        ignored = [key for key in keys if key not in used]
+        used_fields = self.fields_among(keys).values()
+        ignored = [key for key in keys if key not in used_fields]
         description = self.name
-        if used:
-            description += f", from {_listed(used)}"
+        if used_fields:
+            description += f", from {_listed(used_fields)}"
         if ignored:
             description += f", ignoring {_listed(ignored)}"
         return description
@@ -132,14 +137,14 @@ def known_fields(field: str | None) -> set[str]:
 
 def sample(rows: Iterator[tuple[str, object]]) -> list[tuple[str, object]]:
     """Takes the first rows, from which the format is decided."""
-    taken = []
-    size = 0
+    first_rows = []
+    num_characters = 0
     for place, row in itertools.islice(rows, _SAMPLE_RECORDS):
-        taken.append((place, row))
-        size += _num_characters(row)
-        if size > _SAMPLE_CHARACTERS:
+        first_rows.append((place, row))
+        num_characters += _num_characters(row)
+        if num_characters > _SAMPLE_CHARACTERS:
             break
-    return taken
+    return first_rows
 
 
 def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: bool) -> Format:
@@ -161,33 +166,39 @@ def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: boo
             column = columns.setdefault(key, [])
             if value is not None:
                 column.append(value)
-    chats = [key for key, values in columns.items() if any(turns.is_chat(value) for value in values)]
+    chat_fields = [
+        key for key, values in columns.items() if any(turns.is_chat(value) for value in values)
+    ]
     if field is not None:
-        return _named_format(field, columns, () if only_text else chats)
+        return _named_format(field, columns, () if only_text else chat_fields)
     if not any(isinstance(row, dict) for _, row in rows):
         return Format(TEXT, {})
-    strings = [key for key in columns if any(isinstance(value, str) for value in columns[key])]
-    text = _first_key(_TEXT_FIELDS, [key for key in columns if key in strings or not columns[key]])
+    string_fields = [key for key in columns if any(isinstance(value, str) for value in columns[key])]
+    text_field = _first_key(
+        _TEXT_FIELDS, [key for key in columns if key in string_fields or not columns[key]]
+    )
     if not only_text:
-        dialogue = _dialogue_format(columns, chats, has_text=text in strings)
+        dialogue = _dialogue_format(columns, chat_fields, has_text=text_field in string_fields)
         if dialogue is not None:
             return dialogue
     place, _ = rows[0]
     listed = _listed(columns)
-    if text is not None and (text in strings or not strings):
-        return Format(TEXT, {text: text})
-    if chats and only_text:
-        raise ValueError(f"{place} holds a chat in the field {chats[0]!r}; use gossip-jax finetune")
-    prose = [key for key in strings if not _is_label(key, columns[key])]
-    if len(prose) == 1:  # that column is the text, unless a column of nested values holds more
-        rivals = [key for key in columns if key in prose or key not in strings]
+    if text_field is not None and (text_field in string_fields or not string_fields):
+        return Format(TEXT, {text_field: text_field})
+    if chat_fields and only_text:
+        raise ValueError(
+            f"{place} holds a chat in the field {chat_fields[0]!r}; use gossip-jax finetune"
+        )
+    prose_fields = [key for key in string_fields if not _is_label(key, columns[key])]
+    if len(prose_fields) == 1:  # that column is the text, unless a column of nested values holds more
+        rivals = [key for key in columns if key in prose_fields or key not in string_fields]
         longest = max(rivals, key=lambda key: _num_characters(columns[key]))
-        if longest == prose[0]:
+        if longest == prose_fields[0]:
             return Format(TEXT, {longest: longest})
-    pair = "" if only_text else ", or a question and its answer as user=FIELD,assistant=FIELD"
+    pair_advice = "" if only_text else ", or a question and its answer as user=FIELD,assistant=FIELD"
     raise ValueError(
         f"{place} has the fields {listed}, and it is not clear which to train on; with "
-        f"{flag('text_field')}, name one, or several separated by commas{pair}"
+        f"{flag('text_field')}, name one, or several separated by commas{pair_advice}"
     )
 
 
@@ -197,25 +208,28 @@ def with_answer(format: Format, rows: Sequence[tuple[str, object]]) -> Format:
     Otherwise, or if most of the texts already contain their answer, it returns `format`.
     """
     records = [row for _, row in rows if isinstance(row, dict)]
-    filled: set[str] = set()
+    filled_fields: set[str] = set()
     for record in records:
-        filled.update(key for key, value in record.items() if value and isinstance(value, str))
-    others = [key for key in filled - set(format.fields) if key.lower() in (*_QUESTIONS, *_ANSWERS)]
-    if format.name != TEXT or len(others) != 1 or others[0].lower() not in _ANSWERS:
+        filled_fields.update(key for key, value in record.items() if value and isinstance(value, str))
+    dialogue_fields = [
+        key for key in filled_fields - set(format.fields) if key.lower() in (*_QUESTIONS, *_ANSWERS)
+    ]
+    if format.name != TEXT or len(dialogue_fields) != 1 or dialogue_fields[0].lower() not in _ANSWERS:
         return format
-    (text,) = format.fields
-    (answer,) = others
+    (text_field,) = format.fields
+    (answer_field,) = dialogue_fields
 
     def without_spaces(value: object) -> str:
         return "".join(str(value).split())
 
-    answered = [record for record in records if record.get(answer)]
+    answered = [record for record in records if record.get(answer_field)]
     num_contained = sum(
-        without_spaces(record[answer]) in without_spaces(record.get(text)) for record in answered
+        without_spaces(record[answer_field]) in without_spaces(record.get(text_field))
+        for record in answered
     )
     if 2 * num_contained > len(answered):
         return format
-    return Format(INSTRUCTION, {"user": text, "assistant": answer}, tuple(_OPTIONAL_FIELDS))
+    return Format(INSTRUCTION, {"user": text_field, "assistant": answer_field}, tuple(_OPTIONAL_FIELDS))
 
 
 def convert(format: Format, place: str, row: object) -> Record | None:
@@ -261,35 +275,39 @@ def convert(format: Format, place: str, row: object) -> Record | None:
     if format.name == COMPLETION:
         return Completion(place, text("user"), text("assistant"))
     if "messages" in parts:
-        asked = []
-        answered = chat("messages", "")
+        prompt_turns = []
+        answer_turns = chat("messages", "")
     else:
-        asked = _history(parts, place) + chat("user", "user")
-        answered = chat("assistant", "assistant")
-    if "system" in parts and not any(turn["role"] == "system" for turn in asked + answered):
-        asked = chat("system", "system") + asked
-    first_answer = len(asked) if format.name == CHAT else 0
-    return Chat(place, asked + answered, _variables(parts, place), first_answer)
+        prompt_turns = _history(parts, place) + chat("user", "user")
+        answer_turns = chat("assistant", "assistant")
+    if "system" in parts and not any(turn["role"] == "system" for turn in prompt_turns + answer_turns):
+        prompt_turns = chat("system", "system") + prompt_turns
+    first_answer = len(prompt_turns) if format.name == CHAT else 0
+    return Chat(place, prompt_turns + answer_turns, _variables(parts, place), first_answer)
 
 
 def _dialogue_format(
-    columns: Mapping[str, list[object]], chats: list[str], has_text: bool
+    columns: Mapping[str, list[object]], chat_fields: list[str], has_text: bool
 ) -> Format | None:
-    """Returns the format of records with answers, or None if the columns do not clearly have one."""
-    filled = [key for key, values in columns.items() if values]
-    question = _first_key(_QUESTIONS, filled)
-    answer = _first_key(_ANSWERS, filled)
+    """Returns the format of records with answers, or None if the columns do not clearly have one.
+
+    `columns` holds the sampled values of each field, and `chat_fields` names those with turns.
+    `has_text` says whether a field such as "text" holds strings.
+    """
+    filled_fields = [key for key, values in columns.items() if values]
+    question = _first_key(_QUESTIONS, filled_fields)
+    answer = _first_key(_ANSWERS, filled_fields)
     is_pair = question is not None and answer is not None
-    messages = _first_key(_CHAT_FIELDS, chats)
-    if messages is None and len(chats) == 1 and not (has_text or is_pair):
-        messages = chats[0]
+    messages = _first_key(_CHAT_FIELDS, chat_fields)
+    if messages is None and len(chat_fields) == 1 and not (has_text or is_pair):
+        messages = chat_fields[0]
     if messages is not None:
         return Format(CHAT, {"messages": messages}, _CHAT_PARTS)
-    rivals = [key for key in filled if key.lower() in {*_QUESTIONS, *_ANSWERS} - {"input"}]
+    rivals = [key for key in filled_fields if key.lower() in {*_QUESTIONS, *_ANSWERS} - {"input"}]
     if question is None or answer is None or set(rivals) - {question, answer}:
         return None
     fields = {"user": question, "assistant": answer}
-    if question in chats or answer in chats:
+    if question in chat_fields or answer in chat_fields:
         return Format(CHAT, fields, _CHAT_PARTS)
     if (question.lower(), answer.lower()) == ("prompt", "completion"):
         return Format(COMPLETION, fields)
@@ -298,9 +316,9 @@ def _dialogue_format(
     return Format(INSTRUCTION, fields, tuple(_OPTIONAL_FIELDS))
 
 
-def _named_format(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> Format:
+def _named_format(field: str, columns: Mapping[str, object], chat_fields: Sequence[str]) -> Format:
     """Returns the format that a value of `--text-field` names."""
-    if field in chats:
+    if field in chat_fields:
         return Format(CHAT, {"messages": field}, _CHAT_PARTS)
     if field in columns:
         return Format(TEXT, {field: field})
@@ -320,7 +338,7 @@ def _named_format(field: str, columns: Mapping[str, object], chats: Sequence[str
         raise ValueError(
             f"{flag('text_field')} names {missing[0]!r}, but the fields are {_listed(columns)}"
         )
-    return Format(CHAT if set(chats) & set(fields.values()) else INSTRUCTION, fields)
+    return Format(CHAT if set(chat_fields) & set(fields.values()) else INSTRUCTION, fields)
 
 
 def _history(parts: Mapping[str, object], place: str) -> list[Message]:
@@ -377,7 +395,7 @@ def _num_characters(value: object) -> int:
 
 
 def _first_key(names: Sequence[str], keys: Sequence[str]) -> str | None:
-    """Returns the key that spells the earliest of some lower-case names, or None."""
+    """Returns the key that matches the earliest of the lower-case `names`, in any case, or None."""
     for name in names:
         for key in keys:
             if key.lower() == name:

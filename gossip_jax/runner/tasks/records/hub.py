@@ -1,4 +1,7 @@
-"""Finds datasets by name on the Hugging Face Hub, and downloads them with the extra `finetune`."""
+"""Finds datasets by name on the Hugging Face Hub, and downloads them with the extra `finetune`.
+
+A dataset's *card* is its README.md, which may describe several *configurations*, each with its files.
+"""
 
 import contextlib
 import os
@@ -45,8 +48,8 @@ def pinned(path: Path) -> Path:
 
 def is_pinned_as(stored: Path | str | None, given: Path | str | None) -> bool:
     """Whether `stored` names a commit of the dataset that `given` names without one."""
-    name, commits = re.subn(r"@[0-9a-f]{40}\b", "", str(stored))
-    return bool(commits) and name == re.sub(r"@(?![0-9a-f]{40})[^/]+", "", str(given))
+    name, num_commits = re.subn(r"@[0-9a-f]{40}\b", "", str(stored))
+    return bool(num_commits) and name == re.sub(r"@(?![0-9a-f]{40})[^/]+", "", str(given))
 
 
 def locate(path: Path, train_split: str | None = None) -> Path:
@@ -78,12 +81,16 @@ def locate(path: Path, train_split: str | None = None) -> Path:
 
 def _data_patterns(configuration: layout.Configuration, train_split: str | None) -> list[str]:
     """Returns the patterns of the files to download. In the Hub's patterns, any * crosses folders."""
-    declared = [split for split, _ in configuration.patterns]
-    used = layout.roles(declared, train_split) if declared and train_split is not None else declared
+    declared_splits = [split for split, _ in configuration.patterns]
+    used_splits = (
+        layout.roles(declared_splits, train_split)
+        if declared_splits and train_split is not None
+        else declared_splits
+    )
     patterns = [
         pattern.removeprefix("./").replace("**/", "*")
         for split, pattern in configuration.patterns
-        if split in used
+        if split in used_splits
     ]
     if patterns:
         return patterns
@@ -92,6 +99,7 @@ def _data_patterns(configuration: layout.Configuration, train_split: str | None)
 
 
 def _announce_size(repo: str, revision: str | None, patterns: list[str]) -> None:
+    """Says how much a download will fetch, if any of its files are not cached."""
     import huggingface_hub
     from huggingface_hub.utils.tqdm import disable_progress_bars
 

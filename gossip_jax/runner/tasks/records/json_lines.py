@@ -1,4 +1,8 @@
-"""Reads the records of JSON Lines, or of a JSON array."""
+"""Reads the records of JSON Lines, or of a JSON array.
+
+A text arrives as consecutive *pieces*. A *row* is a parsed value with its *place*, the file and line
+for messages. A *turn* is one message of a chat.
+"""
 
 import itertools
 import json
@@ -13,6 +17,7 @@ MAX_RECORD_CHARACTERS = 2**26
 """The longest line, and the largest file that is one JSON value."""
 
 MAX_NESTING = 100
+"""The most levels of lists and objects in a JSON value."""
 
 _SUFFIX = re.compile(r"\.(jsonl|ndjson|json|txt)(\.(gz|bz2|xz|lzma|zst|zstd))*$", re.IGNORECASE)
 
@@ -56,6 +61,7 @@ def unwrapped(
         place, row = first_rows[0]
         if isinstance(row, dict) and not _is_record(row, known):
             wrapper = row
+    # A list counts if it holds over 1% of the text. The row is a wrapper if such lists hold most of it.
     total_size = _text_size(wrapper)
     list_sizes = {key: _text_size(value) for key, value in wrapper.items() if _are_records(value)}
     large_keys = [
@@ -85,6 +91,7 @@ def _is_record(row: dict[str, object], known: Collection[str]) -> bool:
 
 
 def _text_size(value: object) -> int:
+    """Returns the number of characters in the strings of a JSON value."""
     return sum(len(text) for text in turns.texts(value))
 
 
@@ -122,6 +129,7 @@ def records(pieces: Iterator[str], name: str) -> Iterator[tuple[str, object]]:
 
 
 def _parse(text: str, name: str, line: int) -> Any:
+    """Parses the JSON that begins at `line` of the file `name`, or raises ValueError."""
     too_deep = f"{name}, line {line}: JSON is nested more than {MAX_NESTING} deep, which is the limit"
     try:
         value = json.loads(text, strict=False, parse_int=_integer)
@@ -143,17 +151,18 @@ def _integer(digits: str) -> int | float:
 
 
 def _lines(pieces: Iterator[str], name: str) -> Iterator[str]:
+    """Yields the lines of a text. A line that grows past the limit raises ValueError."""
     open_line = ""
-    number = 1
+    line_number = 1
     for piece in pieces:
         first, *others = piece.split("\n")
         open_line += first
-        _check_length(len(open_line), f"{name}, line {number}")
+        _check_length(len(open_line), f"{name}, line {line_number}")
         if others:
             yield open_line
             yield from others[:-1]
             open_line = others[-1]
-            number += len(others)
+            line_number += len(others)
     yield open_line
 
 

@@ -1,6 +1,8 @@
 """Decides which files of a folder or archive hold data, and of which split.
 
 The names of the files decide that, or the dataset's card, which is the YAML at the top of README.md.
+A card may give its splits any names, such as train_sft. A split's *role* is what it is used for here:
+`TRAIN`, `VALIDATION` or `TEST`.
 """
 
 import fnmatch
@@ -45,7 +47,7 @@ _METADATA = re.compile(  # of `datasets`, Kaggle, Croissant and Frictionless
 CARD = "README.md"
 
 _MAX_CARD_BYTES = 2**20
-_MAX_DEPTH = 3  # of a configuration's folder below the card
+_MAX_DEPTH = 3  # the most levels of enclosing folders in which a card is looked for
 
 
 def suffix(name: str) -> str:
@@ -78,29 +80,29 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
     names = [name for name in names if not _is_metadata(name)]
     if chosen not in ("", TRAIN, ANY):
         return _splits_with_chosen(names, chosen)
-    named: dict[str, str] = {}
+    named: dict[str, str] = {}  # the split of each file whose name gives one
     for name in names:
         split = _named_split(name) if _may_be_data(name) else None
         if split:
             named[name] = split
-    records = {name for name in names if suffix(name) in RECORD_SUFFIXES}
-    train = {name for name, split in named.items() if split == TRAIN}
+    record_files = {name for name in names if suffix(name) in RECORD_SUFFIXES}
+    train_files = {name for name, split in named.items() if split == TRAIN}
     is_mostly_named = 2 * len(named) > sum(_may_be_data(name) for name in names)
-    if train & records or (0 < len(train) < len(named) and is_mostly_named):
+    if train_files & record_files or (0 < len(train_files) < len(named) and is_mostly_named):
         return named
     # Without a training file, "the-test.txt" is more likely a story than a split.
     held_out = {
         name: split
         for name, split in named.items()
-        if name in records or PurePosixPath(name).name.lower().partition(".")[0] in _SPLIT_WORDS
+        if name in record_files or PurePosixPath(name).name.lower().partition(".")[0] in _SPLIT_WORDS
     }
     num_notes = sum(suffix(name) in _NOTE_SUFFIXES for name in names)
-    is_prose = not records or num_notes > len(records) + 3
+    is_prose = not record_files or num_notes > len(record_files) + 3
     return {name: held_out.get(name, TRAIN) for name in names if is_prose or _may_be_data(name)}
 
 
 def _splits_with_chosen(names: Sequence[str], chosen: str) -> dict[str, str]:
-    """Like `splits`, but the training files are those with the word `chosen` in their names."""
+    """Returns the split of each data file, if the training files have `chosen` in their names."""
     word = re.compile(rf"(?<![a-z0-9]){re.escape(chosen)}(?![a-z0-9])", re.IGNORECASE)
     file_splits = {name: TRAIN for name in names if word.search(name) and _may_be_data(name)}
     if not file_splits:
@@ -148,7 +150,7 @@ def roles(declared: Sequence[str], chosen: str = "") -> dict[str, str]:
 def declared_splits(
     names: Sequence[str], patterns: Sequence[tuple[str, str]], matches: Callable[[str, str], bool]
 ) -> dict[str, str]:
-    """Like `splits`, for a dataset whose card gives (split, glob pattern) pairs."""
+    """Returns the role of each data file, from the (split, glob pattern) pairs of a dataset's card."""
     candidates: dict[str, set[str | None]] = {}  # None stands for a split with an unusual name
     for name in names:
         matched = [split for split, pattern in patterns if matches(name, pattern)]
@@ -168,21 +170,21 @@ def declared_splits(
 def matches(name: str, pattern: str) -> bool:
     """Whether a path matches a glob pattern, in which only ** crosses folders, as in `datasets`."""
     parts = PurePosixPath(name).parts
-    reached = {0}  # the numbers of leading parts that the pattern so far can match
+    matched_lengths = {0}  # the numbers of leading parts that the pattern so far can match
     for piece in PurePosixPath(pattern).parts:
-        if "**" in piece and reached:
-            reached = set(range(min(reached), len(parts) + 1))
+        if "**" in piece and matched_lengths:
+            matched_lengths = set(range(min(matched_lengths), len(parts) + 1))
         if piece != "**":
-            reached = {
-                count + 1
-                for count in reached
-                if count < len(parts) and fnmatch.fnmatchcase(parts[count], piece)
+            matched_lengths = {
+                length + 1
+                for length in matched_lengths
+                if length < len(parts) and fnmatch.fnmatchcase(parts[length], piece)
             }
-    return len(parts) in reached
+    return len(parts) in matched_lengths
 
 
 def matches_loosely(name: str, pattern: str) -> bool:
-    """Like `matches`, but any * crosses folders, for `Reader.UNREPAIRED`."""
+    """Whether a path matches a pattern in which any * crosses folders, as for `Reader.UNREPAIRED`."""
     pattern = pattern.removeprefix("./")
     return fnmatch.fnmatchcase(name, pattern) or fnmatch.fnmatchcase(name, pattern.replace("**/", ""))
 
@@ -235,13 +237,13 @@ class Configuration(NamedTuple):
         """Returns the role of each of its files among `names`. It raises the errors of `roles`."""
         names = [name for name in names if self.holds(name)]
         if not self.patterns:
-            within = splits([name.removeprefix(self.folder) for name in names], train)
-            return {self.folder + name: role for name, role in within.items()}
+            roles_in_folder = splits([name.removeprefix(self.folder) for name in names], train)
+            return {self.folder + name: role for name, role in roles_in_folder.items()}
         split_roles = roles([split for split, _ in self.patterns], train)
-        used = [
+        role_patterns = [
             (split_roles[split], pattern) for split, pattern in self.patterns if split in split_roles
         ]
-        return declared_splits(names, used, matches)
+        return declared_splits(names, role_patterns, matches)
 
 
 def default_configuration(folder: Path, dataset: str) -> Configuration:
@@ -274,7 +276,8 @@ def card_splits(folder: Path, names: Sequence[str], train: str) -> dict[str, str
         ]
         if matching:
             file_splits = _default_among(matching, str(folder)).splits(paths, train)
-            if TRAIN in file_splits.values():  # else the user has named the folder of another split
+            # Without training files, the user has named the folder of another split.
+            if TRAIN in file_splits.values():
                 return {path.removeprefix(prefix): role for path, role in file_splits.items()}
     return splits(names, train)
 
@@ -297,6 +300,7 @@ def _default_among(configurations: list[Configuration], dataset: str) -> Configu
 
 
 def _read_card(folder: Path) -> list[Configuration]:
+    """Returns the configurations of the card in a folder; none if it has no card with `configs`."""
     path = folder / CARD
     if not path.is_file():
         return []
@@ -312,6 +316,7 @@ def _read_card(folder: Path) -> list[Configuration]:
 
 
 def _configuration(config: dict[str, object]) -> Configuration:
+    """Converts one entry of a card's `configs`."""
     data_dir = Path(str(config.get("data_dir") or ""))
     prefix = f"{data_dir.as_posix()}/".removeprefix("./")
     pairs = []

@@ -1,4 +1,10 @@
-"""Streams the records of a file, a folder or an archive, in bounded memory."""
+"""Streams the records of a file, a folder or an archive, in bounded memory.
+
+A *member* is one decompressed file. A *row* is a value as that file holds it, and comes with its
+*place*, the file and line for messages. `formats` converts rows to *records*: documents, chats or
+completions. A *turn* is one message of a chat. To *repair* a row is to rewrite a variant that some tool
+has saved in the usual form.
+"""
 
 import contextlib
 import dataclasses
@@ -31,7 +37,7 @@ _LFS_POINTER = b"version https://git-lfs."
 _COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")
 _COLUMNAR_SUFFIXES = ("parquet", "pq", "arrow", "feather")
 _DELIMITED_SUFFIXES = ("csv", "tsv")
-# A record or a turn is not learnt if one of the first keys is false, or one of the second is true.
+# A record or a turn is not learnt if a key that includes it is false, or one that excludes it is true.
 _KEYS_THAT_INCLUDE = (
     "train",
     "training",
@@ -43,6 +49,7 @@ _KEYS_THAT_INCLUDE = (
     "weight",
 )
 _KEYS_THAT_EXCLUDE = ("mask", "masked", "deleted", "rejected")
+# This matches the start of a list of turns that was saved as text, as Python prints it or as JSON.
 _PRINTED_TURNS = re.compile(r"""\s*\[\s*\{\s*(["'])(role|content|from|value)\1\s*:""")
 
 
@@ -72,12 +79,12 @@ class Source:
 
     @property
     def is_json_or_text(self) -> bool:
-        """See `Reader.JSON_OR_TEXT`."""
+        """Whether every file is read as JSON or as plain text, as by `Reader.JSON_OR_TEXT`."""
         return self.reader <= Reader.JSON_OR_TEXT
 
     @property
     def is_literal(self) -> bool:
-        """See `Reader.UNREPAIRED`."""
+        """Whether rows are read as they stand, without repairs, as by `Reader.UNREPAIRED`."""
         return self.reader <= Reader.UNREPAIRED
 
 
@@ -182,6 +189,7 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
     """Yields the data files of all splits, and notes the other files in `reading`."""
 
     def choose(place: str, names: Sequence[str], folder: Path | None = None) -> dict[str, str]:
+        """Returns the split of each file to read in `place`: an archive, or else `folder`."""
         if source.is_json_or_text:
             return dict.fromkeys(names, layout.TRAIN)
         if folder is None:
@@ -221,12 +229,12 @@ def _open(
     """Returns the format of a file (None if it is empty), its description, and its records."""
     name = member.name
     chunks = _with_errors_named(member.chunks)
-    start = next(chunks, b"")
-    repairs = not source.is_literal
-    chunks = itertools.chain([start], chunks)
-    if start.startswith(_LFS_POINTER):
+    first_chunk = next(chunks, b"")
+    should_repair = not source.is_literal
+    chunks = itertools.chain([first_chunk], chunks)
+    if first_chunk.startswith(_LFS_POINTER):
         raise ValueError(f"{name} is a Git LFS pointer, not the data; run `git lfs pull`")
-    if _is_columnar(name, start) and not source.is_json_or_text:
+    if _is_columnar(name, first_chunk) and not source.is_json_or_text:
         extras.require("pyarrow", "finetune", name)
         from gossip_jax.runner.tasks.records import columnar
 
@@ -235,41 +243,46 @@ def _open(
         pieces = (piece for piece in decoding.decode(chunks, name, source.encoding) if piece)
         head = next(pieces, "")
         pieces = itertools.chain([head], pieces)
-        known = formats.known_fields(source.field)
+        known_fields = formats.known_fields(source.field)
         has_fields = source.field is not None and member.is_alone
-        is_json = json_lines.is_json(name, head) or (repairs and json_lines.starts_with_turns(head))
+        is_json = json_lines.is_json(name, head) or (
+            should_repair and json_lines.starts_with_turns(head)
+        )
         is_delimited = has_fields and not is_json and not head.lstrip().startswith(("{", "[", '"'))
         if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_json_or_text:
-            rows = delimited.records(pieces, name, known, strips=source.reader > Reader.PADDED)
+            rows = delimited.records(pieces, name, known_fields, strips=source.reader > Reader.PADDED)
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
-            if repairs:
-                rows = json_lines.unwrapped(rows, known, reading.unused.add)
+            if should_repair:
+                rows = json_lines.unwrapped(rows, known_fields, reading.unused.add)
         else:
             format_name = formats.TEXT if head else None
             return format_name, "plain text", iter([Document(pieces, is_record=False)])
-    if repairs:
+    if should_repair:
         rows = ((place, _repaired(row, place, source.field)) for place, row in rows)
     sample = formats.sample(rows)
     if not sample:
         return None, "", iter(())
     format = formats.detect(sample, source.field, source.only_text or source.is_json_or_text)
-    if repairs and source.field is None and not source.only_text:
+    if should_repair and source.field is None and not source.only_text:
         format = formats.with_answer(format, sample)
 
     def convert(place: str, row: object) -> Record | None:
-        if not (repairs and isinstance(row, dict)):
+        """Returns a row's record, or None if it is empty or unwanted, and counts its unused text."""
+        if not (should_repair and isinstance(row, dict)):
             return formats.convert(format, place, row)
-        others = format.unused(row)
-        if format.name != formats.TEXT and _is_unwanted(others):
+        unused_fields = format.unused(row)
+        if format.name != formats.TEXT and _is_unwanted(unused_fields):
             reading.unwanted += 1
             return None
         record = formats.convert(format, place, row)
         overridden = format.overridden(row, record) if isinstance(record, Chat) else {}
-        used = [value for key, value in row.items() if key not in others and key not in overridden]
+        used_values = [
+            value for key, value in row.items() if key not in unused_fields and key not in overridden
+        ]
         # A user who names the fields has left out the others on purpose.
-        unused = overridden | others if source.field is None else overridden
-        reading.unused.add(unused, used)
+        unused = overridden | unused_fields if source.field is None else overridden
+        reading.unused.add(unused, used_values)
         return record
 
     records = itertools.starmap(convert, itertools.chain(sample, rows))
@@ -299,10 +312,10 @@ def _repaired(value: object, place: str, field: str | None) -> object:
         value = {"messages": value}
     if not isinstance(value, dict):
         return value
-    named = None if field is None else {"system", *formats.known_fields(field)}
+    fields_to_repair = None if field is None else {"system", *formats.known_fields(field)}
     row = dict(value)
     for key, content in value.items():
-        if named is None or key.lower() in named:
+        if fields_to_repair is None or key.lower() in fields_to_repair:
             row[key] = _repaired_field(content, f"{place}: the field {key!r:.40}")
     functions = turns.parsed(row.get("functions"))
     if isinstance(functions, list) and not row.get("tools"):

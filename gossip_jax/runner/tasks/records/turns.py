@@ -1,4 +1,7 @@
-"""Converts the turns of a chat, in OpenAI's or ShareGPT's form, to what chat templates take."""
+"""Converts the turns of a chat, in OpenAI's or ShareGPT's form, to what chat templates take.
+
+A *turn* is one message of a chat. `place` says where a value is in its file, for error messages.
+"""
 
 import ast
 import json
@@ -89,6 +92,7 @@ def messages(value: object, place: str) -> list[Message]:
 
 
 def _message(turn: object, place: str) -> Message:
+    """Converts one turn. ShareGPT's function_call becomes an assistant's turn with tool calls."""
     forms = [keys for keys in _TURN_KEYS if isinstance(turn, dict) and turn.get(keys[0])]
     if not forms or not isinstance(turn, dict):
         raise ValueError(f"{place} must have a role and content, or from and value; got {turn!r:.60}")
@@ -100,7 +104,7 @@ def _message(turn: object, place: str) -> Message:
         raise ValueError(
             f"{place} has the unknown role {speaker!r:.60}; use system, user, assistant or tool"
         )
-    others = {
+    other_items = {
         key: value
         for key, value in turn.items()
         if key not in (speaker_key, content_key) and value not in (None, [])
@@ -110,15 +114,16 @@ def _message(turn: object, place: str) -> Message:
         calls = calls if isinstance(calls, list) else [calls]
         if not all(isinstance(call, dict) for call in calls):
             raise ValueError(f"{place}: a function_call must hold JSON; got {content!r:.60}")
-        others["tool_calls"] = [{"type": "function", "function": call} for call in calls]
+        other_items["tool_calls"] = [{"type": "function", "function": call} for call in calls]
         role = "assistant"
         content = ""
-    if content is None and "tool_calls" not in others:
+    if content is None and "tool_calls" not in other_items:
         raise ValueError(f"{place} has no {content_key}")
-    return {"role": role, "content": _content_text(content, role, place), **others}
+    return {"role": role, "content": _content_text(content, role, place), **other_items}
 
 
 def _content_text(content: object, role: str, place: str) -> object:
+    """Returns a turn's content as one string. Only a tool's result may stay structured."""
     if content is None or isinstance(content, str):
         return content or ""
     if isinstance(content, list) and all(

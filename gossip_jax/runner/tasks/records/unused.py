@@ -1,4 +1,8 @@
-"""Tells passages from metadata, in the fields of records that a format does not use."""
+"""Tells passages from metadata, in the fields of records that a format does not use.
+
+A *passage* is text that an example may depend on, such as the context of a question. *Metadata*, such
+as a title or an identifier, can be left out without harm.
+"""
 
 import dataclasses
 import heapq
@@ -7,9 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from gossip_jax.runner.tasks.records import formats, turns
 
-_WORDS = re.compile(r"[^\W\d]\S? \w|[^\x00-\u2e7f]{4}")  # some scripts have no spaces
+# This finds two words, or four characters of a script such as Chinese, which has no spaces.
+_WORDS = re.compile(r"[^\W\d]\S? \w|[^\x00-\u2e7f]{4}")
 _SENTENCE = re.compile(r"(\S+ ){3}.*[.?!]|.*[。？！]")  # noqa: RUF001
-_PROSE_CHARACTERS = 60
+_PROSE_CHARACTERS = 60  # words of this length count as prose, even if they are no sentence
 _PASSAGE_CHARACTERS = 300  # longer than any title, and than the wording of a prompt template
 _MAX_FIELDS = 100  # the most fields that are counted, since the keys of records may all differ
 
@@ -42,8 +47,8 @@ class Unused:
         for key, value in fields.items():
             name = key.lower()
             texts = (text.strip() for text in turns.texts(turns.parsed(value)))
-            worded = (text for text in texts if name in _CHOICES or _WORDS.search(text))
-            new_texts = [text for text in worded if not _repeats(text, used_texts)]
+            texts_with_words = (text for text in texts if name in _CHOICES or _WORDS.search(text))
+            new_texts = [text for text in texts_with_words if not _repeats(text, used_texts)]
             if not new_texts:
                 continue
             is_long = any(len(text) >= _PASSAGE_CHARACTERS for text in new_texts)
@@ -82,6 +87,7 @@ def _repeats(text: str, used_texts: Sequence[str]) -> bool:
     return len(longest) == 2 and is_short and all(used in text for used in longest)
 
 
-def _count(records: dict[str, int], key: str) -> None:
-    if key in records or len(records) < _MAX_FIELDS:
-        records[key] = records.get(key, 0) + 1
+def _count(counts: dict[str, int], key: str) -> None:
+    """Counts one more record for a field, unless the field is new and the limit is reached."""
+    if key in counts or len(counts) < _MAX_FIELDS:
+        counts[key] = counts.get(key, 0) + 1

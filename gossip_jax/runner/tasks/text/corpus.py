@@ -1,4 +1,8 @@
-"""The corpora of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
+"""The corpora of the text tasks: Python's standard library, a user's text, and tiny_shakespeare.
+
+A corpus need not fit in memory, since it is read in *pieces*: ranges of its bytes at given offsets. A
+*plain* file needs no conversion, so its pieces can be read by seeking.
+"""
 
 import contextlib
 import functools
@@ -43,7 +47,7 @@ class Corpus(NamedTuple):
     name: str
     size: int  # in bytes
     pieces: Callable[[np.ndarray, int], np.ndarray]
-    """(ascending offsets int [n], length) -> uint8 [n, length]"""
+    """Reads `length` bytes at each offset: (ascending offsets int [n], length) -> uint8 [n, length]"""
     sha256: str | None  # None for a long text
     held_out: tuple[Corpus, ...] = ()  # a validation and a test text, one text for both, or none
 
@@ -70,9 +74,9 @@ def from_path(
     streamed twice: to measure it, and to collect the pieces.
 
     Args:
-      path: see `read`.
-      encoding: see `read`.
-      field: see `read`.
+      path: a file, a folder, an archive, a pipe, or the name of a dataset on the Hugging Face Hub.
+      encoding: the encoding of files without a byte order mark, or `RAW`. Default: UTF-8.
+      field: the fields of records that hold the text, as `--text-field` names them. Default: detected.
       version: the version of `Reader`. `PARTIAL` leaves out the validation and test files.
       most: the number of bytes that fit in memory, if all of the text is wanted.
 
@@ -84,8 +88,8 @@ def from_path(
     reading = Reading()
     read_split = functools.partial(read, path, encoding, field, version)
 
-    def require_fit(size: int) -> None:
-        if most is not None and size > most:
+    def require_fit(num_bytes: int) -> None:
+        if most is not None and num_bytes > most:
             raise ValueError(
                 f"{path.name} has more than the {most:,} bytes of text that fit in memory; "
                 f"{flag('text_bytes', most)} trains on so many, from all over it"
@@ -93,36 +97,38 @@ def from_path(
 
     def measured(name: str, chunks: Iterator[bytes], split: str = TRAIN) -> Corpus:
         """Reads a text once to find its size. A short text or a pipe stays in memory."""
-        held: list[bytes] = []
-        size = 0
+        held_chunks: list[bytes] = []
+        num_bytes = 0
         for chunk in _with_progress(chunks, "measuring the text"):
-            size += len(chunk)
-            require_fit(size)
-            if is_pipe and size > MAX_PIPED_BYTES:
+            num_bytes += len(chunk)
+            require_fit(num_bytes)
+            if is_pipe and num_bytes > MAX_PIPED_BYTES:
                 raise ValueError(
                     f"{path} gives more than {MAX_PIPED_BYTES >> 20} MiB, which is the limit for a "
                     f"pipe; save the text to a file"
                 )
-            held.append(chunk)
-            if size > MAX_WHOLE_BYTES and not is_pipe:
-                held.clear()
-        if size <= MAX_WHOLE_BYTES or is_pipe:
-            return from_bytes(name, b"".join(held))
-        return Corpus(name, size, _pieces_by_streaming(lambda: read_split(split)), None)
+            held_chunks.append(chunk)
+            if num_bytes > MAX_WHOLE_BYTES and not is_pipe:
+                held_chunks.clear()
+        if num_bytes <= MAX_WHOLE_BYTES or is_pipe:
+            return from_bytes(name, b"".join(held_chunks))
+        return Corpus(name, num_bytes, _pieces_by_streaming(lambda: read_split(split)), None)
 
     with errors_named():
-        size = path.stat().st_size
+        file_bytes = path.stat().st_size
         is_pipe = not (path.is_file() or path.is_dir())
         if encoding == RAW and is_pipe:
             with path.open("rb") as stream:
                 return measured(path.name, iter(lambda: stream.read(2**20), b""))
-        may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
+        may_seek = (
+            file_bytes > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
+        )
         if encoding == RAW or (may_seek and is_plain(path, version)):
-            require_fit(size)
-            if encoding == RAW:  # stored runs hold this hash
-                return Corpus(path.name, size, _pieces_by_seeking(path), checksum(path))
+            require_fit(file_bytes)
+            if encoding == RAW:  # A raw file is hashed whole, since stored runs hold that hash.
+                return Corpus(path.name, file_bytes, _pieces_by_seeking(path), checksum(path))
             _require_utf8(path)
-            return Corpus(path.name, size, _pieces_by_seeking(path), None)
+            return Corpus(path.name, file_bytes, _pieces_by_seeking(path), None)
     text = measured(path.name, read_split(TRAIN, reading))
     held_out: list[Corpus] = []
     if version > Reader.PARTIAL and not is_pipe:
@@ -233,10 +239,10 @@ def _pieces_by_streaming(
 
 def _with_progress(chunks: Iterable[bytes], action: str) -> Iterator[bytes]:
     report = Reporter()
-    size = 0
+    num_bytes = 0
     for chunk in chunks:
-        size += len(chunk)
-        report(f"{action}: {size // 10**6:,} MB read")
+        num_bytes += len(chunk)
+        report(f"{action}: {num_bytes // 10**6:,} MB read")
         yield chunk
 
 
@@ -260,7 +266,7 @@ def read(
     are those of `records.reader`.
     """
     pending: list[str] = []
-    size = 0
+    pending_length = 0
     last_character = "\n"
     source = reader.Source(
         path, encoding, field, split, only_text=True, reader=min(version, Reader.UNREPAIRED)
@@ -276,12 +282,12 @@ def read(
         last_character = ""
         for piece in pieces:
             pending.append(piece)
-            size += len(piece) + 1
+            pending_length += len(piece) + 1
             last_character = piece[-1:]
-            if size >= containers.CHUNK_BYTES // 2:
+            if pending_length >= containers.CHUNK_BYTES // 2:
                 yield "".join(pending).encode()
                 pending = []
-                size = 0
+                pending_length = 0
         if is_record and last_character != "\n":
             pending.append("\n")
             last_character = "\n"

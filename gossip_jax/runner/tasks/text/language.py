@@ -1,4 +1,8 @@
-"""Byte-level language modelling: a small transformer predicts the next byte in windows of a text."""
+"""Byte-level language modelling: a small transformer predicts the next byte in windows of a text.
+
+A *window* is one example, of `context` bytes and the byte that follows them. A *block* is a series of
+consecutive windows, which all go into the same split.
+"""
 
 import dataclasses
 import hashlib
@@ -32,13 +36,13 @@ LOSS = Metric(
 BITS = dataclasses.replace(LOSS, name="bits_per_byte", label="bits per byte")
 
 _EVAL_BATCH_SIZE = 32
-_SAMPLE_BYTES = 300
-_TEMPERATURE = 0.8
+_SAMPLE_BYTES = 300  # the length of a generated text
+_TEMPERATURE = 0.8  # divides the logits when that text is sampled
 
 NUM_PARTS = 10
 """A text has this many parts of equal length, which serve as classes for non-IID shards."""
 
-_BLOCK = 32  # consecutive windows that go into the same split
+_BLOCK = 32  # windows per block
 # The number of training windows is a multiple of this, so that 1 to 6, 8, 10, 12, 15 or 16 workers get
 # equal shards.
 _MULTIPLE = 240
@@ -101,8 +105,8 @@ def _load_text(
     if text_file is None:
         text = corpus.standard_library()
     else:
-        most = most_bytes(context) if text_bytes is None else None
-        text = corpus.from_path(text_file, text_encoding, text_field, reader, most)
+        max_bytes = most_bytes(context) if text_bytes is None else None
+        text = corpus.from_path(text_file, text_encoding, text_field, reader, max_bytes)
     return to_dataset(text, text_bytes, context)
 
 
@@ -169,27 +173,28 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     """
     block_bytes = context * _BLOCK
     num_blocks = (corpus.size - 1) // block_bytes
-    num_used = num_blocks if num_bytes is None else min(num_blocks, num_bytes // block_bytes)
-    if num_used < 20:
+    num_used_blocks = num_blocks if num_bytes is None else min(num_blocks, num_bytes // block_bytes)
+    if num_used_blocks < 20:
         limit = ""
-        if num_used < num_blocks:
+        if num_used_blocks < num_blocks:
             limit = f", of which {flag('text_bytes')} {num_bytes or 0:,} may be used"
         raise ValueError(
             f"{corpus.name} has {corpus.size:,} bytes{limit}: with {flag('context', context)}, at "
             f"least {20 * block_bytes + 1:,} are needed"
         )
     max_bytes = most_bytes(context)
-    if num_used * block_bytes > max_bytes:
+    if num_used_blocks * block_bytes > max_bytes:
         raise ValueError(
             f"{flag('text_bytes')} must be at most {max_bytes:,} to fit in memory; got "
             f"{num_bytes or corpus.size:,}"
         )
-    blocks = np.linspace(0, num_blocks - 1, num_used).astype(int)
+    blocks = np.linspace(0, num_blocks - 1, num_used_blocks).astype(int)
     content = corpus.pieces(blocks * block_bytes, block_bytes + 1)
     windows = np.lib.stride_tricks.sliding_window_view(content, context + 1, axis=1)[:, ::context]
-    indices = np.arange(num_used * _BLOCK).reshape(num_used, _BLOCK)
-    period = max(num_used // _MAX_SCORED, 20) if num_bytes is None else 20
-    phase = np.arange(num_used) % period  # the position of each block within its period
+    indices = np.arange(num_used_blocks * _BLOCK).reshape(num_used_blocks, _BLOCK)
+    # Of every `period` blocks, one is for validation and one for testing.
+    period = max(num_used_blocks // _MAX_SCORED, 20) if num_bytes is None else 20
+    phase = np.arange(num_used_blocks) % period  # the position of each block within its period
     validation_phase = period // 4
     test_phase = 3 * period // 4
     train = indices if corpus.held_out else indices[~np.isin(phase, (validation_phase, test_phase))]
@@ -198,9 +203,10 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
         train = train[: len(train) // _MULTIPLE * _MULTIPLE]
 
     def cut(chosen: np.ndarray) -> Windows:
-        block, within = np.divmod(chosen, _BLOCK)
-        part = (blocks[block] * _BLOCK + within) * NUM_PARTS // (num_blocks * _BLOCK)
-        return Windows(windows[block, within], part.astype(np.int32))
+        """Returns the windows with these indices [n], which count through the used blocks."""
+        block, window_in_block = np.divmod(chosen, _BLOCK)
+        part = (blocks[block] * _BLOCK + window_in_block) * NUM_PARTS // (num_blocks * _BLOCK)
+        return Windows(windows[block, window_in_block], part.astype(np.int32))
 
     digest = corpus.sha256 or hashlib.sha256(content.data).hexdigest()
     if corpus.held_out:
@@ -220,14 +226,14 @@ def _held_out(texts: Sequence[Corpus], context: int) -> list[Windows]:
     """
     windows = []
     for text in texts:
-        count = (text.size - 1) // context
-        if count < 2:
+        num_windows = (text.size - 1) // context
+        if num_windows < 2:
             raise ValueError(
                 f"{text.name} has {text.size:,} bytes: with {flag('context', context)}, at least "
                 f"{2 * context + 1:,} are needed"
             )
-        numbers = np.arange(count)
-        part = (numbers * NUM_PARTS // count).astype(np.int32)
+        numbers = np.arange(num_windows)
+        part = (numbers * NUM_PARTS // num_windows).astype(np.int32)
         windows.append(Windows(text.pieces(numbers * context, context + 1), part))
     if np.array_equal(windows[0].text, windows[-1].text):
         return [take(windows[0], slice(start, None, 2)) for start in (0, 1)]
