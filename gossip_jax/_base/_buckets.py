@@ -1,9 +1,9 @@
-"""Joins a replica's arrays into buckets. Code is generated once for a bucket, which is one message.
+"""Joins a replica's arrays into buckets, so that an exchange sends and compiles fewer arrays.
 
 A replica is cut into about eight *parts*, which are exchanged one after the other to bound temporary
-memory. Within a part, the arrays of one *kind* (see `kind_of`) form a *bucket*. A bucket is joined into
-a vector for work on single entries or blocks, and stacked for work on whole arrays, such as a
-compressor's.
+memory. Within a part, the arrays of one *kind* form a *bucket*, which is one message. Arrays are of one
+kind if they have the same dtype and vary over the same mesh axes. A bucket is joined into a vector for
+work on single entries or blocks, and stacked for work on whole arrays, such as a compressor's.
 """
 
 import dataclasses
@@ -25,7 +25,7 @@ MIN_BYTES = 2**17
 """Up to this size, copying an array into a shared message is cheaper than sending it separately."""
 MAX_BYTES = 2**25
 """A larger array joins no bucket. This is also a part's size over gloo, where messages are costly."""
-_BUCKET_BYTES = 2 * MAX_BYTES  # a part can exceed its size by as much again
+_BUCKET_BYTES = 2 * MAX_BYTES  # a part can grow to twice its intended size
 _PARTS = 8
 
 Indices = tuple[tuple[int, ...], ...]
@@ -51,25 +51,26 @@ def parts(leaves: Sequence[Array], size: float) -> list[list[int]]:
     If the leaves of one shape fill a part, they get equal parts without any other shape, so that XLA
     compiles the kernels of those parts only once.
     """
-    by_shape: dict[tuple[int, ...], list[int]] = {}
+    indices_by_shape: dict[tuple[int, ...], list[int]] = {}
     for index in sorted(range(len(leaves)), key=lambda index: _bytes(leaves[index])):
-        by_shape.setdefault(leaves[index].shape, []).append(index)
+        indices_by_shape.setdefault(leaves[index].shape, []).append(index)
     mixed_parts: list[list[int]] = []
     uniform_parts: list[list[int]] = []
-    filled = size  # the bytes in the last mixed part; the first leaf must start a new one
-    for indices in by_shape.values():
-        total = sum(_bytes(leaves[index]) for index in indices)
-        if len(indices) > 1 and total >= size:
-            num_parts = int(total / size + 0.25)
-            length = math.ceil(len(indices) / num_parts)
-            for start in range(0, len(indices), length):
-                uniform_parts.append(indices[start : start + length])
+    # The last mixed part counts as full, so that the first leaf starts a new one.
+    last_part_bytes = size
+    for indices in indices_by_shape.values():
+        shape_bytes = sum(_bytes(leaves[index]) for index in indices)
+        if len(indices) > 1 and shape_bytes >= size:
+            num_parts = int(shape_bytes / size + 0.25)  # rounds up only from three quarters of a part
+            leaves_per_part = math.ceil(len(indices) / num_parts)
+            for start in range(0, len(indices), leaves_per_part):
+                uniform_parts.append(indices[start : start + leaves_per_part])
             continue
-        if filled >= size:
+        if last_part_bytes >= size:
             mixed_parts.append([])
-            filled = 0
+            last_part_bytes = 0
         mixed_parts[-1].extend(indices)
-        filled += total
+        last_part_bytes += shape_bytes
     return mixed_parts + uniform_parts
 
 
@@ -86,14 +87,14 @@ def assign(
         if kind is None or _bytes(leaf) > MAX_BYTES:
             buckets.append([index])
             continue
-        size = _bytes(leaf)
-        bucket, filled = unfilled.get(kind, (None, 0))
-        if bucket is None or filled + size > limit:
+        leaf_bytes = _bytes(leaf)
+        bucket, bucket_bytes = unfilled.get(kind, (None, 0))
+        if bucket is None or bucket_bytes + leaf_bytes > limit:
             bucket = []
-            filled = 0
+            bucket_bytes = 0
             buckets.append(bucket)
         bucket.append(index)
-        unfilled[kind] = bucket, filled + size
+        unfilled[kind] = bucket, bucket_bytes + leaf_bytes
     return tuple(tuple(bucket) for bucket in buckets)
 
 
@@ -154,7 +155,7 @@ class Buckets:
         return dataclasses.replace(self, indices=tuple(sorted(indices)))
 
     def rebucket(self, arrays: Sequence[Array], target: Buckets) -> list[Array]:
-        """Converts the arrays of these buckets to those of `target`, a result of `of_one_kind`."""
+        """Returns an array for each bucket of `target`, which is a result of `self.of_one_kind`."""
         array_of = dict(zip(self.indices, arrays, strict=True))
         if len(target.indices) > len(array_of):  # some buckets were dissolved
             for index, leaf in enumerate(self.split(arrays)):
@@ -180,12 +181,13 @@ class Buckets:
         return [joined(bucket) for bucket in self.indices]
 
     def split(self, arrays: Sequence[Array]) -> list[Array]:
-        """Inverts `join`."""
+        """Returns the leaves in their original order and shapes, given the array of each bucket."""
 
         @functools.cache
         def opaque(offset: int) -> Array:
-            # XLA compiles equal kernels once. The offset is hidden in an irregular vector: a scalar, a
-            # range or a repeated number would be fused, and give the leaf a kernel of its own.
+            """Hides an offset from XLA, so that slices of equal shape share one compiled kernel."""
+            # The vector is irregular on purpose. XLA would fuse a scalar, a range or a repeated number
+            # into the slice, and each leaf would then have a separate kernel.
             vector = lax.optimization_barrier(np.array([offset, 1, 0], np.uint32))
             return lax.index_in_dim(vector, 0, keepdims=False)
 
@@ -216,7 +218,7 @@ def concatenated(arrays: Sequence[Array]) -> Array:
 
 
 def for_each_row(function: Callable[..., PyTree], *stacks: Array) -> PyTree:
-    """Maps a function over stacks as a batch, or in a loop if JAX cannot batch it (a callback)."""
+    """Maps a function over stacks by vmap, or in a loop if vmap fails, as it can for a callback."""
     try:
         return jax.vmap(function)(*stacks)
     except NotImplementedError:
@@ -229,7 +231,7 @@ def spans_processes(leaf: object) -> bool:
 
 
 def of_stacked(leaves: Sequence[Array]) -> Indices:
-    """Assigns stacked leaves [W, ...] to buckets. Only rows that cross processes are packed."""
+    """Assigns stacked leaves [W, ...] to buckets. Only leaves that span processes are joined."""
 
     def kind(leaf: Array) -> Hashable | None:
         if not spans_processes(leaf):
@@ -247,7 +249,7 @@ def of_stacked(leaves: Sequence[Array]) -> Indices:
 
 
 def of_small_rows(leaves: Sequence[Array]) -> Indices:
-    """Assigns stacked leaves [W, ...] to buckets. Only small rows are packed.
+    """Assigns stacked leaves [W, ...] to buckets. Only leaves with small rows are joined.
 
     NumPy arrays, JAX arrays and tracers get the same buckets, so that sums over them agree.
     """

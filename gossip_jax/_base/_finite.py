@@ -1,8 +1,9 @@
 """Arithmetic for exchanges that creates no non-finite values.
 
-Parameters may hold a frozen mask of `-inf` or `finfo.min`, and float16 overflows at 65,504. In plain
-arithmetic, `-inf - -inf` is NaN and the sum of two `finfo.min` is infinite. These functions give the
-same bits as plain arithmetic for ordinary values, and pass on NaN from a diverged worker.
+Parameters may hold *masks*: frozen entries of `-inf` or `finfo.min`, as in an attention mask. In plain
+arithmetic, `-inf - -inf` is NaN, the sum of two `finfo.min` is infinite, and float16 overflows at
+65,504. These functions give the same bits as plain arithmetic for ordinary values, and pass on NaN from
+a diverged worker.
 
 They run for every leaf, so they avoid `jnp.where`, `jnp.clip` and `jnp.isinf`: each is a call in
 the lowered program, and XLA is slow to propagate shardings through many calls.
@@ -18,7 +19,8 @@ from jaxtyping import Bool
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import per_leaf
 
-_MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
+_MASK_RATIO = 2.0**-28
+"""A magnitude above this fraction of the dtype's maximum counts as a mask: 1.3e30 in float32."""
 
 
 @per_leaf
@@ -32,7 +34,7 @@ def difference(a: Array, b: Array) -> Array:
 
 @per_leaf
 def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
-    """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
+    """Returns `weight * (a - b)` without overflow in the subtraction. Equal infinities give 0."""
     doubled_weight = 2 * weight.astype(a.dtype)
     # Equal finite values are not replaced by 0, because the derivative of their difference is not 0.
     are_equal_infinities = (jnp.abs(a) == jnp.inf) & (a == b)
@@ -54,13 +56,14 @@ def without_masks(array: Array) -> Array:
 
 def weighted(array: Array, weights: Array) -> Array:
     """Multiplies an array by a weight, or each row by that row's weight. Masks stay as they are."""
+    # The product is computed as array + (weight - 1) * array, with the masks left out of the last term.
     excess = jnp.expand_dims(weights - 1, range(weights.ndim, array.ndim))
     return array + excess.astype(array.dtype) * without_masks(array)
 
 
 def summand_scale(count: int) -> float:
     """Returns a power of two by which `count` values can be scaled exactly, so that their sum fits."""
-    return 2.0 ** -(count - 1).bit_length()
+    return 2.0 ** -(count - 1).bit_length()  # the exponent is -ceil(log2(count))
 
 
 def mean_from_scaled_sum(total: Array, count: int) -> Array:
@@ -72,8 +75,8 @@ def mean_from_scaled_sum(total: Array, count: int) -> Array:
     info = jnp.finfo(total.dtype)
     mean = total / divisor
     num_roundings = min(count, 16) if info.bits >= 32 else 1
-    error = float(info.eps) * num_roundings
-    is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - error))
+    relative_error = float(info.eps) * num_roundings
+    is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - relative_error))
     return lax.select(is_extreme, jnp.sign(total) * float(info.max), mean)
 
 

@@ -1,4 +1,7 @@
-"""Helpers for meshes: finding an array's mesh, and working with Auto and Explicit axes."""
+"""Helpers for meshes: finding an array's mesh, and working with Auto and Explicit axes.
+
+The *inner axes* of a mesh are those over which one worker's arrays may be sharded, as with FSDP.
+"""
 
 import contextlib
 import functools
@@ -14,7 +17,7 @@ from gossip_jax._base._typing import PyTree
 
 
 def mesh_of(tree: PyTree) -> AbstractMesh:
-    """Returns the mesh in the types of a tree's arrays, else the set mesh, which may be empty."""
+    """Returns the mesh in the types of a tree's arrays, else the current mesh, which may be empty."""
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.Array):
             mesh = jax.typeof(leaf).sharding.mesh
@@ -94,12 +97,12 @@ def on_shards(function: Callable[..., jax.Array], leaf: jax.Array, *others: Any)
 
 
 def _spec_over(axes: tuple[str, ...], shape: tuple[int, ...]) -> PartitionSpec:
-    """Shards the longest dimension that the axes divide, if there is one.
+    """Returns a spec that shards the longest dimension that the axes divide, or none if none does.
 
     An array's actual sharding over Auto axes is unknown. If it differs, XLA reshards within the worker.
     """
-    size = math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes)
-    divisible = [length for length in shape if length % size == 0]
+    num_shards = math.prod(jax.sharding.get_abstract_mesh().shape[name] for name in axes)
+    divisible = [length for length in shape if length % num_shards == 0]
     if not divisible:
         return PartitionSpec()
     earlier_dimensions = [None] * shape.index(max(divisible))

@@ -7,7 +7,7 @@ import jax
 from jax.typing import ArrayLike
 
 type PyTree = Any
-"""A pytree. Importing jaxtyping's would load a further package."""
+"""A pytree. Importing `jaxtyping.PyTree` instead would load an additional package."""
 
 Values = ArrayLike | Sequence[Any]
 """The input of `jax.numpy.asarray`: an array, a number, or nested sequences of them."""
@@ -21,7 +21,7 @@ class Jitted[**P, R](Protocol):
         ...
 
     def lower(self, *arguments: P.args, **keywords: P.kwargs) -> jax.stages.Lowered:
-        """Lowers it for arguments like these."""
+        """Lowers the function for arguments like these."""
         ...
 
 

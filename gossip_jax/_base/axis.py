@@ -3,7 +3,7 @@
 W workers are R replicas on each of D devices. `jax.vmap` binds an axis within a device; `jax.pmap` and
 `jax.shard_map` bind one across devices. With several devices and several workers on each,
 `gossip_jax.place` binds one of each kind, named "workers:devices" and "workers:replicas" for the worker
-axis "workers". Worker d R + r is replica r of device d.
+axis "workers". Worker number d * R + r is replica r of device d.
 """
 
 from collections.abc import Callable, Sequence
@@ -140,7 +140,11 @@ def stack_replicas(array: Array, workers: Axis) -> Array:
 
 
 def replica_rows(array: Array, workers: Axis) -> Array:
-    """Like `stack_replicas`, for reading single rows. Raises ValueError if the rows are sharded."""
+    """Returns the arrays of all workers on this device, [R, ...], for a caller that reads single rows.
+
+    Raises:
+      ValueError: the rows are sharded over a mesh axis.
+    """
     stack = stack_replicas(array, workers)
     sharded_over = _mesh.spec_of(stack)[0]
     if sharded_over:
@@ -152,12 +156,16 @@ def replica_rows(array: Array, workers: Axis) -> Array:
 
 
 def own_row(stack: Array, workers: Axis) -> Array:
-    """Inverts `stack_replicas`, without a copy. The stack must be equal on a device's workers."""
+    """Returns this worker's row of a stack [R, ...] that all workers of the device share.
+
+    This inverts `stack_replicas`, without a copy.
+    """
     return _own_row(stack, lax.axis_index(workers.replicas))
 
 
 @jax.custom_jvp
 def _own_row(stack: Array, replica: Array) -> Array:
+    """Adds a derivative rule to `_unstacked`."""
     return _unstacked(stack, replica)
 
 
@@ -170,6 +178,7 @@ def _(primals: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Arra
 
 @custom_vmap
 def _unstacked(stack: Array, replica: Array) -> Array:
+    """Returns `stack[replica]`. Under vmap over the workers, the rule below avoids a copy."""
     return stack[replica]
 
 
@@ -185,7 +194,10 @@ def _(size: int, is_batched: list[bool], stack: Array, replica: Array) -> tuple[
 
 
 def of_workers(value: ArrayLike, workers: ArrayLike, axis_name: AxisName) -> Array:
-    """Returns a value as each given worker holds it. The result is valid only for local workers."""
+    """Returns the `value` of each worker whose index is in `workers`: [*workers.shape, *value.shape].
+
+    Nothing is sent between devices, so the result is valid only for the workers on this device.
+    """
     if not isinstance(value, Tracer):
         return jnp.broadcast_to(value, np.shape(workers) + np.shape(value))
     axis = bound(axis_name)
@@ -252,7 +264,7 @@ def is_on_gpu() -> bool:
 
 
 def _platform() -> str:
-    """The one place that decides which program is traced. Tests replace it, to run all on the CPU."""
+    """Returns the platform to trace for. Tests replace this, to run every platform's code on CPU."""
     return compiled_for()
 
 
@@ -281,9 +293,9 @@ def would_vary_over(make: Callable[[], Array]) -> frozenset[str]:
 
 
 def on_all_shards(flag: Array, axis_name: AxisName) -> Array:
-    """Whether a flag is true on every shard, if shard_map splits a worker over further axes."""
-    further = sorted(varying_over(flag) - varying_over(worker_index(axis_name)))
-    return lax.pmin(flag.astype(jnp.int32), tuple(further)) > 0 if further else flag
+    """Whether a flag is true on every shard, if shard_map splits a worker over other axes."""
+    other_axes = sorted(varying_over(flag) - varying_over(worker_index(axis_name)))
+    return lax.pmin(flag.astype(jnp.int32), tuple(other_axes)) > 0 if other_axes else flag
 
 
 def _size(name: AxisName) -> int | None:

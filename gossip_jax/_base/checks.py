@@ -1,4 +1,7 @@
-"""Validation of hyperparameters. Errors name the argument, its value and what is allowed."""
+"""Validation of hyperparameters. Errors name the argument, its value and what is allowed.
+
+In all functions, `owner` is the name of the public function that was called; it starts the message.
+"""
 
 import math
 import numbers
@@ -35,7 +38,7 @@ def is_set(number: Any) -> bool:
 
 
 def period(owner: str, value: Any) -> Any:
-    """Like `at_least_one` for a period. A traced integer is returned unchecked, as in `in_range`."""
+    """Checks that a period is a whole number of 1 or more. A traced integer is only cast to int32."""
     if isinstance(value, Tracer) and jnp.issubdtype(value.dtype, jnp.integer):
         return value.astype(jnp.int32)
     return at_least_one(owner, "period", value)
@@ -63,7 +66,7 @@ def wire_dtype(owner: str, value: Any) -> np.dtype | None:
 
 
 def wire_bits(owner: str, value: Any, wire_dtype: Any = None) -> int | None:
-    """Returns `value` as a code's bits per entry, or None. Raises ValueError if it is invalid."""
+    """Returns `value` as the bits sent per entry, or None. Raises ValueError if it is invalid."""
     if value is None:
         return None
     if not isinstance(value, int | np.integer) or not 3 <= value <= 8:
@@ -91,10 +94,10 @@ def in_range(owner: str, name: str, value: Any, allowed: str) -> Any:
 
 
 def number_or_schedule(owner: str, name: str, value: Any, allowed: str) -> Any:
-    """Like `in_range`. An optax schedule is returned unchecked, since its values are traced."""
+    """Checks that a number is in the interval `allowed`. An optax schedule is returned unchecked."""
     return value if callable(value) else in_range(owner, name, value, allowed)
 
 
 def at_step(value: Any, step: Array) -> Any:
-    """Returns a number as it is, or a schedule's value. Rounds count from 1, and optax from 0."""
+    """Returns a number as it is, or a schedule's value at `step`, which counts from 1 (optax: 0)."""
     return value(step - 1) if callable(value) else value

@@ -12,7 +12,7 @@ from jaxtyping import Integer, Key
 
 from gossip_jax._base._mesh import as_constant
 
-# The upper 32 bits of every `schedule_key`. Those of `jax.random.key(seed)` are 0.
+# The upper 32 bits of every `schedule_key`. In `jax.random.key(seed)`, they are 0.
 _SCHEDULES = 0x676F7373
 
 
@@ -46,8 +46,8 @@ def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
 def schedule_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
     """A key for the rounds of your own loop, which is unrelated to `jax.random.key` of any seed.
 
-    Your loop may split that key, or fold steps and workers into it, without reusing the numbers that
-    decide who communicates. The seed may be traced.
+    Your loop may split `jax.random.key(seed)`, or fold steps and workers into it, without reusing the
+    numbers that decide who communicates. The seed may be traced.
     """
     data = jax.random.key_data(run_key(seed)).at[0].set(_SCHEDULES)
     return jax.random.wrap_key_data(data, impl="threefry2x32")

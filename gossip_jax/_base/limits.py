@@ -8,7 +8,7 @@ MAX_WORKERS = 4096
 """Workers of a placement, a graph, a round or a schedule. Some of their arrays are [W, W]."""
 
 MAX_GRAPH_ENTRIES = MAX_WORKERS**2
-"""Routes times workers of a graph. The complete graph of `MAX_WORKERS` just fits."""
+"""A graph's routes (permutations) times its workers. The complete graph of `MAX_WORKERS` just fits."""
 
 MAX_EDGES = 2**15
 """Edges of `graphs.from_edges`, whose edge colouring runs in Python."""
@@ -17,13 +17,13 @@ MAX_ANALYSED_WORKERS = 1024
 """Workers in `graphs.spectral_gap` and `graphs.rounds_to_consensus`, which take O(W³) time."""
 
 MAX_MIXING_ENTRIES = 2**26
-"""Entries in all mixing matrices of one cycle through a graph's turns: turns times W²."""
+"""Entries in the mixing matrices of all phases (turns) of a time-varying graph: turns times W²."""
 
 MAX_MATCHA_WORKERS = 256
 """Workers in `graphs.matcha`, which solves 500 eigenvalue problems."""
 
 MAX_FRAGMENTS = 4096
-"""Fragments of `streaming_diloco`. Each that is not empty is compiled separately."""
+"""Fragments of `streaming_diloco`. Each non-empty fragment is compiled separately."""
 
 
 def check(owner: str, quantity: str, value: int, limit: int) -> None:

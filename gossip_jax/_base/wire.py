@@ -34,21 +34,28 @@ def round_to(array: Array, dtype: np.dtype | None) -> Array:
     clipped = lax.stop_gradient(_finite.clip_if(jnp.isfinite(array), array, largest))
     rounded = lax.reduce_precision(clipped, wire.nexp, wire.nmant)
     if wire.nexp < original.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
-        unit = float(wire.tiny) * 2.0**-wire.nmant
+        smallest_subnormal = float(wire.tiny) * 2.0**-wire.nmant
         is_subnormal = jnp.abs(clipped) < float(wire.tiny)
-        rounded = jnp.where(is_subnormal, jnp.round(clipped / unit) * unit, rounded)
+        rounded = jnp.where(
+            is_subnormal, jnp.round(clipped / smallest_subnormal) * smallest_subnormal, rounded
+        )
     return _straight_through(array, rounded)
 
 
 def rounding_error(array: Array, dtype: np.dtype) -> Array:
-    """Returns what `round_to` removes, in float32 or wider. It is 0 for masks and clipped values."""
+    """Returns what `round_to` removes, in float32 or wider.
+
+    The error is 0 for values beyond the range of `dtype`, and for masks (`-inf` or `finfo.min`).
+    """
     wide = _finite.without_masks(at_least_float32(array))
     error = wide - _finite.without_masks(at_least_float32(round_to(array, dtype)))
     return jnp.where(jnp.abs(wide) <= float(jnp.finfo(dtype).max), error, 0)
 
 
 def subtract_self(arrived: Array, weight: Array, own: Array, dtype: np.dtype | None) -> Array:
-    """Returns `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`.
+    """Turns a weighted sum of the neighbours' values into a sum of differences from this worker's.
+
+    The result is `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`.
 
     `own` is first rounded to the wire `dtype`, so that rounding does not count as a difference.
     """

@@ -2,6 +2,9 @@
 
 Like a round, the set of inactive workers is a value that all workers share (bool [W]), so no message is
 needed to agree on it.
+
+A round has one of two forms. A *peer round* names each worker's peer in `Round.peer`, with -1 for none.
+A *route round* names the graph's routes that are in use, and lists absences in `Round.inactive`.
 """
 
 from collections.abc import Sequence
@@ -31,8 +34,8 @@ def draw_absences(
     Args:
       key: the run's key.
       first_step: the first of the steps, counted from 1.
-      num_updates: T.
-      num_workers: W.
+      num_updates: T, the number of steps.
+      num_workers: W, the number of workers.
       rate: the probability of being inactive, in [0, 1].
 
     Returns:
@@ -115,11 +118,11 @@ def skip_inactive(
 ) -> Update:
     """Wraps a training step so that an inactive worker's state is unchanged, and its loss is 0.
 
-    In a round that is statically silent, as `train_epoch` marks them, an inactive worker computes
-    nothing, so a straggler can catch up. In other rounds its result is discarded.
+    In a round that is known to be silent at compile time, as in `train_epoch`, an inactive worker
+    computes nothing, so a straggler can catch up. In other rounds its result is discarded.
 
-    Call it with rounds that went through `mask_workers`. It is not for protocols in which all workers
-    synchronise, because those wait for every worker.
+    Call the wrapped step with rounds that went through `mask_workers`. Do not use it with protocols in
+    which all workers synchronise, because those wait for every worker.
 
     Args:
       update: one worker's step, `(state, batch, round, key) -> (state, loss)`.

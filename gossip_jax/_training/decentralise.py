@@ -80,10 +80,11 @@ def decentralise(
     To accumulate gradients, pass `optax.MultiSteps(local, k)` as the optimizer. Rounds and periods then
     count micro-steps: give the schedule `period=k`, and multiply a protocol's own period by k. Around
     the result, `MultiSteps` would run each exchange k times. Only `exact_diffusion`,
-    `gradient_tracking` and `quasi_global_momentum` need it there, because they add to every update.
+    `gradient_tracking` and `quasi_global_momentum` need `MultiSteps` around the result, because they
+    add to every update.
 
     Under `jax.vmap` over the workers, a silent round runs no exchange. The exchange does run at every
-    step inside a conditional that differs between workers. Under a further `jax.vmap` over runs, such
+    step inside a conditional that differs between workers. Under a second `jax.vmap` over runs, such
     as seeds, all runs take as long as the one that communicates most.
 
     Calls can be nested, for example for the chips within each host. The inner one draws from a key
@@ -243,7 +244,10 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
 def _checked_local(
     optimizer: optax.GradientTransformation, protocol: Protocol, is_wrapped: bool
 ) -> optax.GradientTransformationExtraArgs:
-    """Returns the local optimizer with an `init` that refuses it if the protocol cannot work."""
+    """Returns the local optimizer, with an `init` that raises ValueError if it breaks the protocol.
+
+    `is_wrapped` says that the user gave the protocol as a function of the local optimizer.
+    """
 
     def init(params: Any) -> Any:
         state = optimizer.init(params)
@@ -262,7 +266,7 @@ def _checked_local(
     multi_steps = _accumulation.as_multi_steps(optimizer)
     if multi_steps is None:
         return optax.GradientTransformationExtraArgs(init, _nested(optimizer))
-    # It stays recognisable as a MultiSteps, so that all_reduce can communicate once per update.
+    # The result stays recognisable as a MultiSteps, so that all_reduce can communicate once per update.
     update: Any = _accumulation.with_inner_update(multi_steps, _nested(multi_steps.inner_opt)).update
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -282,7 +286,7 @@ def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
 
 
 def _classes_in(state: Any, names: Set[str]) -> list[str]:
-    """Returns those of the class names that occur in an optimizer state."""
+    """Returns the class name of each node in an optimizer state whose class is among `names`."""
 
     def is_wanted(node: Any) -> bool:
         return type(node).__name__ in names
@@ -303,7 +307,7 @@ def _check_local_state(state: Any, averages_gradients: bool) -> None:
                 "worker would follow its own loss. Use another local optimizer"
             )
         if name in _KEEPS_COPY:
-            wrapper = _KEEPS_COPY[name].split()[0]
+            wrapper = _KEEPS_COPY[name].split()[0]  # each reason starts with the optax function's name
             raise ValueError(
                 f"decentralise: {_KEEPS_COPY[name]}, which the protocol would not exchange: replicas "
                 f"would drift apart. Put it around: {wrapper}(decentralise(optimizer, protocol, draw), "

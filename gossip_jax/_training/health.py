@@ -15,7 +15,7 @@ from gossip_jax.schedules.rounds import Round
 
 
 class Tracked(NamedTuple):
-    """The state that `track_nonfinite` works on."""
+    """A worker's state, with the first step after which it held a NaN or an infinity."""
 
     state: Any  # one worker's state
     first_nonfinite_step: Int32[Array, ""]  # counted from 1; 0 while the state is finite
@@ -29,7 +29,10 @@ def finite_workers(states: Any) -> Bool[Array, " W"]:
 
 
 def track_nonfinite(update: Update) -> Update:
-    """Wraps a training step to work on a `Tracked` state, at the cost of one more read of the state."""
+    """Wraps a training step so that it records when the state first becomes non-finite.
+
+    The wrapped step takes and returns a `Tracked` state. It costs one more read of the state.
+    """
 
     def tracking(tracked: Tracked, batch: Any, round: Round, key: Array) -> tuple[Tracked, Array]:
         state, first_step = tracked

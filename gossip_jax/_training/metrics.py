@@ -17,7 +17,8 @@ from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._base._typing import PyTree, Values, jitted
 from gossip_jax._base.wire import at_least_float32
 
-_LOWEST = float(jnp.finfo(jnp.bfloat16).min)  # masks of -inf or finfo.min are at or below this
+_LOWEST = float(jnp.finfo(jnp.bfloat16).min)
+"""Entries at or below this are frozen masks (`-inf` or `finfo.min`), and add nothing to a distance."""
 
 
 def num_correct(
@@ -26,7 +27,7 @@ def num_correct(
     labels: Int[Array | np.ndarray, " n"],
     batch_size: int = 500,
 ) -> Int32[Array, ""]:
-    """Counts the examples that a classifier gets right. The batch size need not divide their number.
+    """Counts the examples that a classifier gets right. The last batch may be incomplete.
 
     An example with a NaN score counts as wrong, so a diverged replica gets none right.
 
@@ -95,6 +96,8 @@ def mean_replica(params: PyTree, weights: Values | None = None) -> PyTree:
 def _means(
     leaves: list[Array], buckets: _buckets.Indices, weights: Values | None = None
 ) -> list[Array]:
+    """Returns the mean [...] of each leaf [W, ...]. The leaves of a bucket are averaged together."""
+
     def mean(bucket: list[Array]) -> Array:
         rows = _buckets.join_rows(bucket)
         if not _is_floating(rows):
@@ -117,7 +120,7 @@ def consensus_distance(
         floating-point leaves count, so leave out the optimizer's state. A mask of `-inf` or `finfo.min`
         that all workers hold adds nothing.
       mean: θ̄, if you have it from `mean_replica`. Then only a scalar is sent between devices. The
-        result is the same up to rounding, which includes that of θ̄ to its dtype.
+        result is the same up to rounding, including the rounding of θ̄ to its dtype.
       axis_name: the worker axis. Default: "workers", if the call is under that axis.
 
     Returns:
@@ -173,7 +176,7 @@ def _distance_in_step(params: PyTree, mean: PyTree, axis_name: axis.AxisName) ->
 @on_own_mesh
 @jitted()
 def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
-    """Returns the consensus distance of stacked leaves, given their means.
+    """Returns the consensus distance of stacked leaves [W, ...], given their means [...].
 
     Each worker's squares are first summed over all leaves, so that the workers add up only a scalar.
     """
@@ -183,13 +186,14 @@ def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
         deviation = jnp.where(leaf <= _LOWEST, 0, leaf - _as_real(mean[None]).astype(leaf.dtype))
         return jnp.square(deviation).sum(axis=range(1, leaf.ndim))
 
-    by_leaf = [squares(leaf, mean) for leaf, mean in zip(leaves, means, strict=True)]
-    return jnp.sqrt(_sum_in_common_dtype(by_leaf).mean())
+    leaf_squares = [squares(leaf, mean) for leaf, mean in zip(leaves, means, strict=True)]
+    return jnp.sqrt(_sum_in_common_dtype(leaf_squares).mean())
 
 
 @on_own_mesh
 @jitted("buckets")
 def _distance(leaves: list[Array], buckets: _buckets.Indices) -> Array:
+    """Returns the consensus distance of stacked leaves [W, ...], after joining each bucket's leaves."""
     joined = [_buckets.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
     return _distance_from(joined, [_mean(rows) for rows in joined])
 
@@ -225,7 +229,7 @@ def _floating_arrays(tree: PyTree) -> list[Any]:
 
 
 def _as_real(leaf: Array) -> Array:
-    """Splits complex numbers into their real and imaginary parts."""
+    """Splits a complex leaf [W, ...] into real and imaginary parts [W, 2, ...]. Real leaves stay."""
     return jnp.stack([leaf.real, leaf.imag], axis=1) if jnp.iscomplexobj(leaf) else leaf
 
 
@@ -239,6 +243,7 @@ def _first_row(leaf: Array) -> Array:
 
 
 def _mean(leaf: Array, weights: Values | None = None) -> Array:
+    """Averages a leaf [W, ...] over workers, with `weights` [W] if given. The sum cannot overflow."""
     if jnp.iscomplexobj(leaf):
         return lax.complex(_mean(leaf.real, weights), _mean(leaf.imag, weights))
     leaf = at_least_float32(leaf)

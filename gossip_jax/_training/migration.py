@@ -1,4 +1,7 @@
-"""Reads optimizer states and schedules that earlier versions stored."""
+"""Reads optimizer states and schedules that earlier versions stored.
+
+A *fragment* is one of the subsets of the parameters that `streaming_diloco` synchronises in rotation.
+"""
 
 import functools
 import pickle
@@ -41,6 +44,7 @@ _MODULES = {
 }
 """The modules that have moved, each with its earlier names below `gossip_jax`."""
 _MOVED = {f"gossip_jax.{old}": new for new, names in _MODULES.items() for old in names}
+"""The current name of each moved module, by its earlier name."""
 
 _RENAMED = {
     "Watched": "Tracked",
@@ -143,9 +147,11 @@ def upgrade_state(stored: Any, like: Any) -> Any:
                 f"upgrade_state: {'/'.join(path)} is stored with shape "
                 f"{np.shape(stored_leaves[path])}, but must have shape {np.shape(leaf)}"
             )
-    extra = stored_leaves.keys() - dict(expected).keys()
-    if extra:
-        raise ValueError(f"upgrade_state: the stored leaf {'/'.join(min(extra))} is not expected")
+    unexpected_paths = stored_leaves.keys() - dict(expected).keys()
+    if unexpected_paths:
+        raise ValueError(
+            f"upgrade_state: the stored leaf {'/'.join(min(unexpected_paths))} is not expected"
+        )
     return jax.tree.unflatten(jax.tree.structure(like), [stored_leaves[path] for path, _ in expected])
 
 
@@ -163,7 +169,10 @@ def _is_below(path: Path, prefix: Path) -> bool:
 
 
 def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked: bool) -> None:
-    """Raises ValueError if a state of version 0.2.0 would continue with other fragments."""
+    """Raises ValueError if a state of version 0.2.0 would continue with other fragments.
+
+    `prefix` is the path of the outer optimizers' states in `stored`.
+    """
 
     def ends(tree: Any) -> set[Path]:
         """The paths of leaves and of empty containers, which are all that plain SGD stores."""
@@ -177,10 +186,10 @@ def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked
     fragments = [int(path[0]) for path in old_paths if path and path[0].isdigit()]
     if not fragments or isinstance(like, ChosenState):
         return
-    worker_axes = 1 if is_stacked else 0
-    shapes = (np.shape(leaf)[worker_axes:] for leaf in jax.tree.leaves(like.params))
+    num_worker_axes = 1 if is_stacked else 0
+    shapes = (np.shape(leaf)[num_worker_axes:] for leaf in jax.tree.leaves(like.params))
     params = [jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes]
-    # A flat dictionary lacks the empty fragments at the end, which are at most half of all.
+    # A flat dictionary lacks the empty fragments at the end, which are at most half of the fragments.
     least_count = max(fragments) + 1
     possible_counts = range(least_count, 2 * least_count + 1)
     if isinstance(like, InterleavedState) or any(
@@ -198,15 +207,15 @@ def _merge_fragments(stored: dict[Path, Any], prefix: Path, like: StreamingState
 
     An old path is (fragment, *field, position in the fragment), and a new one is (*field, *parameter).
     """
-    old = {path[len(prefix) :]: leaf for path, leaf in stored.items() if _is_below(path, prefix)}
+    old_leaves = {path[len(prefix) :]: leaf for path, leaf in stored.items() if _is_below(path, prefix)}
     expected = dict(_by_path(like.optimizers))
-    is_by_fragment = all(path and path[0].isdigit() for path in old)
-    if old.keys() == expected.keys() or not is_by_fragment:
+    is_by_fragment = all(path and path[0].isdigit() for path in old_leaves)
+    if old_leaves.keys() == expected.keys() or not is_by_fragment:
         return stored
 
     # A field with a leaf for each parameter, such as a momentum, lists them fragment by fragment.
     old_paths_by_field: dict[Path, list[Path]] = {}
-    for path in old:
+    for path in old_leaves:
         if len(path) > 1 and path[-1].isdigit():
             old_paths_by_field.setdefault(path[1:-1], []).append(path)
     param_paths = [path for path, _ in _by_path(like.params)]
@@ -220,17 +229,20 @@ def _merge_fragments(stored: dict[Path, Any], prefix: Path, like: StreamingState
             continue
         for old_path, new_path in zip(old_paths, new_paths, strict=True):
             if new_path in expected:
-                merged[new_path] = old[old_path]
+                merged[new_path] = old_leaves[old_path]
 
     # Any other leaf, such as a counter, now has a last axis with an entry for each fragment.
-    fragments = sorted({path[0] for path in old}, key=int)
+    fragments = sorted({path[0] for path in old_leaves}, key=int)
     for path, target in expected.items():
         shape = np.shape(target)
         if path not in merged:
-            copies = [old[fragment, *path] for fragment in fragments if (fragment, *path) in old]
+            copies = [
+                old_leaves[fragment, *path] for fragment in fragments if (fragment, *path) in old_leaves
+            ]
             if copies:
                 merged[path] = _stack(copies)
-        elif shape and np.shape(merged[path]) == shape[:-1]:  # such as Adafactor's factors
+        elif shape and np.shape(merged[path]) == shape[:-1]:
+            # The leaf needs a copy for each fragment, as Adafactor's factors do.
             merged[path] = _stack([merged[path]] * shape[-1])
     others = {path: leaf for path, leaf in stored.items() if not _is_below(path, prefix)}
     return others | {prefix + path: leaf for path, leaf in merged.items()}

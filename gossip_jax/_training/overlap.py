@@ -3,8 +3,9 @@
     after step t:      s = θ,  s' = protocol(s)    # in the background
     after step t + D:  θ ← θ + (s' - s)
 
-The steps in between are kept, and since D is fixed, the result does not depend on timing. Apply a
-correction before taking the next snapshot: with several in flight, replicas diverge. The rule suits
+Here θ is a worker's parameters, s is the snapshot, and s' - s is the *correction*. The steps in between
+are kept, and since the delay D is fixed, the result does not depend on timing. Apply a correction
+before taking the next snapshot: with several in flight, replicas diverge. The rule suits
 `elastic_gossip`, `local_sgd`, `diloco` and `sparse_loco`. An outer momentum tolerates only a delay of
 about a quarter of the period.
 
@@ -49,10 +50,11 @@ def exchange(
       state: the protocol's state, at first `protocol.init(params)`.
       round: the round of the step after which the snapshot was taken.
       weights: positive numbers [W], equal on all workers: how much each replica counts in a mean or a
-        pair, such as its number of local steps. Only for the four protocols above. Default: equally.
+        pair, such as its number of local steps. Only for `elastic_gossip`, `local_sgd`, `diloco` and
+        `sparse_loco`. Default: all count equally.
 
     Returns:
-      s' and the protocol's new state.
+      The snapshot after the exchange, s', and the protocol's new state.
 
     Raises:
       ValueError: the protocol does not go after the optimizer, is `corrected_gossip` or takes no
@@ -88,7 +90,7 @@ def exchange(
 
 
 def correction(snapshot: optax.Params, exchanged: optax.Params) -> optax.Params:
-    """Returns `s' - s`, for `optax.apply_updates`. It is 0 where both hold a mask such as `-inf`."""
+    """Returns `exchanged - snapshot`, for `optax.apply_updates`. Equal infinities give 0."""
     return jax.tree.map(_finite.difference, exchanged, snapshot)
 
 

@@ -62,6 +62,7 @@ def stacked(
         return transformation.update(updates, state, params, **shared)
 
     def update_all(mesh: Mesh | AbstractMesh, *arguments: Any) -> Any:
+        """Maps `update_one` over workers. The arguments are (updates, state, params, shared)."""
         first_update = jax.tree.leaves(arguments[0])[0]
         num_replicas = len(first_update) // mesh.shape[axis_name]
         in_axes = (0, 0, 0, None)

@@ -1,6 +1,10 @@
 """A worker's state, one training step, and an epoch as one compiled loop.
 
 All are written for a single worker. Map them over workers with `gossip_jax.place(...).map(...)`.
+
+A *route* is a permutation of the workers, compiled as one `ppermute`, and a *turn* is a set of routes
+that a graph uses together. `Round.num_routes` is the range of how many routes a round may use; it is
+known at compile time.
 """
 
 import functools
@@ -23,14 +27,14 @@ from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.schedules.rounds import Round, all_routes, for_all_workers, routes_in_use, silent_round
 from gossip_jax.spec._optimizer import apply_gradients
 
-_MAX_BRANCHES = 8
+_MAX_BRANCHES = 8  # the most routes for which `by_route` compiles a separate step each
 _SMALL_STATE_BYTES = 2**22  # bytes of a worker's state that a conditional can copy in negligible time
 
 Loss = Callable[[Any, Any, Any, Key[Array, ""]], tuple[Float[Array, ""], Any]]
-"""(params, model_state, batch, key) -> (loss, model_state)"""
+"""One worker's training loss: (params, model_state, batch, key) -> (loss, model_state)."""
 
 Update = Callable[[Any, Any, Round, Key[Array, ""]], tuple[Any, Float[Array, ""]]]
-"""(state, batch, round, key) -> (state, loss)"""
+"""One worker's training step: (state, batch, round, key) -> (state, loss)."""
 
 
 class WorkerState(NamedTuple):
@@ -124,8 +128,8 @@ def train_epoch(
     Steps are compiled separately for silent rounds, for rounds with one route and for rounds with more,
     as far as `Round.num_routes` allows these. A silent step thus costs as much as without a protocol,
     plus a look at the next round on GPUs. If a worker's state is at most 4 MiB, all steps share one
-    program, which halves the compile time. That is not done with one device per worker and a `wrap`,
-    which may skip silent steps. An epoch has no reverse-mode derivative.
+    program, which halves the compile time. The programs stay separate with one device per worker and a
+    `wrap`, because a `wrap` may skip silent steps. An epoch has no reverse-mode derivative.
 
     On CPU, do not use it for a model with convolutions. Inside a loop, XLA computes their gradients
     with naive code that is over ten times slower. Call a mapped `train_update` for each step instead.
@@ -187,8 +191,9 @@ def train_epoch(
             )
         rounds = for_all_workers(rounds, axis_name)
         crosses_devices = axis.bound(axis_name).devices is not None
-        # On CPU, transfers do not overlap with computation, and the branches would copy the state. In
-        # lockstep, each run has its own route, so all branches would run.
+        # `by_route` compiles a branch for each route, so that transfers overlap with computation. On
+        # CPU they do not overlap, and the branches would copy the state. In lockstep, each run has its
+        # own route, so all branches would run.
         can_overlap = crosses_devices and lockstep is None and not axis.is_on_cpu()
         routed_update = by_route(update) if can_overlap else update
         worker = axis.worker_index(axis_name) if worker is None else worker
@@ -220,6 +225,7 @@ def train_epoch(
             return lax.while_loop(is_next, functools.partial(step, num_routes=num_routes), carry)
 
         def advance_all(carry: Any) -> Any:
+            """Runs at least one step, by trying each variant once."""
             if len(variants) == 1:
                 return step(carry, variants[0])
             for variant, num_routes in enumerate(variants):
@@ -237,6 +243,11 @@ def _step_variants(rounds: Round, lockstep: str | None, is_small: bool) -> tuple
     """Chooses the variants of the step that are compiled separately.
 
     Separate variants make silent steps free, and fuse an exchange over a single route with the update.
+
+    Args:
+      rounds: the stacked rounds of T steps.
+      lockstep: the name of a `jax.vmap` axis over runs that advance together, or None.
+      is_small: whether the state is small enough for all steps to share one variant.
 
     Returns:
       The `Round.num_routes` of each variant, and the index of each round's variant, int32 [T].

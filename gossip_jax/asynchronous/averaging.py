@@ -3,6 +3,9 @@
 The requesting peer collects the other replicas one after the other, so that it holds only one besides
 their sum. It repeats its request while it waits. A member that is alive but cannot serve the request
 yet answers Accept.
+
+A replica travels in *chunks*, messages of a few MiB. A member sends it at a *step boundary*, which is a
+call of `Peer.exchange`. A *final* request asks for the replica after the member's last step.
 """
 
 import dataclasses
@@ -28,13 +31,13 @@ _ABSENT = (Reason.INACTIVE, Reason.INCOMPATIBLE, Reason.TIMEOUT)
 
 
 class Replica(NamedTuple):
-    """An exact snapshot, and its summary without the magnitudes."""
+    """An unrounded copy of a peer's parameters, and a summary that lacks the arrays' magnitudes."""
 
     snapshot: Snapshot
     summary: Summary
 
     def measured(self) -> Summary:
-        """Returns the whole summary; blocks until the snapshot is ready."""
+        """Returns the summary with the magnitudes; blocks until the snapshot is ready."""
         return dataclasses.replace(self.summary, magnitudes=self.snapshot.magnitudes())
 
 
@@ -50,6 +53,7 @@ class _Answer:
     reason: Reason | None = None
 
     def includes(self, message: Accept | Chunk | Abort) -> bool:
+        """Whether a message is part of this answer."""
         return (message.sender, message.exchange) == (self.member, self.request.exchange)
 
 
@@ -62,11 +66,11 @@ class Averager:
         self._signature = signature
         self._timeout = timeout
         self._changed = threading.Condition()
-        self._requests: dict[str, Collect] = {}  # those that wait for a step boundary, by sender
+        self._requests: dict[str, Collect] = {}  # requests that wait for a step boundary, by sender
         self._started: dict[str, str] = {}  # the ID of the last request that was taken up, by sender
         self._finished: set[str] = set()  # the members whose final request has been served
         self._replica: Replica | None = None  # this peer's replica, while it takes a mean itself
-        self._answer: _Answer | None = None  # of the member that this peer is waiting for
+        self._answer: _Answer | None = None  # the answer that this peer is waiting for
 
     def receive(self, message: messages.Message, is_training: bool) -> bool:
         """Handles a message if it concerns a mean, and returns whether it did."""
@@ -119,10 +123,10 @@ class Averager:
         finally:
             self._replica = None
             self._answer = None
-        count = sum(reason is None for reason in reasons.values())
-        if count == 0:
+        num_replicas = list(reasons.values()).count(None)
+        if num_replicas == 0:
             return None
-        return assemble((piece / count for piece in total), replica.snapshot.leaves)
+        return assemble((piece / num_replicas for piece in total), replica.snapshot.leaves)
 
     def close(self) -> None:
         """Refuses the requests that wait."""
@@ -143,7 +147,7 @@ class Averager:
             remaining = (remaining | self._endpoint.members()) - reasons.keys()
             if not remaining:
                 break
-            member = min(remaining)  # in the same order on all peers, so that all sums round alike
+            member = min(remaining)  # all peers add in the same order, so their sums round equally
             chunks = _local_chunks(replica) if member == name else self._collect(member, request)
             if isinstance(chunks, Reason):
                 logger.warning("peer %s: %s is left out of the mean (%s)", name, member, chunks)
@@ -158,6 +162,7 @@ class Averager:
         return total, reasons
 
     def _collect(self, member: str, request: Collect) -> Chunks | Reason:
+        """Returns the chunks of a member's replica, or the reason why it is left out of the mean."""
         if member not in self._endpoint.members():
             return Reason.INACTIVE
         answer = _Answer(member, request)
@@ -176,8 +181,8 @@ class Averager:
 
     def _poll(self, answer: _Answer, is_done: Callable[[], bool]) -> None:
         """Repeats a request until `is_done`, an abort, or a timeout without any answer."""
-        interval = min(_REPEAT_SECONDS, self._timeout / 4)
-        patience = self._timeout
+        repeat_seconds = min(_REPEAT_SECONDS, self._timeout / 4)
+        patience_seconds = self._timeout
 
         def has_ended() -> bool:
             return is_done() or answer.reason is not None
@@ -185,11 +190,11 @@ class Averager:
         with self._changed:
             self._answer = answer
             answer.heard_at = time.monotonic()
-            while not has_ended() and time.monotonic() < answer.heard_at + patience:
+            while not has_ended() and time.monotonic() < answer.heard_at + patience_seconds:
                 self._endpoint.post(answer.member, answer.request)
-                self._changed.wait_for(has_ended, interval)
+                self._changed.wait_for(has_ended, repeat_seconds)
                 if answer.member not in self._endpoint.members():
-                    patience = DEPARTURE_GRACE * self._timeout
+                    patience_seconds = DEPARTURE_GRACE * self._timeout
 
     def _admit(self, request: Collect, is_training: bool) -> None:
         """Refuses a request, serves it at once, or stores it until the next step boundary."""

@@ -1,7 +1,11 @@
 """A snapshot whose large leaves are sent with a few bits per entry: `join(wire_bits=...)`.
 
-Its chunks hold the probes of the large leaves, then the other leaves as they are, then the codes. Codes
-depend on the partner's probes, which arrive while the other leaves are sent.
+The large leaves are cut into *blocks*, which are rotated at random and then quantised to *codes*. The
+*probes* of a block are a few of its entries, from which both sides choose the same quantisation step.
+
+The snapshot is sent in *chunks*, messages of a few MiB. They hold the probes of the large leaves, then
+the other leaves as they are, then the codes. Codes depend on the partner's probes, which arrive while
+the other leaves are sent.
 """
 
 import collections
@@ -21,7 +25,8 @@ from gossip_jax.asynchronous.layout import Chunks, Correction, Layout, Snapshot
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._lattice import BLOCK, PROBES
 
-_BLOCKS_PER_BATCH = 256  # in a batch, which one call codes, so that only two shapes are compiled
+_BLOCKS_PER_BATCH = 256
+"""One call codes a batch of blocks. Only two shapes are compiled: a full batch and the last one."""
 
 
 class CodedSnapshot:
@@ -42,7 +47,8 @@ class CodedSnapshot:
         self._first_code_chunk = len(self._probe_chunks) + self._small.num_chunks
         self.num_chunks = self._first_code_chunk + len(self._code_chunks)
         self.magnitudes = exact.magnitudes
-        self._encoded = collections.deque[tuple[Array, Array]]()  # each batch's codes and step sizes
+        # Each batch has its codes and its step sizes here.
+        self._encoded: collections.deque[tuple[Array, Array]] = collections.deque()
 
     def chunks(self, wait: Callable[[int], Chunks]) -> Iterator[tuple[np.ndarray, ...]]:
         """Yields the bytes of each chunk. It can be called only once.
@@ -51,7 +57,8 @@ class CodedSnapshot:
           wait: `wait(n)` returns the partner's chunks, once the first n of them have arrived.
         """
         batches = self._batches()
-        rotated = collections.deque[tuple[Array, Array]]()  # each batch's rotated blocks and probes
+        # Each batch has its rotated blocks and its probes here.
+        rotated: collections.deque[tuple[Array, Array]] = collections.deque()
         for chunk in self._probe_chunks:
             rotated.extend(_rotate(_on_cpu(next(batches)), self._seed) for _ in chunk)
             yield tuple(np.asarray(rotated[batch][1]) for batch in chunk)
@@ -69,7 +76,7 @@ class CodedSnapshot:
             yield tuple(np.asarray(self._encoded[batch][0]) for batch in chunk)
 
     def correction(self, chunks: Chunks, alpha: float) -> Correction:
-        """Like `Snapshot.correction`, but the difference of the large leaves is an estimate."""
+        """Returns `α (other − own)`, given the partner's chunks. For large leaves it is an estimate."""
         first_plain_chunk = len(self._probe_chunks)
         plain_chunks = {i: chunks.pop(first_plain_chunk + i) for i in range(self._small.num_chunks)}
         small = self._small.correction(plain_chunks, alpha)
@@ -93,9 +100,9 @@ class CodedSnapshot:
 
     def compile(self) -> None:
         """Compiles the coding, by using it on zeros."""
-        sizes = {min(self._num_blocks, _BLOCKS_PER_BATCH), self._num_blocks % _BLOCKS_PER_BATCH}
-        for size in sizes - {0}:
-            blocks, probes = _rotate(_on_cpu(np.zeros((size, BLOCK), np.float32)), self._seed)
+        batch_sizes = {min(self._num_blocks, _BLOCKS_PER_BATCH), self._num_blocks % _BLOCKS_PER_BATCH}
+        for num_blocks in batch_sizes - {0}:
+            blocks, probes = _rotate(_on_cpu(np.zeros((num_blocks, BLOCK), np.float32)), self._seed)
             codes, step = _encode(blocks, probes, np.asarray(probes), self._seed, self._bits)
             _decode(codes, np.asarray(codes), step, self._seed, self._bits)
 
@@ -135,9 +142,9 @@ def _is_coded(leaf: layout.Leaf) -> bool:
 
 def _batches_by_chunk(num_batches: int, bytes_per_block: int) -> Sequence[range]:
     """Returns the indices of the batches that each chunk holds."""
-    per_chunk = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_BATCH), 1)
-    starts = range(0, num_batches, per_chunk)
-    return [range(start, min(start + per_chunk, num_batches)) for start in starts]
+    batches_per_chunk = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_BATCH), 1)
+    starts = range(0, num_batches, batches_per_chunk)
+    return [range(start, min(start + batches_per_chunk, num_batches)) for start in starts]
 
 
 def _on_cpu(array: np.ndarray) -> Array:
@@ -153,6 +160,7 @@ def _noise(seed: Array) -> _lattice.Noise:
 
 @jax.jit
 def _rotate(batch: Array, seed: Array) -> tuple[Array, Array]:
+    """Returns the rotated blocks of a batch [blocks, BLOCK], and their probes."""
     noise = _noise(seed)
     blocks = _lattice.rotate(batch, noise)
     return blocks, _lattice.probe(blocks, noise)
@@ -162,11 +170,13 @@ def _rotate(batch: Array, seed: Array) -> tuple[Array, Array]:
 def _encode(
     blocks: Array, probes: Array, their_probes: Array, seed: Array, bits: int
 ) -> tuple[Array, Array]:
+    """Returns the codes of rotated blocks, and the quantisation steps that both sides share."""
     step = _lattice.step_size(probes, their_probes, bits)
     return _lattice.encode(blocks, step, _noise(seed), bits), step
 
 
 @functools.partial(jax.jit, static_argnums=4)
 def _decode(codes: Array, their_codes: Array, step: Array, seed: Array, bits: int) -> Array:
+    """Estimates the partner's blocks minus this side's, [blocks, BLOCK], from the codes of both."""
     blocks = _lattice.decode(codes, their_codes, step, bits)
     return _lattice.unrotate(blocks, _noise(seed), blocks.shape)

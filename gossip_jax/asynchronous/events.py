@@ -18,10 +18,10 @@ class Event:
     Attributes:
       kind: "snapshot" and "apply" are the start and the end of one side of an exchange. "serve" is the
         snapshot that a new or stale peer asked for, and "fetch" its arrival. "step" marks progress, at
-        most ten times a second. The others are "join", "leave", "refusal" and "failure".
+        most ten times per second. The others are "join", "leave", "refusal" and "failure".
       peer: the name of the peer that logged the event.
-      step: the number of steps that it had made.
-      time: seconds since the epoch, by its own clock.
+      step: the number of steps that this peer had made.
+      time: seconds since the Unix epoch, by this peer's clock.
       exchange: the ID of the exchange, which both sides share.
       partner: the name of the other side.
       reason: the cause of a refusal or failure.
@@ -88,5 +88,5 @@ def read_events(*paths: str | os.PathLike[str]) -> list[Event]:
 def one_sided_exchanges(events: Iterable[Event]) -> list[Event]:
     """Returns the "apply" events without a counterpart: each shifted the sum of the replicas."""
     applied = [event for event in events if event.kind == "apply"]
-    sides = collections.Counter(event.exchange for event in applied)
-    return [event for event in applied if sides[event.exchange] == 1]
+    sides_by_exchange = collections.Counter(event.exchange for event in applied)
+    return [event for event in applied if sides_by_exchange[event.exchange] == 1]

@@ -6,6 +6,9 @@ A peer has at most one open exchange, which goes through these phases:
     responder:  Request --> ACCEPTED --step boundary--> COPYING --snapshot ready--> TRANSFERRING
     both:       --all sent and received--> RECEIVED --computed--> READY --step boundary--> CLOSED
 
+A *step boundary* is a call of `Peer.exchange`, and a *snapshot* is a copy of the parameters taken
+there. Snapshots travel in *chunks*, messages of a few MiB.
+
 Only the initiator ever waits for its partner's loop. It has sent no parameters by then, so it can
 withdraw. A refusal, an abort or a timeout closes the exchange without changing the replica. A fetch is
 an exchange in one direction: from the donor to a newcomer or a stale peer.
@@ -31,7 +34,7 @@ BEFORE_TRANSFER = (Phase.ACCEPTED, Phase.COPYING, Phase.REQUESTED)
 
 @dataclasses.dataclass(eq=False)
 class Exchange:
-    """One side of an exchange. The machine stores `chunks` and `result` without reading them.
+    """One side of an exchange. The state machine stores `chunks` and `result` without reading them.
 
     Attributes:
       id: the ID that both sides share.
@@ -44,7 +47,7 @@ class Exchange:
       own: the summary of this side's snapshot.
       other: the summary of the partner's snapshot, once it is known.
       snapshot_step: the number of steps that this peer had made at its snapshot.
-      patience: the step and the time after both of which the initiator withdraws its request.
+      patience: a step and a time. Once both have passed, the initiator withdraws its request.
       is_accepted: whether the responder has accepted this side's request.
       is_sent: whether this side has sent all of its chunks.
       is_received: whether all of the partner's chunks have arrived.

@@ -23,7 +23,7 @@ class Group(abc.ABC):
 
     @abc.abstractmethod
     def connect(self, name: str | None) -> Endpoint:
-        """Adds a member, under a generated name if it has none. Raises ValueError if it is taken."""
+        """Adds a member, with a generated name for None. Raises ValueError if the name is taken."""
 
     def join(
         self,
@@ -65,7 +65,8 @@ class Group(abc.ABC):
           step: the steps for which `params` has been trained, if it comes from a checkpoint.
           max_lag: a worker that has fallen more than this many steps behind a partner, by a stall or by
             joining late, copies the partner's replica instead of mixing. A steadily slow worker still
-            mixes. `math.inf` turns this off. Default: 200, or the steps of `timeout` seconds if fewer.
+            mixes. `math.inf` turns this off. Default: 200, or as many steps as the partner makes in
+            `timeout` seconds if that is fewer.
 
         Raises:
           ValueError: an argument is out of range, the mask does not fit, `params` has nothing to
@@ -159,7 +160,7 @@ class LocalGroup(Group):
                     if peer._worker is threading.current_thread():
                         peer.close()
 
-        # Daemons, so that Ctrl-C ends the process without waiting for the loops.
+        # The threads are daemons, so that Ctrl-C ends the process without waiting for the loops.
         threads = [threading.Thread(target=call, args=(i,), daemon=True) for i in range(num_threads)]
         for thread in threads:
             thread.start()

@@ -1,4 +1,9 @@
-"""Which leaves of a replica are exchanged, and how they move between device, host and wire."""
+"""Which leaves of a replica are exchanged, and how they move between device, host and wire.
+
+A *snapshot* is a copy of those leaves. It is sent in *chunks*, messages of at most `CHUNK_BYTES`, and a
+chunk consists of *pieces*, each a range of one flattened leaf. An *exact* snapshot is not rounded for
+the wire. The *correction* is what an exchange adds to the parameters.
+"""
 
 import contextlib
 import functools
@@ -26,7 +31,8 @@ _VARIANCE = re.compile(
     r"\b(var|variance|running_var|moving_variance)\W*(value)?$"
     r"|\b(var_ema|nu|sum_of_squares|v_row|v_col)\b"
 )
-_WATCHED_SIZES = range(4, 2**16 + 1)  # other arrays of these sizes may be variances too
+# Other arrays with this many entries may be variances too, so a peer warns if they turn negative.
+_WATCHED_SIZES = range(4, 2**16 + 1)
 
 
 Chunks = dict[int, tuple[np.ndarray, ...]]
@@ -57,7 +63,7 @@ class Correction(NamedTuple):
 
 
 class Leaf(NamedTuple):
-    """An exchanged array's type and placement. A result placed otherwise would recompile the step."""
+    """An exchanged array's type and placement, which results keep so that no step is recompiled."""
 
     shape: tuple[int, ...]
     dtype: np.dtype
@@ -110,10 +116,10 @@ class Layout:
 
     def signature(self, alpha: float) -> Signature:
         """Returns what two peers must agree on for their corrections to cancel."""
-        size = sum(math.prod(shape) for shape, _ in self._types)
+        num_parameters = sum(math.prod(shape) for shape, _ in self._types)
         dtypes = ", ".join(sorted({dtype.name for _, dtype in self._types}))
         summary = (
-            f"{size:,} parameters in {len(self._types)} arrays ({dtypes}), alpha={alpha}, "
+            f"{num_parameters:,} parameters in {len(self._types)} arrays ({dtypes}), alpha={alpha}, "
             f"wire_dtype={self.wire_dtype}, wire_bits={self.wire_bits}"
         )
         leaves = [(shape, dtype.name) for shape, dtype in self._types]
@@ -219,7 +225,7 @@ class Snapshot:
         """Returns `α (other − own)` on the device, given the chunks of the other snapshot.
 
         For a variance it is `α other`, and `Layout.add` scales the current value by `1 − α`.
-        Both snapshots are used up: their memory is freed while that of the result fills.
+        Both snapshots are used up: their memory is freed piece by piece as the result is computed.
 
         Raises:
           NonFiniteError: the result is not finite.
@@ -261,6 +267,7 @@ class Snapshot:
             yield np.asarray(self._copies.pop(0)).reshape(-1)
 
     def _on_host(self, piece: Piece) -> np.ndarray:
+        """Returns a piece's entries. The first access to a leaf moves all of it to the host."""
         leaf = self._copies[piece.leaf]
         if isinstance(leaf, Array):
             self._copies[piece.leaf] = np.asarray(leaf).reshape(-1)  # drops the copy on the device
@@ -279,6 +286,7 @@ def _copy(leaves: list[Array], dtype: np.dtype | None) -> tuple[list[Array], Arr
 def _add(
     leaves: list[Array], changes: list[Array], variances: frozenset[int], alpha: float
 ) -> list[Array]:
+    """Adds the changes to the leaves. The leaves listed in `variances` are first scaled by 1 − α."""
     return [
         (leaf * (1 - alpha) if index in variances else leaf) + change
         for index, (leaf, change) in enumerate(zip(leaves, changes, strict=True))
@@ -306,8 +314,8 @@ def _chunks(leaves: list[Leaf], wire_dtype: np.dtype | None) -> list[list[Piece]
 
 def _pop_pieces(chunks: Chunks, pieces: list[list[Piece]]) -> Iterator[tuple[Piece, np.ndarray]]:
     """Yields each piece with its bytes, and removes each chunk from `chunks` as it is read."""
-    for index, of_chunk in enumerate(pieces):
-        yield from zip(of_chunk, chunks.pop(index), strict=True)
+    for index, chunk_pieces in enumerate(pieces):
+        yield from zip(chunk_pieces, chunks.pop(index), strict=True)
 
 
 def unpack(chunks: Chunks, leaves: list[Leaf]) -> Iterator[np.ndarray]:
@@ -321,11 +329,11 @@ def assemble(pieces: Iterator[np.ndarray], leaves: list[Leaf]) -> list[Array]:
     arrays = []
     for leaf in leaves:
         flat = np.empty(leaf.size, leaf.dtype)
-        filled = 0
-        while filled < leaf.size:
+        num_filled = 0
+        while num_filled < leaf.size:
             piece = next(pieces)
-            flat[filled : filled + piece.size] = piece
-            filled += piece.size
+            flat[num_filled : num_filled + piece.size] = piece
+            num_filled += piece.size
         arrays.append(leaf.put(flat.reshape(leaf.shape)).block_until_ready())
     return arrays
 

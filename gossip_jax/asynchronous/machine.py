@@ -1,4 +1,14 @@
-"""The state machine of a peer. It has no threads, touches no arrays and never blocks."""
+"""The state machine of a peer. It has no threads, touches no arrays and never blocks.
+
+The `exchange` module shows the phases of an exchange, and `messages` what the peers send. The terms:
+
+- A *step boundary* is a call of `Peer.exchange`.
+- A *contact* is an attempt to start an exchange with a random peer. It is *due* until the peer is free.
+- In a *fetch*, a new or stale peer copies the replica of a *donor*.
+- A *summary* describes a snapshot, so that both sides can decide whether to mix. Its *magnitudes* are
+  the largest absolute value of each array.
+- An *avoided* peer is not contacted until it shows that it is training again.
+"""
 
 import collections
 import dataclasses
@@ -19,8 +29,8 @@ from gossip_jax.asynchronous.stats import RateCheck, Stats
 logger = logging.getLogger("gossip_jax.asynchronous")
 
 DEPARTURE_GRACE = 0.1
-"""The share of the timeout for which the last chunks of a partner that has left may still arrive."""
-# Two step events are at least this many seconds apart, and this share of the time since joining.
+"""The fraction of the timeout for which the last chunks of a partner that has left may still arrive."""
+# Two step events are at least this many seconds apart, and this fraction of the time since joining.
 _STEP_EVENT_SECONDS = 0.1
 _STEP_EVENT_SHARE = 0.002
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
@@ -54,7 +64,7 @@ class Machine:
       log: receives the events.
       id_prefix: starts the IDs of the exchanges that this peer initiates; unique in the group.
       first_step: the steps for which the replica was trained before it joined.
-      max_lag: see `Group.join`.
+      max_lag: the lag in steps beyond which this peer copies a partner's replica instead of mixing.
     """
 
     name: str
@@ -82,11 +92,12 @@ class Machine:
         # The peer whose replica this one must copy, with the magnitudes of this peer's replica.
         self._donor: tuple[str, Sequence[float]] | None = None
         self._avoided: dict[str, float] = {}  # peers that are not stepping, and when to ping again
-        self._silent: set[str] = set()  # those of them that have neither answered nor been reported
+        self._silent: set[str] = set()  # avoided peers that have not answered or been reported yet
         self._accept_seconds: dict[str, float] = {}  # how long to wait for each peer's Accept
         self._incompatible: set[str] = set()
         self._pinged_by: set[str] = set()
-        self._aborted = collections.deque[str](maxlen=16)  # an Abort can overtake its Request
+        # The IDs of recently aborted exchanges are stored, because an Abort can overtake its Request.
+        self._aborted: collections.deque[str] = collections.deque(maxlen=16)
         self._warned: set[tuple[str, Reason]] = set()
         self._ids = (f"{self.id_prefix}-{number}" for number in itertools.count())
         self._next_step_event = -math.inf
@@ -132,15 +143,18 @@ class Machine:
         if exchange and exchange.phase is Phase.REQUESTED:
             last_step, last_time = exchange.patience
             if self.stats.steps >= last_step and now >= last_time:
-                if not exchange.is_accepted:  # its process is frozen, or the link is slow
-                    waited = self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS)
-                    self._accept_seconds[exchange.partner] = 2 * waited
+                if not exchange.is_accepted:  # the partner's process is frozen, or the link is slow
+                    waited_seconds = self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS)
+                    self._accept_seconds[exchange.partner] = 2 * waited_seconds
                 self._withdraw(Reason.AWAY)
                 self._avoid(exchange.partner)
         return self.due() if self.open else self._initiate(now)
 
     def due(self) -> Exchange | None:
-        """Like `step`, but it counts no step and contacts no peer."""
+        """Returns the open exchange if it needs a snapshot, or has a result to apply.
+
+        An exchange with a result is closed. Unlike `step`, this counts no step and contacts no peer.
+        """
         exchange = self.open
         if exchange and exchange.phase is Phase.ACCEPTED:
             return self._take_snapshot(exchange)
@@ -272,7 +286,7 @@ class Machine:
     def receive(self, message: messages.Message) -> None:
         """Handles a message. One that belongs to a closed exchange is dropped."""
         if isinstance(message, Abort) and message.reason is Reason.AWAY:
-            self._add_contact()  # makes up for the missed one, so that a slow peer still mixes
+            self._add_contact()  # this replaces the missed exchange, so that a slow peer still mixes
         match message:
             case messages.Request() if message.exchange in self._aborted:
                 pass
@@ -333,6 +347,7 @@ class Machine:
         return self.open
 
     def _take_snapshot(self, exchange: Exchange) -> Exchange:
+        """Notes that the caller now copies the parameters for an exchange, which it returns."""
         exchange.phase = Phase.COPYING
         exchange.snapshot_step = self.stats.steps
         exchange.own = self.summary()
@@ -373,6 +388,7 @@ class Machine:
         self.post(request.sender, Refuse(self.name, request.exchange, reason, self.signature))
 
     def _handle_progress(self, exchange: Exchange, message: Accept | Start | Chunk) -> None:
+        """Handles a message that takes the open exchange forward."""
         if isinstance(message, Chunk):
             exchange.chunks[message.index] = message.data
             exchange.is_received = len(exchange.chunks) == message.count
@@ -389,7 +405,7 @@ class Machine:
                 self._screen(exchange, message.summary)
 
     def _screen(self, exchange: Exchange, other: Summary) -> None:
-        """Starts the transfer if the replicas may be mixed or copied. The partner decides alike."""
+        """Starts the transfer if the replicas may be mixed or copied. Both sides decide the same."""
         own = exchange.own
         role = exchange.role
         exchange.other = other
@@ -415,12 +431,14 @@ class Machine:
             self._advance(exchange)
 
     def _handle_cancellation(self, exchange: Exchange, message: Refuse | Abort) -> None:
+        """Closes the exchange that the partner cancelled, and decides whether to try again."""
         reason = message.reason
         if isinstance(message, Refuse) and reason is Reason.INCOMPATIBLE:
             self._note_incompatible(message.sender, message.signature)
         if isinstance(message, Refuse) and reason is Reason.BUSY:
-            longest = _BACKOFF_ROUND_TRIPS * 2**self._retries * (self.clock() - exchange.opened_at)
-            self._backoff_until = self.clock() + self.rng.uniform(0, min(longest, self.timeout))
+            max_backoff = _BACKOFF_ROUND_TRIPS * 2**self._retries * (self.clock() - exchange.opened_at)
+            self._backoff_until = self.clock() + self.rng.uniform(0, min(max_backoff, self.timeout))
+            # After the last retry the count returns to 0, and the contact is given up.
             self._retries = (self._retries + 1) % (_RETRIES + 1)
             if self._retries:
                 self._add_contact()
@@ -460,6 +478,7 @@ class Machine:
     def _close(
         self, exchange: Exchange, kind: Kind | None = None, reason: Reason | None = None
     ) -> None:
+        """Ends the open exchange, and logs it as an event of this `kind`, if one is given."""
         self.open = None
         exchange.phase = Phase.CLOSED
         exchange.reason = reason

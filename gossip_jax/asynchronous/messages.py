@@ -6,6 +6,8 @@
         | <----- Start ---------- |     at the responder's next step boundary, with its summary
         | <===== Chunks ========> |     if the two summaries allow it
 
+A *snapshot* is a copy of a peer's parameters, taken at a *step boundary*: a call of `Peer.exchange`.
+
 Either side may send Abort, which promises that it has not applied the exchange and never will. Messages
 may be lost, delayed or reordered.
 """
@@ -102,7 +104,7 @@ class Abort(OfExchange):
 
 @dataclass(frozen=True)
 class Ping:
-    """Asks whether a peer is training: sent before a fetch, and to a peer that is avoided."""
+    """Asks whether a peer is training: sent before a fetch, and to one that stopped stepping."""
 
     sender: str
 

@@ -1,4 +1,9 @@
-"""A worker's handle on its group: runs the state machine with real threads and arrays."""
+"""A worker's handle on its group: runs the state machine with real threads and arrays.
+
+A *snapshot* is a copy of the parameters, which is sent in *chunks* of a few MiB. The *correction* is
+what an exchange adds to the parameters. In a *fetch*, a new or stale peer copies the replica of a
+*donor*. A replica's *magnitudes* are the largest absolute value of each of its arrays.
+"""
 
 import dataclasses
 import functools
@@ -33,7 +38,7 @@ from gossip_jax.asynchronous.messages import Chunk, Endpoint, Reason
 from gossip_jax.asynchronous.stats import Stats
 
 _TICK_SECONDS = 0.25  # the resolution of timeouts
-_RETRY_SECONDS = 0.02  # between requests to a busy donor
+_RETRY_SECONDS = 0.02  # the pause between requests to a busy donor
 # Running ahead of the device delays an exchange by a step, so a peer does that only if it makes more
 # than this many steps per exchange.
 _RUN_AHEAD_STEPS_PER_EXCHANGE = 8
@@ -73,7 +78,7 @@ class Peer:
         self._is_closed = False
         self._is_compiled = False
         self._worker = threading.current_thread()  # the last thread that used this peer
-        self._previous_step: Array | None = None  # a marker that is ready when that step is
+        self._previous_step: Array | None = None  # a scalar that is ready once that step has finished
         self._reported_negative: set[str] = set()  # paths of leaves that an exchange made negative
         clock_offset = time.time() - time.monotonic()
         self._machine = Machine(
@@ -103,8 +108,8 @@ class Peer:
     def step(self) -> int:
         """How many steps this replica has been trained, for a schedule that the whole group shares.
 
-        Each call of `exchange` adds one. A fetch sets it to the donor's, and an exchange raises it to
-        the partner's. `stats.steps` counts this worker's own steps.
+        Each call of `exchange` adds one. A fetch sets it to the donor's count, and an exchange
+        raises it to the partner's count. `stats.steps` counts this worker's own steps.
         """
         return self._machine.progress.step
 
@@ -129,7 +134,7 @@ class Peer:
           RuntimeError: the peer has left.
         """
         self._begin_call()
-        if not self._is_compiled:  # the step may have placed the parameters otherwise than at `join`
+        if not self._is_compiled:  # the step may have changed the parameters' placement since `join`
             self._layout.compile(params, self._alpha)
             self._is_compiled = True
         self._wait_for_device(params)
@@ -156,7 +161,7 @@ class Peer:
         `default`, and a later `exchange` returns the copy.
         """
         self._begin_call()
-        self._layout.select(default)
+        self._layout.select(default)  # raises an error if `default` does not fit the layout
         default = self._settle(default)
         magnitudes = self._layout.snapshot(default).magnitudes()
         with self._changed:
@@ -178,14 +183,15 @@ class Peer:
         return params if leaves is None else self._layout.replace(params, leaves)
 
     def leave[Params](self, params: Params, *, mean: bool = False) -> Params:
-        """Settles the open exchange, leaves the group and returns the final parameters.
+        """Ends the open exchange, leaves the group and returns the final parameters.
 
         Waits only if a transfer has started, and then until the exchange completes or times out.
 
         Args:
           params: this worker's replica.
           mean: wait until all members have made this call, and return the mean of their final replicas.
-            Members are left out as by `Peer.mean`, and if they leave without this argument.
+            Members that `Peer.mean` would leave out are left out, as are those that leave without this
+            argument.
         """
         if self._is_closed and not mean:
             return params
@@ -271,7 +277,7 @@ class Peer:
         return Replica(self._layout.snapshot(params, is_exact=True), self._machine.summary())
 
     def _settle[Params](self, params: Params) -> Params:
-        """Refuses new exchanges, and waits for the open one to end."""
+        """Refuses new exchanges, waits for the open one to end, and applies its result to `params`."""
         machine = self._machine
         with self._changed:
             machine.pause()
@@ -280,20 +286,24 @@ class Peer:
         return self._perform(due, params)
 
     def _await_replica(self, magnitudes: Sequence[float]) -> Exchange | None:
-        """Asks the training peers in turn, the quickest first, until a replica has arrived."""
+        """Asks the training peers in turn, the quickest first, until a replica has arrived.
+
+        Returns the exchange that holds the replica, or None if no peer sent one. The caller must hold
+        `_changed`.
+        """
         machine = self._machine
-        failed: dict[str, Reason | None] = {}
+        failure_by_donor: dict[str, Reason | None] = {}
         machine.set_members(self._endpoint.members())
         machine.ping_all()
-        asked = machine.others
+        pinged_peers = machine.others
         deadline = time.monotonic() + self._timeout
         while time.monotonic() < deadline:
             donors = [
                 name
                 for name, is_training in machine.pongs.items()
-                if is_training and name not in failed
+                if is_training and name not in failure_by_donor
             ]
-            have_all_answered = machine.pongs.keys() >= (asked & machine.others)
+            have_all_answered = machine.pongs.keys() >= (pinged_peers & machine.others)
             if not donors and have_all_answered:
                 break
             for donor in donors:
@@ -303,13 +313,17 @@ class Peer:
                 if exchange.phase is Phase.RECEIVED:
                     return exchange
                 if exchange.reason not in (Reason.BUSY, Reason.AWAY):
-                    failed[donor] = exchange.reason
+                    failure_by_donor[donor] = exchange.reason
                     deadline = time.monotonic() + self._timeout
             self._changed.wait(_RETRY_SECONDS)
-        training = {name for name in asked & machine.others if machine.pongs.get(name, True)}
+        training_peers = {
+            name for name in pinged_peers & machine.others if machine.pongs.get(name, True)
+        }
         unusable_reasons = (Reason.INCOMPATIBLE, Reason.NON_FINITE, Reason.DIVERGED)
-        machine.miss({name for name in training if failed.get(name) not in unusable_reasons})
-        if training:
+        machine.miss(
+            {name for name in training_peers if failure_by_donor.get(name) not in unusable_reasons}
+        )
+        if training_peers:
             logger.warning(
                 "peer %s: no peer sent its replica; using the default until one does", self.name
             )
@@ -381,7 +395,7 @@ class Peer:
                     self._changed.wait()
             raise ConnectionError("the exchange was closed")  # this ends the exchange's thread
 
-        wait(0)  # a snapshot that is refused stays on the device
+        wait(0)  # waits for the transfer to start, so that a refused snapshot never leaves the device
         for index, data in enumerate(snapshot.chunks(wait)):
             wait(0)  # raises an error if the exchange was closed meanwhile
             chunk = Chunk.of(self.name, exchange.id, index, snapshot.num_chunks, data)

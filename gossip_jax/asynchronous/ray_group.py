@@ -22,9 +22,9 @@ import numpy as np
 from gossip_jax.asynchronous.group import Group
 from gossip_jax.asynchronous.messages import Endpoint, Message
 
-_REFRESH_SECONDS = 1.0  # between two reads of the list of members
+_REFRESH_SECONDS = 1.0  # the time between two reads of the list of members
 _CONNECT_SECONDS = 10.0
-_FLUSH_SECONDS = 2.0  # for the last messages of a peer that leaves
+_FLUSH_SECONDS = 2.0  # how long a peer that leaves waits for its last messages to be delivered
 
 
 class RayGroup(Group):
@@ -146,8 +146,10 @@ class _RayEndpoint:
         self._namespace = namespace
         self._ray = import_ray()
         node_id = self._ray.get_runtime_context().get_node_id()
-        here = NodeAffinitySchedulingStrategy(node_id, soft=False)
-        mailbox = _mailbox_class().options(name=name, namespace=namespace, scheduling_strategy=here)
+        this_node = NodeAffinitySchedulingStrategy(node_id, soft=False)
+        mailbox = _mailbox_class().options(
+            name=name, namespace=namespace, scheduling_strategy=this_node
+        )
         try:
             self._mailbox = mailbox.remote()
         except ValueError as error:
@@ -207,6 +209,7 @@ class _RayEndpoint:
             raise ConnectionError(str(error)) from error
 
     def _handle(self, name: str) -> Any:
+        """Returns the Ray handle of a member's mailbox."""
         handles = self._handles  # another thread may replace the attribute meanwhile
         if name not in handles:
             handles[name] = self._ray.get_actor(name, self._namespace)
@@ -235,4 +238,4 @@ class _RayEndpoint:
                 ray.wait(list(last_calls.values()), num_returns=len(last_calls), timeout=_FLUSH_SECONDS)
             ray.kill(self._mailbox)
             while self.name in self._list_members() and not self._closed.wait(0.05):
-                pass  # the name is free when `close` returns
+                pass  # waits until the name is free, so that it can be reused after `close`

@@ -26,7 +26,7 @@ def replay(
     the result; the times are not used.
 
     Args:
-      events: the events of all peers. Those of one peer must be in the order in which it logged them.
+      events: the events of all peers. Each peer's events must be in the order in which it logged them.
       init: `init(name)` returns the parameters with which a peer joined.
       step: `step(name, index, params)` repeats that peer's local step `index`, counted from 0, and
         returns the new parameters. It keeps any other state, such as the optimizer's, by name.
@@ -44,32 +44,36 @@ def replay(
     alpha = checks.in_range("replay", "alpha", alpha, "(0, 1]")
     wire_dtype = checks.wire_dtype("replay", wire_dtype)
     wire_bits = checks.wire_bits("replay", wire_bits, wire_dtype)
-    by_peer: dict[str, list[Event]] = collections.defaultdict(list)
+    events_by_peer: dict[str, list[Event]] = collections.defaultdict(list)
     for event in events:
-        by_peer[event.peer].append(event)
+        events_by_peer[event.peer].append(event)
     completed: set[str | None] = set()  # the exchanges that at least one side applied
-    for log in by_peer.values():
+    for log in events_by_peer.values():
         completed.update(event.exchange for event in log if event.kind in ("apply", "fetch"))
     # The snapshots that wait for their counterpart, by exchange and peer.
     snapshots: dict[str | None, dict[str, Snapshot | CodedSnapshot]] = collections.defaultdict(dict)
-    arrived: dict[tuple[str | None, str | None], Chunks] = {}  # by exchange and receiver
+    # The messages that were sent and are not applied yet, by exchange and receiver.
+    arrived: dict[tuple[str | None, str | None], Chunks] = {}
     replicas: dict[str, Any] = {}
 
     def run(name: str) -> Iterator[Event | None]:
-        """Yields None after each event, or the event itself while it waits for the partner."""
-        if by_peer[name][0].kind != "join":
+        """Replays one peer's log, and stores its final parameters in `replicas`.
+
+        Yields None after each event, or the event itself for as long as it waits for the partner.
+        """
+        if events_by_peer[name][0].kind != "join":
             raise ValueError(f"replay: the log of {name} does not start with its join")
         params = init(name)
         layout = Layout(params, mask, wire_dtype, wire_bits)
-        steps = 0
+        steps_done = 0
         snapshot = None
-        for number, event in enumerate(by_peer[name]):
+        for number, event in enumerate(events_by_peer[name]):
             if event.kind == "join" and number > 0:  # the name was used again
                 params = init(name)
-                steps = 0
-            for index in range(steps, event.step):
+                steps_done = 0
+            for index in range(steps_done, event.step):
                 params = step(name, index, params)
-            steps = event.step
+            steps_done = event.step
             key = (event.exchange, name)
             if event.kind == "serve" and event.exchange in completed:
                 exact = layout.snapshot(params, is_exact=True)
@@ -94,7 +98,7 @@ def replay(
             yield None
         replicas[name] = params
 
-    running = {name: run(name) for name in by_peer}
+    running = {name: run(name) for name in events_by_peer}
     while running:
         # Each peer advances by one event. If all of them wait, none can ever continue.
         awaited = [next(peer, None) for peer in running.values()]
@@ -106,7 +110,7 @@ def replay(
                 f"snapshot is not in the log; pass the events of all peers"
             )
         running = {name: peer for name, peer in running.items() if name not in replicas}
-    return {name: replicas[name] for name in by_peer}
+    return {name: replicas[name] for name in events_by_peer}
 
 
 def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, Chunks]:

@@ -1,4 +1,7 @@
-"""Whether two replicas may be mixed. Both peers decide alike, before any parameters are sent."""
+"""Decides whether two replicas may be mixed, before any parameters are sent.
+
+Both peers apply the same rules to the same two summaries, so they reach the same decision.
+"""
 
 import collections
 import dataclasses
@@ -6,17 +9,18 @@ import math
 import statistics
 from collections.abc import Sequence
 
-# An array has diverged if its largest entry exceeds that of the other replica by this factor. A copy
-# allows the square, because an untrained replica says little about the scale of a trained one.
+# An array has diverged if its largest entry exceeds the other replica's by this factor. If a replica is
+# copied instead of mixed, the factor is squared, because an untrained replica says little about the
+# scale of a trained one.
 _DIVERGENCE = 1e4
 _SCALE_OF_ZEROS = 100.0  # the magnitude that an array of zeros counts as
-_MAX_LAG = 200  # steps
+_MAX_LAG = 200  # the default of `max_lag`, in steps
 # The usual duration of a step is the mean over the latest steps. The longest are left out, because they
 # may be pauses.
 _TIMED_STEPS = 16
 _MIN_TIMED_STEPS = 5
-_PAUSES = 2
-_GAPS = 5  # the usual gap between two exchanges is the median of this many
+_PAUSES = 2  # how many of the longest steps are left out
+_GAPS = 5  # the usual gap between two exchanges is the median of this many recent gaps
 # The lag that slowness explains is multiplied by this margin, because a step count takes several
 # exchanges to spread through a group.
 _SLOWNESS_MARGIN = 8
@@ -27,12 +31,12 @@ class Summary:
     """What a peer tells about its snapshot.
 
     Attributes:
-      step: its `Peer.step`.
+      step: the number of steps for which its replica has been trained (`Peer.step`).
       step_seconds: the usual duration of its steps.
       is_timed: whether it has made enough steps for that duration to be reliable.
-      gap: its usual number of steps between two exchanges, or the current one if that is larger.
-      max_lag: as given to `Group.join`.
-      timeout: as given to `Group.join`.
+      gap: its usual number of steps between two exchanges, or the current gap if that is larger.
+      max_lag: the lag in steps beyond which its replica may count as stale; None for the default.
+      timeout: the seconds without progress after which its exchanges fail.
       is_untrained: whether it still lacks the replica that it tried to fetch.
       magnitudes: the largest absolute value of each array.
     """
@@ -60,7 +64,11 @@ class Summary:
         return is_far and lag > explained_lag
 
     def has_diverged(self, other: Summary, is_copy: bool) -> bool:
-        """Whether an array is far larger than the other's. Non-finite ones are found in transfer."""
+        """Whether an array of this replica is far larger than the same array of the other.
+
+        `is_copy` says that this replica would replace the other, instead of being mixed with it.
+        Non-finite arrays do not count here, because the transfer detects them.
+        """
         factor = _DIVERGENCE**2 if is_copy else _DIVERGENCE
         for magnitude, other_magnitude in zip(self.magnitudes, other.magnitudes, strict=True):
             scale = _SCALE_OF_ZEROS if other_magnitude == 0 else max(other_magnitude, 1)
@@ -78,9 +86,9 @@ class Progress:
         self._max_lag = max_lag
         self._timeout = timeout
         self._last_step_at = now
-        self._gap = 0
-        self._durations = collections.deque[float](maxlen=_TIMED_STEPS)
-        self._gaps = collections.deque[int]([2], maxlen=_GAPS)
+        self._gap = 0  # the steps since the replica was last mixed, replaced or passed on
+        self._durations: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
+        self._gaps: collections.deque[int] = collections.deque([2], maxlen=_GAPS)
 
     def count_step(self, now: float) -> None:
         """Notes a step boundary."""

@@ -2,7 +2,8 @@
 
 import dataclasses
 
-# A rate is low if a peer makes fewer than the first number of exchanges while p implies the second.
+# A rate is low if a peer makes fewer than _MIN_EXCHANGES during steps in which its communication
+# probability p implies _IMPLIED_EXCHANGES.
 _MIN_EXCHANGES = 8
 _IMPLIED_EXCHANGES = 64
 
@@ -22,7 +23,7 @@ class Stats:
       bytes_sent: bytes of parameters sent in exchanges and fetches.
       bytes_received: bytes of parameters received in them.
       total_staleness: local steps between snapshot and correction, summed over the exchanges.
-      max_staleness: the most in one exchange.
+      max_staleness: the largest number of such steps in one exchange.
     """
 
     steps: int = 0
@@ -46,11 +47,11 @@ class RateCheck:
     """Compares a peer's exchanges with those that its communication probability implies."""
 
     def __init__(self) -> None:
-        self._implied = 0.0
-        self._before = Stats()
+        self._implied = 0.0  # the exchanges that p implies since the last check
+        self._before = Stats()  # the counters at the last check
 
     def count_step(self, stats: Stats, p: float) -> str | None:
-        """Notes a step in which the peer had partners. Describes the rate if it has been low."""
+        """Notes a step in which the peer had partners. Returns a warning if the rate has been low."""
         self._implied += 2 * p  # a peer both contacts others and is contacted
         if self._implied < _IMPLIED_EXCHANGES:
             return None

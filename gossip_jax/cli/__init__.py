@@ -35,11 +35,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     flags = arguments[1:]
     start_up()
 
-    gc.disable()  # collections would take much of the imports' time, and find nothing
+    gc.disable()  # garbage collection would take much of the imports' time, and find nothing
     module = importlib.import_module(f"{__name__}.{command}")
     gc.freeze()
     gc.enable()
-    atexit.register(gc.freeze)  # which skips the collection at exit
+    atexit.register(gc.freeze)  # freezing at exit skips the final garbage collection
 
     # `launch` passes the flags after -- on to another command.
     command_flags = flags[: flags.index("--")] if "--" in flags else flags
@@ -50,7 +50,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             _help.show(command, module.Options, is_short="--help" not in command_flags)
             raise SystemExit(0)
         module.main(flags)
-    except BrokenPipeError:  # as after `--help | head`; the output of a run survives that by itself
+    except BrokenPipeError:
+        # The reader has gone, as after `--help | head`. A run's output handles a broken pipe itself.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise SystemExit(128 + signal.SIGPIPE) from None
 

@@ -27,7 +27,7 @@ from gossip_jax.runner.util.cli import make_console, new_path, reported, require
 from gossip_jax.runner.util.messages import announce, log, redirected
 from gossip_jax.runner.util.text_tables import percent
 
-# The thesis's learning rate and momentum, with a smaller model and eight images a worker and step.
+# The thesis's learning rate and momentum, with a smaller model and eight images per worker and step.
 SETTINGS = Config(
     width=128,
     epochs=60,
@@ -37,7 +37,7 @@ SETTINGS = Config(
     checkpoint_every=0,  # the runs are short
     backend="vmap",  # programs compile and warm up concurrently, which could deadlock on several GPUs
 )
-_FREQUENCY = 1 / 32  # of communication, for the protocols that can communicate rarely
+_FREQUENCY = 1 / 32  # communications per step, for the protocols that can communicate rarely
 _BASELINES = {"all_reduce": "with All-reduce", "no_communication": "without communication"}
 
 
@@ -75,15 +75,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         RunDirectory(out).make()
     results = {}
     # A terminal shows a bar while a protocol trains. Elsewhere, progress would be many lines.
-    bar = make_console(quiet=not console.is_terminal or console.is_dumb_terminal)
+    bar_console = make_console(quiet=not console.is_terminal or console.is_dumb_terminal)
     executor = ThreadPoolExecutor(2)
     setups = {name: executor.submit(_warm_up, config, dataset) for name, config in configs.items()}
-    with reported(OSError, kept=out), redirected(log, bar):
+    with reported(OSError, kept=out), redirected(log, bar_console):
         try:
             for name, setup in setups.items():
                 directory = RunDirectory(out / name)
                 directory.make()
-                results[name] = frontend.train(Run.open(setup.result(), directory), bar).result
+                results[name] = frontend.train(Run.open(setup.result(), directory), bar_console).result
                 announce(f"{len(results)}/{len(setups)} {name}: done")
         finally:
             executor.shutdown(cancel_futures=True)
@@ -94,6 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _settings_of(protocol: str) -> dict[str, object]:
+    """Returns the settings that choose a protocol, with its defaults and the demo's frequency."""
     spec = SPECS[protocol]
     return {**spec.defaults, **at_frequency(protocol, 1 if spec.is_of_every_update else _FREQUENCY)}
 
@@ -115,13 +116,16 @@ def conclusion(results: Mapping[str, Result]) -> str:
     compared = [result for name, result in results.items() if name not in _BASELINES]
     if not compared:
         compared = list(results.values())
-    sent = _span(percent, [result.share_of_all_reduce_bytes for result in compared])
-    reached = _span("{:.3f}".format, [_accuracy(result) for result in compared])
+    traffic_range = _span(percent, [result.share_of_all_reduce_bytes for result in compared])
+    accuracy_range = _span("{:.3f}".format, [_accuracy(result) for result in compared])
     baselines = [
         f"{_accuracy(results[name]):.3f} {text}" for name, text in _BASELINES.items() if name in results
     ]
-    against = f", against {' and '.join(baselines)}" if baselines else ""
-    return f"With {sent} of All-reduce's bytes, workers reach an accuracy of {reached}{against}."
+    baseline_clause = f", against {' and '.join(baselines)}" if baselines else ""
+    return (
+        f"With {traffic_range} of All-reduce's bytes, workers reach an accuracy of "
+        f"{accuracy_range}{baseline_clause}."
+    )
 
 
 def _span(to_text: Callable[[float], str], values: Sequence[float]) -> str:
@@ -136,9 +140,9 @@ def plot(results: Mapping[str, Result]) -> Figure:
     series = []
     styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS))
     for (name, result), (color, marker) in zip(results.items(), styles, strict=False):
-        sent = result.bytes_sent_per_worker / 1e6
-        if sent:
-            series.append(Series(name, [sent], [_accuracy(result)], color, "", marker))
+        megabytes_sent = result.bytes_sent_per_worker / 1e6
+        if megabytes_sent:
+            series.append(Series(name, [megabytes_sent], [_accuracy(result)], color, "", marker))
         else:
             series.append(Series(name, [], [_accuracy(result)], color, "--", ""))
     axes = (

@@ -1,4 +1,8 @@
-"""`gossip-jax doctor`: checks this machine's devices, or the link between several machines."""
+"""`gossip-jax doctor`: checks this machine's devices, or the link between several machines.
+
+The checks run in named stages: a function calls `begin(name)` at the start of each, so that a hang can
+be reported with its stage. A *launch* is one call of a compiled program, which takes one step or many.
+"""
 
 import dataclasses
 import functools
@@ -31,6 +35,7 @@ from gossip_jax.runner.util.xla import is_runtime_failure
 _CPU_DEVICES = 4  # on a single machine, unless the environment gives a number
 # The environment variables that are shown, by the beginnings of their names.
 _VARIABLES = ("JAX_", "XLA_", "NCCL_", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS")
+# The lowest and the highest value that each numeric flag accepts.
 _RANGES = {
     "parameters": (1, 1e15),
     "step_seconds": (1e-6, 1e6),
@@ -123,6 +128,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _check(options: Options) -> None:
+    """Raises ValueError if a flag is out of range, or does not fit the other flags."""
     for name, (least, most) in _RANGES.items():
         value = getattr(options, name)
         if value is not None and not least <= value <= most:
@@ -164,7 +170,9 @@ def _examine(options: Options, processes: ProcessGroup, begin: children.OnStage)
     if any(processes.all_gather(plugins.fallback() is not None, "the check of the plugins")):
         faults.append("an accelerator plugin is installed, but JAX runs on the CPU")
     if processes.size > 1:
-        processes.division = [len(held) for held in layout.devices_by_rank(processes)]
+        processes.division = [
+            len(process_devices) for process_devices in layout.devices_by_rank(processes)
+        ]
     num_workers = max(len(devices), 2)
     faults += _check_protocols(num_workers, processes, begin)
     faults += _check_kernels(processes, begin)
@@ -188,7 +196,7 @@ def _check_protocols(num_workers: int, processes: ProcessGroup, begin: children.
             begin(f"the check of {protocol} with {steps.value}")
             local_error = agreement.difference(protocol, num_workers, steps, processes)
             errors[steps] = np.max(processes.all_gather(local_error, f"the result of {protocol}"))
-        # Written with `not`, so that NaN counts as a mismatch.
+        # The test uses `not`, so that NaN counts as a mismatch.
         mismatches = [steps for steps, error in errors.items() if not error <= agreement.TOLERANCE]
         details = ", ".join(f"by {error:.1e} with {steps.value}" for steps, error in errors.items())
         announce(f"{protocol}: {'MISMATCH' if mismatches else 'ok'}; differs from NumPy {details}")
@@ -226,8 +234,10 @@ def _show_software() -> None:
         f"machine: {platform.platform()}; {provenance.processor() or platform.machine()}, "
         f"{os.cpu_count()} cores, {decimal(memory.host_limit())}"
     )
-    shown = [f"{name}={os.environ[name]}" for name in sorted(os.environ) if name.startswith(_VARIABLES)]
-    announce(f"environment: {'; '.join(shown) or 'nothing for JAX'}")
+    variables = [
+        f"{name}={os.environ[name]}" for name in sorted(os.environ) if name.startswith(_VARIABLES)
+    ]
+    announce(f"environment: {'; '.join(variables) or 'nothing for JAX'}")
 
 
 def _show_devices(devices: Sequence[Any], processes: ProcessGroup) -> None:
@@ -257,17 +267,20 @@ def _show_launches(num_workers: int) -> None:
 
 
 def _show_timing(options: Options, processes: ProcessGroup, devices: Sequence[Any]) -> None:
-    """Times each machine, and an exchange between its devices or between one of each process."""
+    """Times each machine and an exchange. With several processes, it also prints suggested flags.
+
+    The exchange is between this machine's devices, or else between one device of each process.
+    """
     speeds = timing.speeds(processes)
     devices_by_rank = layout.devices_by_rank(processes)
-    for rank, (held, speed) in enumerate(zip(devices_by_rank, speeds, strict=True)):
+    for rank, (process_devices, speed) in enumerate(zip(devices_by_rank, speeds, strict=True)):
         announce(
-            f"process {rank}: {layout.name_devices(held, processes)}, {speed / 1e9:,.1f} GFLOP/s a "
-            f"device in matrix products"
+            f"process {rank}: {layout.name_devices(process_devices, processes)}, "
+            f"{speed / 1e9:,.1f} GFLOP/s a device in matrix products"
         )
     num_processes = jax.process_count()
     if num_processes > 1:
-        devices = [held[0] for held in devices_by_rank]
+        devices = [process_devices[0] for process_devices in devices_by_rank]
     device_link = timing.measure(devices, processes)
     announce(
         f"a step with a replica of {decimal(device_link.num_bytes)}: {_duration(device_link.silent)} "
@@ -278,7 +291,7 @@ def _show_timing(options: Options, processes: ProcessGroup, devices: Sequence[An
     _show_link("link", device_link, options.parameters)
 
     # With accelerators, --overlap sends through the hosts' CPUs, which is another link.
-    cpus = [held[0] for held in layout.devices_by_rank(processes, "cpu")]
+    cpus = [process_devices[0] for process_devices in layout.devices_by_rank(processes, "cpu")]
     if cpus == devices:
         host_link = device_link
         direct_link = None
@@ -286,7 +299,7 @@ def _show_timing(options: Options, processes: ProcessGroup, devices: Sequence[An
         host_link = timing.measure_beside(cpus, processes)
         direct_link = device_link
         _show_link("link of --overlap, through the hosts", host_link, options.parameters)
-    device_counts = [len(held) for held in devices_by_rank]
+    device_counts = [len(process_devices) for process_devices in devices_by_rank]
     flags = advice.flags(options.workload, host_link, device_counts, speeds, direct_link)
     data = "IID" if options.iid else "non-IID"
     announce(
@@ -295,6 +308,7 @@ def _show_timing(options: Options, processes: ProcessGroup, devices: Sequence[An
 
 
 def _show_link(name: str, link: timing.Timing, parameters: int) -> None:
+    """Prints a link's bandwidth and latency, and the time to exchange `parameters` float32 values."""
     announce(
         f"{name}: {link.bytes_per_second * 8e-6:,.2f} Mbit/s each way, and {_duration(link.latency)} "
         f"of latency in an exchange\n  with --parameters {parameters} in float32, an exchange takes "

@@ -28,7 +28,7 @@ class Options:
     split: rescoring.Split = "test"
     """The examples to score."""
     data_dir: Path | None = None
-    """The directory that holds the dataset. Default: that of the run."""
+    """The directory that holds the dataset. Default: the one that the run used."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -43,14 +43,14 @@ class Options:
     for a model that will be quantised. Give original or, if the base is stored in 4 bits, the name or
     folder of the model that it was made from."""
     dtype: Literal["float32", "bfloat16", "float16", "auto"] | None = None
-    """After gossip-jax finetune: the type of the exported weights; auto is that of the pretrained
-    model. Default: float32."""
+    """After gossip-jax finetune: the type of the exported weights; auto is the pretrained model's
+    type. Default: float32."""
     task: str | None = None
     """The run's task as FILE.py:NAME or MODULE:NAME, if it was passed from Python or was renamed, or
     if you trust a run that you have not trained. Otherwise such a run gives only its arrays."""
     task_dir: Path | None = None
-    """The directory in which the run's --task is looked up, if the file has moved; after
-    gossip-jax finetune, where the directory in which the run was started is now."""
+    """The directory in which the run's --task is looked up, if the file has moved. After
+    gossip-jax finetune: the new location of the directory in which the run was started."""
     accept_changes: bool = False
     """Export although the task's model or frozen parameters have changed since the run. The file
     records that."""
@@ -79,7 +79,7 @@ def _export(options: Options) -> None:
         options.task_dir,
         options.accept_changes,
     )
-    scores = model.test_scores  # first, since it may add a warning
+    scores = model.test_scores  # read before the export, since reading may add a warning
     if options.out is not None:
         out = options.out
     elif export.is_file(model.task, None):

@@ -18,7 +18,8 @@ from gossip_jax.runner.run import frontend
 from gossip_jax.runner.util import extras, memory
 from gossip_jax.runner.util.cli import make_console, reported
 
-# The bytes of the largest freed block to reuse. For a large model, memory matters more than speed.
+# The size in bytes of the largest freed memory block to reuse. For a large model, memory matters more
+# than speed.
 _LARGEST_KEPT = 2**27
 _PROGRAM = "gossip-jax finetune"
 
@@ -31,18 +32,23 @@ class Options(Request):
 
 
 class _Cluster:
-    """Implements `stream_sizes.Machines` for the processes of a run."""
+    """Lets the preparation of the data consult the run's other processes (`stream_sizes.Machines`)."""
 
     def __init__(self, processes: ProcessOptions):
         self.processes = processes
 
     def workers(self, config: Config) -> Sequence[int]:
+        """Discovers the processes, and returns the number of workers of each."""
         self.processes = discovery.resolve(self.processes.checked())
         return train.workers_per_process(config, self.processes)
 
     def survey(
         self, reading: TextInContext
     ) -> tuple[Mapping[int, TextInContext], Mapping[str, Any] | None]:
+        """Sends this process's `reading`, and returns the known readings by process ID.
+
+        The second result is the run's settings if it has begun without this process, or else None.
+        """
         return rendezvous.survey(self.processes, "data", reading)
 
 
@@ -80,10 +86,12 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
     # The workers must be counted this early, since the batch size and the steps depend on them.
     with reported(ValueError, OSError):
         discovered = discovery.resolve(options.processes.checked())
-        count = functools.partial(train.count_workers, discovered, may_wait=not options.text.dry_run)
+        count_workers = functools.partial(
+            train.count_workers, discovered, may_wait=not options.text.dry_run
+        )
         config = Config(
             training=options.training, asynchrony=options.asynchronous, output=options.output
         )
-        training = dataclasses.replace(options.training, **frontend.auto_workers(config, count))
+        training = dataclasses.replace(options.training, **frontend.auto_workers(config, count_workers))
     processes = discovered if options.processes.coordinator == AUTO else options.processes
     return dataclasses.replace(options, training=training, processes=processes)

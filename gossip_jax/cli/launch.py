@@ -70,8 +70,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     "launch: --coordinator-only starts no training and takes no other flags"
                 )
             # After a scheduler's warning, the processes still need the coordinator to save their run.
-            for number in WARNING_SIGNALS:
-                signal.signal(number, signal.SIG_IGN)
+            for signal_number in WARNING_SIGNALS:
+                signal.signal(signal_number, signal.SIG_IGN)
             addresses = _standalone_addresses(options.coordinator_only, options.trust_network)
             listeners = [listen(address) for address in addresses]
             serve(listeners, shared_secret(), trust_network=options.trust_network)
@@ -84,7 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _standalone_addresses(text: str, trust_network: bool) -> list[Address]:
     """Returns where to listen for the [HOST:]PORT of --coordinator-only."""
     if ":" not in text:
-        port = Address.parse(f"localhost:{text}").port  # which checks the port
+        port = Address.parse(f"localhost:{text}").port  # parsing validates the port
         return [Address(ALL_INTERFACES, port)]
     with os_errors_prefixed(f"launch: --coordinator-only {text}"):
         return listening_addresses(Address.parse(text), trust_network)
@@ -92,17 +92,17 @@ def _standalone_addresses(text: str, trust_network: bool) -> list[Address]:
 
 def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[list[str]]:
     """Returns the command line of each process, or raises ValueError."""
-    count = checks.at_least_one("launch", "--processes", processes)
-    if count > _MAX_PROCESSES:
-        raise ValueError(f"launch: --processes must be at most {_MAX_PROCESSES}; got {count}")
+    num_processes = checks.at_least_one("launch", "--processes", processes)
+    if num_processes > _MAX_PROCESSES:
+        raise ValueError(f"launch: --processes must be at most {_MAX_PROCESSES}; got {num_processes}")
     for name in ("--coordinator", "--num-processes", "--process-id"):
         if any(argument.split("=")[0] == name for argument in train_arguments):
             raise ValueError(f"launch: {name} is set for each process; leave it out after --")
     if not train_arguments or train_arguments[0] not in ("train", "finetune"):
         train_arguments = ["train", *train_arguments]
     command = launcher.module_command("gossip_jax", *train_arguments)
-    command += ["--coordinator", f"localhost:{free_port()}", "--num-processes", str(count)]
-    return [[*command, "--process-id", str(process)] for process in range(count)]
+    command += ["--coordinator", f"localhost:{free_port()}", "--num-processes", str(num_processes)]
+    return [[*command, "--process-id", str(process)] for process in range(num_processes)]
 
 
 def _environment(count: int) -> dict[str, str]:

@@ -74,8 +74,8 @@ def run(
             tables = list(known_tables())
             tables.extend(table_file.read(file) for file in options.tables)
             # A later table replaces an earlier one of the same name.
-            by_name = {(table.group, table.name): table for table in tables}
-            results = Results.of_folder(options.results, list(by_name.values()))
+            tables_by_name = {(table.group, table.name): table for table in tables}
+            results = Results.of_folder(options.results, list(tables_by_name.values()))
         path = output.write_report(results, options.html, options.export, build_report)
     if not options.runs and path.parent != options.results:
         console.print(f"another report is in {options.results}, and was kept", soft_wrap=True)

@@ -97,17 +97,17 @@ def run(
       given: the settings as the user gave them.
       processes: how this process finds the others.
       is_scheduled: whether the process was given no ID, so that a scheduler numbers and restarts it.
-      largest_kept: the argument of `memory.reuse_freed_blocks`.
+      largest_kept: the size in bytes of the largest freed memory block that is kept for reuse.
     """
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
         console = make_console(quiet=bool(processes.process_id))
         may_use_jax = not processes.is_distributed
-        count = functools.partial(count_workers, processes)
-        divide = functools.partial(workers_per_process, processes=processes)
+        count_auto_workers = functools.partial(count_workers, processes)
+        divide_workers = functools.partial(workers_per_process, processes=processes)
         with redirected(log, console):
-            config = frontend.configure(given, count, may_use_jax, divide)
+            config = frontend.configure(given, count_auto_workers, may_use_jax, divide_workers)
             has_finished = frontend.finished(config, console, may_use_jax)
         if has_finished:
             if export.is_missing(config) and not processes.process_id:
@@ -120,7 +120,7 @@ def run(
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
         if processes.is_distributed:
             # Create the fewest devices with which all devices of the run hold equally many workers.
-            worker_counts = divide(config)
+            worker_counts = divide_workers(config)
             workers_per_device = math.gcd(*worker_counts)
             local_workers = worker_counts[processes.process_id or 0]
             make_cpu_devices(local_workers // workers_per_device, exactly=True)
@@ -134,23 +134,24 @@ def run(
         """Trains, and returns the run's directory if the supervisor is to export the model."""
         process_group.division = config.training.workers_per_process
         has_local_coordinator = (processes.coordinator or "").startswith("localhost:")
-        is_launched = not process_group.spans_hosts and has_local_coordinator  # by `gossip-jax launch`
+        # Processes on one host with a local coordinator were started by `gossip-jax launch`.
+        is_launched = not process_group.spans_hosts and has_local_coordinator
         if is_scheduled or is_launched:
-            flags = "--trust-network" if processes.trust_network else ""
+            resume_flags = "--trust-network" if processes.trust_network else ""
         else:
-            flags = processes.continuation(process_group.hosts)
+            resume_flags = processes.continuation(process_group.hosts)
         # Once one of its processes has finished, `launch` does not wait long for the others.
         defers_export = process_group.size > 1 and not is_launched
         out = directory(proposal)
-        is_export_pending = _train(config, out, process_group, flags, defers_export)
+        is_export_pending = _train(config, out, process_group, resume_flags, defers_export)
         return str(out) if is_export_pending else None
 
     def save_snapshot(store: SnapshotStore, proposal: str) -> None:
         snapshots.save(store, RunDirectory(directory(proposal)).checkpoints)
 
     def resume_hint(survivors: Mapping[int, str], proposal: str) -> str:
-        flags = processes.continuation(survivors, has_coordinator=False)
-        return resume.hint(directory(proposal), config, flags)
+        resume_flags = processes.continuation(survivors, has_coordinator=False)
+        return resume.hint(directory(proposal), config, resume_flags)
 
     settings = _shared_settings(config, processes)
     overlaps = config.communication.overlap > 0
@@ -200,7 +201,7 @@ def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int,
 def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:
     """Returns everything on which the processes of a run must agree."""
     settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
-    del settings["accumulate"]  # it suits a machine's memory
+    del settings["accumulate"]  # each process may choose it to suit its machine's memory
     del settings["origin"]  # the trainers find it together
     for name in settings.pop("derived_defaults"):
         settings[name] = None  # a new process has yet to derive it
@@ -212,7 +213,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
         "versions": versions(),
         "on_lost": processes.on_lost,
         "min_processes": processes.min_processes,
-        # These decide where processes wait for each other.
+        # The following settings decide where processes wait for each other.
         "evaluate_mean": config.training.evaluate_mean,
         "checkpoints": config.output.checkpoints,
         "collect_models": config.output.collect_models,

@@ -24,7 +24,7 @@ from gossip_jax.runner.util.escaping import one_line
 from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.text_tables import Grid, megabytes
 
-_RECENT = 20  # validations in which a spike of the loss stays on the screen
+_RECENT = 20  # how many of the last validations are read; a loss spike stays on the screen that long
 _RUNS = Grid(
     "",
     ("run", "progress", "validation", "workers", "consensus", "MB sent", "steps/s", "state"),
@@ -72,7 +72,7 @@ class Status(NamedTuple):
     cells: tuple[str, ...]
     is_over: bool = False  # it has finished, or cannot be read
     error: str = ""
-    training: tuple[tuple[str, ...], ...] = ()  # one row; none in a run of an earlier release
+    training: tuple[tuple[str, ...], ...] = ()  # one row; empty for a run of an earlier release
     processes: tuple[tuple[str, ...], ...] = ()
 
 
@@ -104,7 +104,7 @@ def watch(options: Options, console: Console) -> None:
                 break
             live.update(_table(running, statuses, console), refresh=True)
             try:
-                time.sleep(min(options.every, 86_400))
+                time.sleep(min(options.every, 86_400))  # at most a day
             except KeyboardInterrupt:
                 break
     if all(status.error for status in statuses):
@@ -158,12 +158,13 @@ def _status(path: Path) -> Status:
 
 
 def _read_status(run: RunDirectory) -> Status:
+    """Builds a run's rows from its settings and last metrics. Raises ValueError if they are damaged."""
     config = run.read_config()  # read at each refresh, since a resumed run may be longer now
     lines = run.last_metrics(_RECENT)
     latest_file = run.path / ("metrics.jsonl" if lines else "config.json")
-    idle = max(time.time() - latest_file.stat().st_mtime, 0.0)
+    idle_seconds = max(time.time() - latest_file.stat().st_mtime, 0.0)
     if not lines:
-        state = _stall_notice(idle, _STARTING_SECONDS) or "not validated yet"
+        state = _stall_notice(idle_seconds, _STARTING_SECONDS) or "not validated yet"
         return Status(_sparse_row(run.path, _progress(config, 0, 0), state))
     last = lines[-1]
     if last is None and len(lines) > 1:  # the last line may be incomplete
@@ -189,7 +190,7 @@ def _read_status(run: RunDirectory) -> Status:
             "not measured" if last.mean_age else f"{last.consensus_distance:.3g}",
             megabytes(last.bytes_sent_per_worker),
             f"{_steps_per_second(recent):.1f}",
-            "finished" if is_finished else _running_state(config, recent, idle),
+            "finished" if is_finished else _running_state(config, recent, idle_seconds),
         )
         training_cells = _training_cells(recent)
         training = ((name, *training_cells),) if training_cells else ()
@@ -242,7 +243,7 @@ def _format_rate(rate: float | None) -> str:
 class _Spike(NamedTuple):
     """The largest loss of a step between two validations. Spikes are ordered by their `excess`."""
 
-    excess: float  # over the largest loss of the other workers, or else over the mean loss
+    excess: float  # how far it exceeds the other workers' largest loss, or else the mean loss
     cells: tuple[str, ...]  # the loss, its worker, the step of the validation, and the others' loss
 
 
@@ -283,10 +284,14 @@ def _progress(config: Resolved, epoch: int, step: int) -> str:
 
 
 def _running_state(config: Resolved, recent: Sequence[EpochMetrics], idle: float) -> str:
-    """Returns the estimated time left of an unfinished run, or says that it may have stopped."""
+    """Returns the estimated time left of an unfinished run, or says that it may have stopped.
+
+    `idle` is the number of seconds since the run last wrote its metrics.
+    """
     training = config.training
     last = recent[-1]
-    # The later half follows a change of speed, and leaves out the first validation, which compiles.
+    # Only the later half of the validations is used, so that the estimate follows a change of speed and
+    # leaves out the first validation, which includes compilation.
     speeds = [metrics.speed or {} for metrics in recent[len(recent) // 2 :]]
     step_times = [
         speed["wall_seconds_per_update"] for speed in speeds if "wall_seconds_per_update" in speed
@@ -294,14 +299,18 @@ def _running_state(config: Resolved, recent: Sequence[EpochMetrics], idle: float
     seconds_per_step = statistics.fmean(step_times) if step_times else last.seconds / last.updates
     steps_per_epoch = last.updates / last.epoch
     total_steps = training.steps or steps_per_epoch * training.epochs
-    remaining = seconds_per_step * (total_steps - last.updates)
+    remaining_seconds = seconds_per_step * (total_steps - last.updates)
     # Scoring the test set takes about as long as a validation.
     scoring_times = speeds[-1].get(f"{OF_PROCESSES}scoring", ())
-    remaining += max((seconds for seconds in scoring_times if math.isfinite(seconds)), default=0)
+    remaining_seconds += max(
+        (seconds for seconds in scoring_times if math.isfinite(seconds)), default=0
+    )
 
     validation_interval = seconds_per_step * steps_per_epoch * training.validate_every
-    patience = max(_STALLED_SECONDS, _STALLED_INTERVALS * validation_interval)
-    return _stall_notice(idle, patience) or f"{_duration(max(remaining - idle, 0.0))} left"
+    patience_seconds = max(_STALLED_SECONDS, _STALLED_INTERVALS * validation_interval)
+    return (
+        _stall_notice(idle, patience_seconds) or f"{_duration(max(remaining_seconds - idle, 0.0))} left"
+    )
 
 
 def _stall_notice(idle: float, patience: float) -> str:

@@ -2,6 +2,8 @@
 
 Each end sends a nonce and proves that it knows the shared secret by an HMAC of both nonces; the secret
 is never sent. The coordinator never blocks on a connection that has not been authenticated.
+
+A *supervisor* is the parent of one training process, and the *coordinator* tracks a run's supervisors.
 """
 
 import contextlib
@@ -25,7 +27,7 @@ from gossip_jax.runner.util.files import user_cache
 
 SECRET_VARIABLE = "GOSSIP_JAX_SECRET"
 _HANDSHAKE_TIMEOUT = 10.0  # seconds
-_MAX_PENDING = 100
+_MAX_PENDING = 100  # unfinished handshakes; beyond this, the oldest is dropped
 _WRONG_SECRET = (
     "a different secret: GOSSIP_JAX_SECRET, or ~/.cache/gossip_jax/secret, must be the same for all "
     "processes"
@@ -38,9 +40,9 @@ def shared_secret() -> bytes:
     Raises:
       OSError: the file cannot be created or read.
     """
-    from_environment = os.environ.get(SECRET_VARIABLE)
-    if from_environment:
-        return os.fsencode(from_environment)  # the same bytes in any locale
+    environment_secret = os.environ.get(SECRET_VARIABLE)
+    if environment_secret:
+        return os.fsencode(environment_secret)  # the same bytes in any locale
     path = user_cache() / "secret"
     try:
         cache.private_root()
@@ -135,7 +137,7 @@ class Authenticator:
     def _advance(
         self, connection: Connection, pending: _Pending, message: messages.Message
     ) -> Hello | Report | None:
-        """Handles one message of a handshake. Returns it if it completes the handshake."""
+        """Handles one message of a handshake. Returns the message if it completes the handshake."""
         match message:
             case Hello() | Report() if pending.is_authenticated:
                 return message

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from gossip_jax.cluster.messages import Message, ProtocolError, Route, decode, encode
 from gossip_jax.runner.util.address import canonical_ip
 
-MAX_MESSAGE_BYTES = 1 << 18  # room for the names of the most processes that a run may have
+MAX_MESSAGE_BYTES = 1 << 18  # 256 KiB: room for the names of all processes of the largest run
 
 
 class Connection:

@@ -1,8 +1,12 @@
 """The coordinator: tracks the members of a run, and runs its barriers.
 
-It holds one connection to each supervisor and never calls JAX, so nothing in it can hang. A run is a
-sequence of generations. When one breaks, the coordinator has all trainers killed; once every supervisor
-is ready again, it starts the next generation with the processes that are connected then.
+Each process of a run is a *supervisor* with one child, its *trainer*. The supervisor holds a *snapshot*
+of its workers in memory, and is a *member* while it is connected. The trainers that run together are a
+*generation*. A *position* says how far the run has trained.
+
+The coordinator holds one connection to each supervisor and never calls JAX, so nothing in it can hang.
+When a generation breaks, the coordinator has all trainers killed; once every supervisor is ready again,
+it starts the next generation with the processes that are connected then.
 
 A process that gets SIGTERM leaves. All trainers save the same step and stop, and the next generation
 continues from that step. A scheduler signals the processes of a job one after another, so the
@@ -34,8 +38,11 @@ _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 _EXIT_TIMEOUT = 10.0  # seconds for the supervisors to disconnect after an abort
 _REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its report
 _SIGNAL_WINDOW = 4.0  # seconds after a SIGTERM in which further ones are awaited
-_MAX_LEAVE_DELAY = 10.0  # seconds, even if signals keep arriving; a preemption notice may give only 30
-_MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
+# Trainers are stopped at most this many seconds after the first SIGTERM, even if signals keep arriving.
+# A preemption notice may give only 30 seconds.
+_MAX_LEAVE_DELAY = 10.0
+# After this many failures without a completed epoch in between, the process at fault is evicted.
+_MAX_FAILURES = 3
 _ENDS_WITH_PARENT = (
     "process {} got SIGTERM, and the coordinator ends with its machine, so the whole run stops. With a "
     "standalone coordinator (gossip-jax launch --coordinator-only), the others would continue"
@@ -81,11 +88,11 @@ class _Member:
 
     connection: Connection
     hello: Hello
-    route: Route | None  # of the connection, as the coordinator sees it
+    route: Route | None  # the connection's addresses, as the coordinator sees them
     last_heard: float  # when its last message arrived
     ready: messages.Ready | None  # None while it has a trainer, or has not answered a `Halt`
-    generation: int  # the last one that it trained in
-    is_training: bool = False  # in the current generation
+    generation: int  # the last generation that it trained in
+    is_training: bool = False  # whether it trains in the current generation
     is_done: bool = False  # its trainer has finished or failed, so it is about to disconnect
     # It joined late and has not begun an epoch, so its failure does not end the run.
     is_on_probation: bool = False
@@ -113,7 +120,7 @@ class _Generation:
     """The current generation or, between two, the last one."""
 
     number: int = 0  # 0 until this coordinator has started one
-    position: Position = dataclasses.field(default_factory=Position)  # of the snapshots at its start
+    position: Position = dataclasses.field(default_factory=Position)  # where its snapshots started
     barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
     last_barrier: str = "the start"
     last_progress: float = 0.0  # the time of that barrier, or of the last transfer after it
@@ -137,16 +144,19 @@ class _Coordinator:
         self._generation = _Generation()
         # The first `Hello` from the latest generation. Its timeouts and policies apply to all.
         self._reference: Hello | None = None
-        self._proposal: str | None = None  # see `Hello.proposal`
-        self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
-        self._reports: dict[tuple[str, int], tuple[Report, float]] = {}  # with their expiry
+        self._proposal: str | None = None  # the run directory that the first process proposed
+        # Processes with the same key divide the same GPUs. A lost process keeps its entry, because its
+        # GPUs may be at fault.
+        self._gpu_pools: dict[int, str | None] = {}
+        # The answers to surveys, by topic and process, each with the time at which it expires.
+        self._reports: dict[tuple[str, int], tuple[Report, float]] = {}
         self._failures_in_a_row = 0
         self._has_trained = False  # whether any generation has begun an epoch
         self._is_branch = False  # whether any process gave --init-from
         self._may_reconnect = False  # the last process that was lost may only have been cut off
         self._end_reason: str | None = None
         self._exit_deadline = math.inf
-        self._num_missing = 0  # as last told to the user
+        self._num_missing = 0  # the number of awaited processes that the user was last told
         self._clock = Clock()
         self._last_arrival = 0.0  # when the last process was admitted
         self._window_end = -math.inf  # until then, further processes may get SIGTERM
@@ -197,7 +207,7 @@ class _Coordinator:
                 self._admit(connection, route, message)
         self._serve_leaving()
         if self._state is _State.TRAINING:
-            self._pass_barriers()  # which may change the state
+            self._pass_barriers()  # this may change the state, so the state is tested again
         if self._state is _State.TRAINING:
             self._check_progress()
         elif self._state is _State.ENDING:
@@ -222,7 +232,9 @@ class _Coordinator:
         connection.close()
 
     def _exposure(self, name: str, hosts: list[str], is_trusting: bool) -> str | None:
-        """Describes a public address of a newcomer or a member, unless all trust the network.
+        """Returns why a newcomer must be refused because of a public address, or None.
+
+        The address may be the newcomer's or a member's. It is allowed if all trust the network.
 
         Args:
           name: the newcomer's name.
@@ -262,7 +274,9 @@ class _Coordinator:
                 self._reference = hello
             now = self._clock.now
             self._last_arrival = now
-            generation = 0 if self._has_trained else hello.generation  # it may be another coordinator's
+            # Once this coordinator's run has trained, a newcomer's generation does not count, because
+            # another coordinator may have numbered it.
+            generation = 0 if self._has_trained else hello.generation
             self._members[process] = _Member(connection, hello, route, now, hello.ready, generation)
             self._gpu_pools[process] = hello.gpu_pool
             if hello.is_branch:
@@ -409,8 +423,8 @@ class _Coordinator:
         is_sigterm_only = set(signals.values()) - {0} == {signal.SIGTERM}
         if self._options.on_lost == "stop" or not is_sigterm_only:
             return False
-        for process, number in signals.items():
-            if number:  # a scheduler may signal the trainers themselves
+        for process, signal_number in signals.items():
+            if signal_number:  # a scheduler may signal the trainers themselves
                 self._note_signal(self._members[process])
         leaving = [process for process in self._leaving() if process in signals]
         if len(leaving) == len(signals):
@@ -455,12 +469,14 @@ class _Coordinator:
         options = self._options
         generation = self._generation
         reason = None
-        waited = self._clock.now - self._last_arrival
+        waited_seconds = self._clock.now - self._last_arrival
         missing = [str(process) for process in options.expected if process not in self._members]
-        has_quorum = len(self._members) >= options.min_processes and waited > options.peer_timeout
+        has_quorum = (
+            len(self._members) >= options.min_processes and waited_seconds > options.peer_timeout
+        )
         if missing and not generation.number and not has_quorum:
-            self._report_waiting(len(missing), waited)
-            if waited <= options.join_timeout:
+            self._report_waiting(len(missing), waited_seconds)
+            if waited_seconds <= options.join_timeout:
                 return
             reason = (
                 f"--process-id {', '.join(missing)} (of {options.num_processes} processes) did not "
@@ -499,6 +515,7 @@ class _Coordinator:
         connection.close()
 
     def _latest_generation(self) -> int:
+        """Returns the highest generation that this coordinator or any member has seen."""
         generations = [member.generation for member in self._members.values()]
         return max(self._generation.number, *generations)
 
@@ -514,37 +531,43 @@ class _Coordinator:
     def _start(self, reason: str | None) -> None:
         """Starts the next generation with all members. `reason` says what ended the last one."""
         processes = sorted(self._members)
-        latest = self._latest_generation()
-        holders, position = self._progress()
-        current = [process for process in processes if self._members[process].generation == latest]
+        latest_generation = self._latest_generation()
+        up_to_date, position = self._progress()
+        continuing_processes = [
+            process for process in processes if self._members[process].generation == latest_generation
+        ]
         if not reason:
-            arrived = ", ".join(str(process) for process in processes if process not in current)
+            arrived = ", ".join(
+                str(process) for process in processes if process not in continuing_processes
+            )
             reason = f"process {arrived} joined" if arrived else "all have reconnected"
         if self._proposal is None:
-            self._proposal = self._members[current[0]].hello.proposal
+            self._proposal = self._members[continuing_processes[0]].hello.proposal
         first = self._members[processes[0]]
         assert first.ready is not None
         port = first.ready.port
         names = [self._members[process].hello.name for process in processes]
         hosts = _addresses([self._members[process] for process in processes])
-        with_coordinator = tuple(
+        colocated_processes = tuple(
             process for process in processes if not self._members[process].hello.route
         )
         for process, member in self._members.items():
             member.ready = None
             member.is_training = True
-            member.generation = latest + 1
-            member.is_on_probation = self._has_trained and bool(holders) and process not in holders
+            member.generation = latest_generation + 1
+            member.is_on_probation = (
+                self._has_trained and bool(up_to_date) and process not in up_to_date
+            )
             pool = sorted(
                 other for other, key in self._gpu_pools.items() if key == member.hello.gpu_pool
             )
             start = messages.Start(
-                generation=latest + 1,
+                generation=latest_generation + 1,
                 processes=processes,
                 names=names,
                 hosts=hosts,
-                with_coordinator=with_coordinator,
-                joining=[process for process in processes if process not in holders],
+                with_coordinator=colocated_processes,
+                joining=[process for process in processes if process not in up_to_date],
                 has_trained=self._has_trained,
                 is_branch=self._is_branch,
                 proposal=self._proposal,
@@ -557,7 +580,7 @@ class _Coordinator:
         # If the last generation made no progress, this one trains before it admits anybody. Otherwise a
         # process that joins and fails in a loop would keep the others from training.
         defers_joins = self._generation.number > 0 and position == self._generation.position
-        self._generation = _Generation(latest + 1, position, defers_joins=defers_joins)
+        self._generation = _Generation(latest_generation + 1, position, defers_joins=defers_joins)
         self._state = _State.TRAINING
 
     # Barriers
@@ -663,7 +686,7 @@ def _hosts(hello: Hello, route: Route | None) -> list[str]:
 
 
 def _addresses(members: list[_Member]) -> list[str]:
-    """Returns each member's address: the one it was given, or that of its route to the coordinator.
+    """Returns each member's address: the one it was given, or its end of the route to the coordinator.
 
     The members on the coordinator's machine get the address at which the others have reached it.
     """

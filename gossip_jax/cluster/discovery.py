@@ -26,7 +26,7 @@ class _Cluster(NamedTuple):
     process_id: int
     num_processes: int
     is_tpu: bool
-    gpus: str | None  # this process's, if it shares its host with others
+    gpus: str | None  # the IDs of this process's GPUs, if it shares its host with others
 
 
 def resolve(options: ProcessOptions) -> ProcessOptions:
@@ -41,21 +41,22 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
     if options.coordinator != AUTO:
         return options
     method = _detection_method()
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):
+    visible_gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    if visible_gpus and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible_gpus):
         # The process sees only the GPUs that were allotted to it, so it uses all of them.
-        indices = range(len(visible.split(",")))
+        indices = range(len(visible_gpus.split(",")))
         os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(str(index) for index in indices))
-    try:  # detection starts JAX's runtime, which a supervisor must not have
+    # Detection runs in a child, because it starts JAX's runtime, which this process must not have.
+    try:
         detect = functools.partial(_detect, method, options.join_timeout, options.trust_network)
         cluster = children.ask(detect, "the detection of the cluster")
-    except children.ChildEndedError:  # that runtime has aborted the child
+    except children.ChildEndedError:  # JAX's runtime has aborted the child
         raise ValueError(
             f"--coordinator auto: not all processes started within --join-timeout "
             f"{options.join_timeout:g} s. To rejoin a run, give the --coordinator HOST:PORT that "
             f"process 0 printed, with --num-processes and --process-id"
         ) from None
-    on_lost = "stop" if cluster.is_tpu else options.on_lost  # a slice needs all its hosts
+    on_lost = "stop" if cluster.is_tpu else options.on_lost  # a TPU slice needs all its hosts
     if cluster.gpus:
         os.environ[LOCAL_DEVICES_VARIABLE] = cluster.gpus
     if cluster.process_id == 0 and on_lost == "continue":
@@ -126,14 +127,17 @@ def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> No
 
 
 def _agree(timeout: float, uses_gpu: bool) -> _Cluster:
-    """Exchanges the hosts' names through JAX's store, since gloo and NCCL have no address yet."""
+    """Agrees on the coordinator's address with the other processes, and then leaves the cluster.
+
+    The hosts' names go through JAX's key-value store, since gloo and NCCL have no address yet.
+    """
     host = socket.gethostname()
     # A pod can reach another one only by a name that includes its service.
-    reachable = socket.getfqdn() if "KUBERNETES_SERVICE_HOST" in os.environ else host
+    reachable_name = socket.getfqdn() if "KUBERNETES_SERVICE_HOST" in os.environ else host
     state = transport.distributed_state()
     is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
     process = jax.process_index() if is_tpu else state.process_id  # a slice has its own order
-    state.client.key_value_set(f"gossip_jax/{process}", json.dumps([host, reachable, free_port()]))
+    state.client.key_value_set(f"gossip_jax/{process}", json.dumps([host, reachable_name, free_port()]))
     rows = [
         state.client.blocking_key_value_get(f"gossip_jax/{other}", int(1000 * timeout))
         for other in range(state.num_processes)
@@ -141,9 +145,9 @@ def _agree(timeout: float, uses_gpu: bool) -> _Cluster:
     hosts, names, ports = zip(*map(json.loads, rows), strict=True)
     has_several_hosts = len(set(names)) > 1
     coordinator = Address(names[0] if has_several_hosts else "127.0.0.1", ports[0])
-    chosen = jax.config.values["jax_cuda_visible_devices"]
+    chosen_gpus = jax.config.values["jax_cuda_visible_devices"]
     shares_host = hosts.count(host) > 1
-    gpus = chosen if shares_host and chosen != "all" and uses_gpu else None
+    gpus = chosen_gpus if shares_host and chosen_gpus != "all" and uses_gpu else None
     cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)
     jax.distributed.shutdown()
     return cluster

@@ -8,7 +8,7 @@ from gossip_jax.cluster import hardware, rendezvous
 from gossip_jax.cluster.options import ProcessOptions
 
 SETTING = "workers_per_process"
-"""The name of the division among the settings that all processes must agree on."""
+"""The key of the worker counts in the settings that all processes must agree on."""
 
 
 class Devices(NamedTuple):
@@ -22,22 +22,22 @@ def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: in
     """Returns the number of workers of each process: equal if possible, or else by their devices.
 
     Raises:
-      ValueError: neither is possible, or see `by_devices`.
+      ValueError: neither is possible, or the coordinator or a process did not answer in time.
     """
     num_processes = options.num_processes or 1
     if num_workers % num_processes == 0:
         return (num_workers // num_processes,) * num_processes
-    unequal = ""
+    other_multiple = ""
     if num_workers > num_processes:
         capacities = by_devices(options, devices_per_worker)
-        total = sum(capacities)
-        if capacities and num_workers % total == 0:
-            return tuple(capacity * num_workers // total for capacity in capacities)
+        total_capacity = sum(capacities)
+        if capacities and num_workers % total_capacity == 0:
+            return tuple(capacity * num_workers // total_capacity for capacity in capacities)
         if len(set(capacities)) > 1:
-            unequal = f", or of {total} to use all devices"
+            other_multiple = f", or of {total_capacity} to use all devices"
     raise ValueError(
         f"without --workers-per-process, --workers must be a multiple of --num-processes"
-        f"{unequal}; got {num_workers} for {num_processes} processes"
+        f"{other_multiple}; got {num_workers} for {num_processes} processes"
     )
 
 
@@ -50,19 +50,19 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
       ValueError: the coordinator or a process did not answer within --join-timeout.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    platform, count = hardware.probe()
+    platform, num_devices = hardware.probe()
     pool = None
     if platform == "gpu":
         pool = hardware.pool_to_divide()
-        chosen = os.environ.get(hardware.LOCAL_DEVICES_VARIABLE)
-        if chosen:
-            count = len(chosen.split(","))
-    devices = Devices(count, pool.key if pool else None)
-    known, settings = rendezvous.survey(options, "devices", devices)
+        chosen_ids = os.environ.get(hardware.LOCAL_DEVICES_VARIABLE)
+        if chosen_ids:
+            num_devices = len(chosen_ids.split(","))
+    devices = Devices(num_devices, pool.key if pool else None)
+    devices_by_process, settings = rendezvous.survey(options, "devices", devices)
     if settings and SETTING in settings:
         return tuple(settings[SETTING])
-    known[options.process_id or 0] = devices
-    return fill(known, options.num_processes or 1, devices_per_worker)
+    devices_by_process[options.process_id or 0] = devices
+    return fill(devices_by_process, options.num_processes or 1, devices_per_worker)
 
 
 def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: int) -> tuple[int, ...]:
@@ -73,6 +73,6 @@ def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: i
     pools = [devices.gpu_pool for devices in known.values()]
     counts = {}
     for process, devices in known.items():
-        sharing = pools.count(devices.gpu_pool) if devices.gpu_pool else 1
-        counts[process] = max(devices.number // sharing // devices_per_worker, 1)
+        num_sharing_processes = pools.count(devices.gpu_pool) if devices.gpu_pool else 1
+        counts[process] = max(devices.number // num_sharing_processes // devices_per_worker, 1)
     return tuple(counts.get(process, min(counts.values())) for process in range(num_processes))

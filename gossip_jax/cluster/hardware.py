@@ -25,15 +25,15 @@ class Pool(NamedTuple):
 
 def visible_pool() -> Pool:
     """Returns the GPUs that this process sees."""
-    # Tasks and containers that each have their own GPU all call it 0, so the key holds the UUIDs too.
+    # Tasks and containers that each have a different GPU all number it 0, so the key has the UUIDs too.
     installed = _list_with_driver() or sorted(path.name for path in Path("/dev").glob("nvidia[0-9]*"))
     selected = os.environ.get("CUDA_VISIBLE_DEVICES")
-    size = len(installed)
+    num_gpus = len(installed)
     if selected is not None:  # CUDA ignores everything from the first invalid entry on, such as -1
         valid = itertools.takewhile(lambda entry: entry not in ("", "-1"), selected.split(","))
-        size = len(list(valid))
+        num_gpus = len(list(valid))
     identity = ascii((socket.gethostname(), installed, selected))
-    return Pool(hashlib.sha256(identity.encode()).hexdigest()[:16], size)
+    return Pool(hashlib.sha256(identity.encode()).hexdigest()[:16], num_gpus)
 
 
 def pool_to_divide() -> Pool | None:
@@ -45,7 +45,7 @@ def pool_to_divide() -> Pool | None:
 
 
 def _list_with_driver() -> list[str]:
-    """Returns a line with the UUID of each GPU. Under WSL, there are no device files to count."""
+    """Returns nvidia-smi's line for each GPU, with its UUID. WSL has no device files to count."""
     try:
         listed = subprocess.run(
             ["nvidia-smi", "--list-gpus"], capture_output=True, text=True, timeout=60
@@ -67,7 +67,7 @@ def probe() -> Hardware:
 
     def count() -> Hardware:
         os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"  # the GPUs may be in use
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # discards the child's stderr
         return Hardware(jax.default_backend(), jax.local_device_count())
 
     try:

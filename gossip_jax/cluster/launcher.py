@@ -51,7 +51,7 @@ def run(
 
     Args:
       commands: one for each process.
-      environment: of all processes. Default: that of this one.
+      environment: the environment of all processes. Default: this process's environment.
       straggler: the slowdown factor of the last process.
 
     Returns:
@@ -60,8 +60,8 @@ def run(
     """
     environment = os.environ if environment is None else environment
     children: list[_Child] = []
-    received: list[int] = []  # signals that have yet to be forwarded
-    with noting_signals(received), contextlib.ExitStack() as on_exit:
+    pending_signals: list[int] = []  # signals that have yet to be forwarded
+    with noting_signals(pending_signals), contextlib.ExitStack() as on_exit:
         for number, command in enumerate(commands):
             children.append(_Child(command, environment, str(number)))
             on_exit.callback(children[-1].kill)
@@ -69,7 +69,7 @@ def run(
         for child in children:
             on_exit.callback(child.process.kill)
         with _slowed(children[-1].process.pid, straggler):
-            failed = _wait_for_failure(children, received)
+            failed = _wait_for_failure(children, pending_signals)
         if failed is None:
             for child in children:
                 if child.code > 0:
@@ -78,7 +78,7 @@ def run(
             return 0
         deadline = time.monotonic() + _GRACE_PERIOD
         while any(child.code == _RUNNING for child in children) and time.monotonic() < deadline:
-            _forward(children, received)
+            _forward(children, pending_signals)
     _print(f"error: {failed.describe_exit()}", sys.stderr)
     return failed.code
 
@@ -93,7 +93,7 @@ class _Child:
         errors = Output()
         self._targets = {out: sys.stdout, errors: sys.stderr}
         blocked = [signal.SIGINT] if _BOOTSTRAP in command else []
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
         try:
             with out.writer, errors.writer:
                 self.process = subprocess.Popen(
@@ -105,7 +105,7 @@ class _Child:
                     start_new_session=True,  # otherwise a terminal's Ctrl-C would reach it twice
                 )
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
     @property
     def code(self) -> int:
@@ -148,9 +148,9 @@ class _Child:
 def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child | None:
     """Returns the child that made the run fail, or None if the run finished.
 
-    A killed child is no failure yet: the others decide for themselves whether they continue. Of several
-    failed children, the cause is the one that did not exit because of another. A hung child is not
-    waited for.
+    A killed child is not a failure yet: the others decide for themselves whether they continue. Of
+    several failed children, the cause is the one that did not exit because of another. A hung child is
+    not waited for. An exit code of 128 or more means that a signal ended the child.
     """
     deadline = float("inf")
     while True:
@@ -172,13 +172,16 @@ def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child 
 
 
 def _forward(children: Sequence[_Child], signals: list[int]) -> None:
-    """Forwards output for a moment, and one pending signal: two at once would arrive as one."""
+    """Forwards one pending signal to the children, and prints their output for `_POLL_INTERVAL`.
+
+    Only one signal is sent in each call, because two at once would arrive as one.
+    """
     if signals:
-        number = signals.pop(0)
-        if number == signal.SIGHUP:  # the children should save their run after a hang-up too
-            number = signal.SIGTERM
+        signal_number = signals.pop(0)
+        if signal_number == signal.SIGHUP:  # the children should save their run after a hang-up too
+            signal_number = signal.SIGTERM
         for child in children:
-            child.process.send_signal(number)
+            child.process.send_signal(signal_number)
     deadline = time.monotonic() + _POLL_INTERVAL
     while (remaining := deadline - time.monotonic()) > 0:
         wait([pipe for child in children for pipe in child.pipes], remaining)
@@ -193,7 +196,7 @@ def _slowed(process: int, factor: float) -> Iterator[None]:
     children = Path(f"/proc/{process}/task/{process}/children")
 
     def throttle() -> None:
-        with contextlib.suppress(OSError):  # it has ended
+        with contextlib.suppress(OSError):  # the process has ended
             while factor > 1 and not is_over.wait(_TIME_SLICE):
                 family = [process, *map(int, children.read_text().split())]
                 _signal(family, signal.SIGSTOP)

@@ -1,6 +1,8 @@
 """The messages between trainers, supervisors and the coordinator, and their encoding as JSON.
 
-Each is a line of at most 256 KiB. T is the trainer, S the supervisor, C the coordinator.
+Each process of a run is a *supervisor* (S) with one child, its *trainer* (T). The *coordinator* (C)
+tracks the supervisors. The trainers that run together are a *generation*. In a *survey*, processes
+compare their devices or data before they agree on settings. Each message is a line of at most 256 KiB.
 
 | when | messages |
 | --- | --- |
@@ -70,7 +72,7 @@ class Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True)
 
 
 class Heartbeat(Message, frozen=True):
-    """Sent twice a second in both directions of every connection."""
+    """Sent twice per second in both directions of every connection."""
 
 
 # Authentication
@@ -110,8 +112,8 @@ class Report(Message, frozen=True):
 class Inventory(Message, frozen=True):
     """The answer to a `Report`, after which the coordinator closes the connection."""
 
-    reports: list[Report]  # those that were received lately, before the one that is answered
-    settings: dict[str, Any] | None  # of the run, if it has a member already
+    reports: list[Report]  # the recent reports, received before the one that is answered
+    settings: dict[str, Any] | None  # the run's settings, if it has a member already
 
 
 # From a supervisor to the coordinator
@@ -135,15 +137,15 @@ class Hello(Message, frozen=True, kw_only=True):
     num_processes: _Count
     min_processes: _Count  # how many may start without the others
     expected: list[_Count]  # the processes of its last generation; at first, all
-    generation: _Count  # the last one that it trained in; 0 for none
+    generation: _Count  # the last generation that it trained in; 0 for none
     name: str  # for messages to the user
     settings: dict[str, Any]  # must be equal in all processes
-    proposal: str  # the first process's proposal is given to all trainers
+    proposal: str  # a directory for the run; the first process's proposal is given to all trainers
     on_lost: Literal["continue", "stop"]
     peer_timeout: _Seconds
     join_timeout: _Seconds
     host: str | None  # the address that --advertise-address names
-    route: Route | None  # to the coordinator; None if it is on the coordinator's machine
+    route: Route | None  # the route to the coordinator; None on the coordinator's machine
     trusts_network: bool  # whether the run may use public addresses
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
     ready: Ready
@@ -163,8 +165,8 @@ class AtBarrier(Message, frozen=True):
     number: _Count  # counts the barriers of this generation
     name: str
     value: Any  # its contribution to the all-gather
-    timeout: Timeout  # for the others to arrive after the first
-    next_timeout: Timeout  # for all to pass the next barrier
+    timeout: Timeout  # limits the wait for the others after the first arrival
+    next_timeout: Timeout  # limits the time until all pass the next barrier
     is_epoch_start: bool  # all have a snapshot here, so waiting processes may join
 
 
@@ -176,7 +178,7 @@ class Finished(Message, frozen=True):
     """The trainer has ended its run in an orderly way."""
 
     exit_code: int
-    result: str | None = None  # for its own supervisor
+    result: str | None = None  # the training function's result, for the trainer's supervisor
 
 
 class Failed(Message, frozen=True):
@@ -209,13 +211,13 @@ class Start(Message, frozen=True, kw_only=True):
 
     generation: _Count  # from 1
     processes: list[_Count]  # its members, in ascending order
-    names: list[str]  # of the members
+    names: list[str]  # the members' names
     hosts: list[str]  # the IP addresses of the members
     joining: list[_Count]  # the members without a snapshot from the last generation
     has_trained: bool  # whether an earlier generation began an epoch
-    proposal: str
-    port: _Port  # of JAX's coordination service, which the first member runs
-    pool_rank: _Count  # the receiver's position among the processes of its GPU pool
+    proposal: str  # the directory that the first process proposed for the run
+    port: _Port  # the port of JAX's coordination service, which the first member runs
+    pool_rank: _Count  # the receiver's position among the processes that divide the same GPUs
     pool_size: _Count
     reason: str  # why there is a new generation
     with_coordinator: tuple[_Count, ...] = ()  # the members on the coordinator's machine

@@ -83,15 +83,15 @@ def place(
     if mesh is not None:
         return _place_on_mesh(num_workers, backend, axis_name, devices, mesh)
     num_workers = limits.checked_workers("place", num_workers)
-    may_be_idle = devices is not None or backend == "vmap"  # the caller chose that
+    may_be_idle = devices is not None or backend == "vmap"  # the caller's choice needs no warning
     devices = tuple(_default_devices(num_workers) if devices is None else devices)
     if not devices:
         raise ValueError("place: devices must name one device or more; got none")
-    num_used = _largest_divisor(num_workers, at_most=len(devices))
+    num_used_devices = _largest_divisor(num_workers, at_most=len(devices))
     if backend == "auto":
-        if num_used == num_workers:
+        if num_used_devices == num_workers:
             backend = "pmap"
-        elif num_used > 1:
+        elif num_used_devices > 1:
             backend = "shard_map"
         else:
             backend = "vmap"
@@ -110,24 +110,25 @@ def place(
             f"{num_workers} in the environment"
         )
     available = len(jax.devices())
-    if num_used < available and not may_be_idle:
+    if num_used_devices < available and not may_be_idle:
         warnings.warn(
-            f"place: {num_workers} workers can be divided among {num_used} of {available} devices, so "
-            f"{available - num_used} stay idle; use a multiple of {available} workers, or pass "
-            f"devices=",
+            f"place: {num_workers} workers can be divided among {num_used_devices} of {available} "
+            f"devices, so {available - num_used_devices} stay idle; use a multiple of {available} "
+            f"workers, or pass devices=",
             IdleDevicesWarning,
             stacklevel=2,
         )
     if backend == "vmap":
         return Placement(num_workers, backend, axis_name, devices[:1])
-    mesh_axis = axis_name if num_used == num_workers else axis.device_axis_name(axis_name)
-    mesh = Mesh(np.array(devices[:num_used]), (mesh_axis,), axis_types=(AxisType.Auto,))
-    return Placement(num_workers, backend, axis_name, devices[:num_used], mesh, mesh_axis)
+    mesh_axis = axis_name if num_used_devices == num_workers else axis.device_axis_name(axis_name)
+    mesh = Mesh(np.array(devices[:num_used_devices]), (mesh_axis,), axis_types=(AxisType.Auto,))
+    return Placement(num_workers, backend, axis_name, devices[:num_used_devices], mesh, mesh_axis)
 
 
 def _place_on_mesh(
     num_workers: int | None, backend: Backend, axis_name: str, devices: Any, mesh: Mesh
 ) -> Placement:
+    """Implements `place` for a mesh that the user gave."""
     if devices is not None or backend not in ("auto", "shard_map"):
         and_devices = "" if devices is None else " and devices"
         raise ValueError(
@@ -139,21 +140,23 @@ def _place_on_mesh(
             f"place: the mesh must have an axis {axis_name!r} for the workers; its axes are "
             f"{mesh.axis_names}"
         )
-    size = mesh.shape[axis_name]
-    num_workers = limits.checked_workers("place", size if num_workers is None else num_workers)
-    if num_workers % size:
+    axis_size = mesh.shape[axis_name]
+    num_workers = limits.checked_workers("place", axis_size if num_workers is None else num_workers)
+    if num_workers % axis_size:
         raise ValueError(
-            f"place: the axis {axis_name!r} of the mesh has {size} devices, which share the workers "
-            f"equally, so there must be a multiple of {size}; got {num_workers}"
+            f"place: the axis {axis_name!r} of the mesh has {axis_size} devices, which share the "
+            f"workers equally, so there must be a multiple of {axis_size}; got {num_workers}"
         )
     # Row i holds the devices at position i of the worker axis.
-    rows = np.moveaxis(mesh.devices, mesh.axis_names.index(axis_name), 0).reshape(size, -1)
+    rows = np.moveaxis(mesh.devices, mesh.axis_names.index(axis_name), 0).reshape(axis_size, -1)
     # The axis is renamed if it does not cover all workers, so that a pmean cannot silently miss some.
-    mesh_axis = axis_name if size == num_workers else axis.device_axis_name(axis_name)
+    mesh_axis = axis_name if axis_size == num_workers else axis.device_axis_name(axis_name)
     names = [mesh_axis if name == axis_name else name for name in mesh.axis_names]
-    auto = Mesh(mesh.devices, names, axis_types=(AxisType.Auto,) * len(names))
-    explicit = mesh if mesh.explicit_axes else None
-    return Placement(num_workers, "shard_map", axis_name, tuple(rows[:, 0]), auto, mesh_axis, explicit)
+    auto_mesh = Mesh(mesh.devices, names, axis_types=(AxisType.Auto,) * len(names))
+    explicit_mesh = mesh if mesh.explicit_axes else None
+    return Placement(
+        num_workers, "shard_map", axis_name, tuple(rows[:, 0]), auto_mesh, mesh_axis, explicit_mesh
+    )
 
 
 def _largest_divisor(number: int, at_most: int) -> int:
@@ -165,22 +168,26 @@ def _has_several_processes(devices: Iterable[Any]) -> bool:
 
 
 def _default_devices(num_workers: int) -> list[Any]:
-    """Returns all devices. Of several processes, each gives as many as divide its workers evenly."""
+    """Returns the devices to use if the caller names none: all devices, if there is one process.
+
+    With several processes, each contributes the same number of devices: the largest number among which
+    its workers can be divided evenly.
+    """
     devices = jax.devices()
-    processes = jax.process_count()
-    if processes == 1:
+    num_processes = jax.process_count()
+    if num_processes == 1:
         return devices
-    if num_workers % processes:
+    if num_workers % num_processes:
         raise ValueError(
-            f"place: {processes} processes share the workers equally, so there must be a multiple of "
-            f"{processes} workers; got {num_workers}"
+            f"place: {num_processes} processes share the workers equally, so there must be a "
+            f"multiple of {num_processes} workers; got {num_workers}"
         )
-    by_process = []
-    for process in range(processes):
-        by_process.append([device for device in devices if device.process_index == process])
-    fewest = min(len(local) for local in by_process)
-    per_process = _largest_divisor(num_workers // processes, at_most=fewest)
-    return [device for local in by_process for device in local[:per_process]]
+    process_devices = []
+    for process in range(num_processes):
+        process_devices.append([device for device in devices if device.process_index == process])
+    fewest_devices = min(len(local) for local in process_devices)
+    devices_per_process = _largest_divisor(num_workers // num_processes, at_most=fewest_devices)
+    return [device for local in process_devices for device in local[:devices_per_process]]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -195,13 +202,13 @@ class Placement:
     backend: Literal["pmap", "vmap", "shard_map"]
     axis_name: str
     devices: tuple[Any, ...]  # jax.Device
-    """The devices that hold workers. Of several devices that a worker is sharded over, the first."""
+    """The devices that hold workers. If a worker is sharded, only its first device is listed."""
     mesh: Mesh | None = None
     """The mesh of all devices in use, with Auto axes. None under vmap."""
     mesh_axis: str = ""
     """The mesh axis that the workers are sharded over."""
     explicit_mesh: Mesh | None = None
-    """The mesh given to `place`, if it has Explicit axes. While it is set, results are on it."""
+    """The mesh given to `place`, if it has Explicit axes. Under `jax.set_mesh`, results are on it."""
 
     @property
     def workers_per_device(self) -> int:
@@ -416,7 +423,8 @@ class Placement:
             return jax.device_get(self.share(joined))
 
         leaves, structure = jax.tree.flatten(tree)
-        # Bucket by bucket, because every device holds all W rows of what is being gathered.
+        # The leaves are gathered in buckets of limited size, because every device must hold all W rows
+        # of what is being gathered.
         return structure.unflatten(_buckets.by_bucket(rows, leaves, _buckets.of_stacked(leaves)))
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
@@ -426,11 +434,12 @@ class Placement:
         return _shard_map.restricted(spec, set(self.mesh.axis_names) - {self.mesh_axis})
 
     def _put(self, tree: Any, spec: PartitionSpec) -> Any:
+        """Shards a tree over the mesh by `spec`. Without a mesh, puts it on the only device."""
         if self.mesh is None:
             return jax.device_put(tree, self.devices[0])
         sharding = NamedSharding(self.mesh, spec)
         if not isinstance(tree, Tracer) and getattr(tree, "sharding", None) == sharding:
-            return tree  # as `jax.device_put` would, which takes far longer
+            return tree  # `jax.device_put` would return the same, but take far longer
         if self.has_several_processes:
             return jax.tree.map(lambda leaf: _put_local_shards(leaf, sharding), tree)
         return jax.device_put(tree, sharding)
@@ -450,9 +459,9 @@ def _copies(leaves: list[Any], number: int) -> list[Any]:
 
 
 def _to_fetch(leaf: Any) -> Any:
-    """Returns the same values in a new array, for `jax.device_get`.
+    """Returns the same values in a temporary array, so that fetching them leaves no cached copy.
 
-    That function caches its copy on the host for as long as the array that it was given lives.
+    `jax.device_get` caches its copy on the host for as long as the array that it was given lives.
     """
     if not isinstance(leaf, jax.Array):
         return leaf
@@ -462,7 +471,8 @@ def _to_fetch(leaf: Any) -> Any:
     is_key = jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
     if is_key or len(shards) == 1 or next(iter(index_by_device)).platform != "cpu":
         return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, shards)
-    joined = np.empty(leaf.shape, leaf.dtype)  # JAX would pass each shard to a thread, and wait for it
+    # The CPU shards are joined here, because JAX would pass each one to a thread and wait for it.
+    joined = np.empty(leaf.shape, leaf.dtype)
     for index, shard in zip(index_by_device.values(), shards, strict=True):
         joined[index] = shard
     return joined

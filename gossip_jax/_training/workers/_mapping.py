@@ -86,7 +86,7 @@ def with_result_checks(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(function)
     def checked(*arguments: Any) -> Any:
-        before = _nnx_objects(arguments)
+        objects_before_call = _nnx_objects(arguments)
         try:
             result = function(*arguments)
         except Exception as error:
@@ -99,7 +99,7 @@ def with_result_checks(function: Callable[..., Any]) -> Callable[..., Any]:
             if "flax.nnx" not in sys.modules or "different trace level" not in str(error):
                 raise  # not flax's error about mutating a closed-over object
             raise ValueError(_lost_mutation("an nnx object that it closes over")) from error
-        _check_mutations_returned(before, jax.tree.leaves(result))
+        _check_mutations_returned(objects_before_call, jax.tree.leaves(result))
         for path, leaf in jax.tree_util.tree_leaves_with_path(result):
             if not isinstance(leaf, _ARRAYS):
                 raise ValueError(
@@ -129,7 +129,11 @@ def _nnx_objects(arguments: Any) -> list[tuple[Any, list[Any]]]:
 def _check_mutations_returned(objects: list[tuple[Any, list[Any]]], result: list[Any]) -> None:
     """Raises ValueError if an object has a new leaf that is neither returned nor used for a result.
 
-    A value derived from the leaf, such as its mean over workers, is recognised by shape and dtype only.
+    `objects` holds each nnx object with its leaves from before the call, and `result` holds the leaves
+    that the call returned.
+
+    A value derived from a new leaf, such as its mean over workers, is recognised only by its shape and
+    dtype.
     """
     new_leaves = [_excluding(jax.tree.leaves(node), before) for node, before in objects]
     old_leaves = [before for _, before in objects]

@@ -102,14 +102,14 @@ def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
     """
     explicit = set(mesh.explicit_axes)
 
-    def of_leaf(leaf: Any) -> Any:
+    def reshard_leaf(leaf: Any) -> Any:
         spec = restricted(spec_of(leaf), explicit - {mesh_axis})
         if mesh_axis is not None:
             spec = [mesh_axis if mesh_axis in explicit else None, *spec[1:]]
         return jax.sharding.reshard(leaf, NamedSharding(mesh.abstract_mesh, PartitionSpec(*spec)))
 
     with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
-        return jax.tree.map(of_leaf, tree)
+        return jax.tree.map(reshard_leaf, tree)
 
 
 def restricted(spec: Any, allowed: set[Any]) -> list[Any]:
@@ -132,15 +132,16 @@ def on_mesh(tree: Any, mesh: Mesh, axis_name: str, is_stacked: bool) -> Any:
     Under `jax.set_mesh`, JAX computes only with arrays whose mesh has the same axis types.
     """
 
-    def of_leaf(leaf: Any) -> Any:
+    def relabel_leaf(leaf: Any) -> Any:
         if isinstance(leaf, Tracer):
             return reshard(leaf, mesh, axis_name if is_stacked else None)
         return _relabelled(leaf, mesh, axis_name, is_stacked)
 
-    return jax.tree.map(of_leaf, tree)
+    return jax.tree.map(relabel_leaf, tree)
 
 
 def _relabelled(leaf: jax.Array, mesh: Mesh, axis_name: str, is_stacked: bool) -> jax.Array:
+    """Puts a concrete array on `mesh`, keeping its sharding over the axes other than `axis_name`."""
     spec = restricted(getattr(leaf.sharding, "spec", ()), set(mesh.axis_names) - {axis_name})
     if is_stacked:
         spec = [axis_name, *spec[1:]]
@@ -154,7 +155,8 @@ def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, expl
     tried first under `jax.set_mesh(mesh)`, and Auto axes otherwise.
     """
     worker_axis = auto_mesh.axis_names[mesh.axis_names.index(axis_name)]
-    # Whether to try Explicit axes first, by whether the mesh is set. A style that worked is remembered.
+    # The key says whether `mesh` is set, and the value whether to try Explicit axes first. The value
+    # changes when only the other style worked.
     uses_explicit = {True: True, False: False}
 
     def typed(leaf: Any) -> Any:
@@ -178,16 +180,16 @@ def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, expl
                 return on_mesh(results, mesh, axis_name, is_stacked=True)
             return results
 
-        preferred = uses_explicit[is_mesh_set]
+        prefers_explicit = uses_explicit[is_mesh_set]
         try:
-            return attempt(preferred)
+            return attempt(prefers_explicit)
         except jax.errors.JaxRuntimeError:
             raise
         except Exception as error:
             if not _ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
                 raise
-            results = attempt(not preferred)  # if this fails too, both errors are shown
-        uses_explicit[is_mesh_set] = not preferred
+            results = attempt(not prefers_explicit)  # if this fails too, both errors are shown
+        uses_explicit[is_mesh_set] = not prefers_explicit
         return results
 
     return Wrapped(run, auto)
