@@ -67,7 +67,7 @@ class ProcessOptions:
 
     advertise_address: str | None = None
     """The IP address or interface, such as wg0, at which the other processes connect to this one.
-    Default: that of this machine's route to the coordinator."""
+    Default: the address of this machine's route to the coordinator."""
 
     jax_port: int | None = None
     """Port of JAX's coordination service, which the first of the present processes runs. Give it if a
@@ -107,15 +107,17 @@ class ProcessOptions:
         return options
 
     def _with_rank_from_environment(self) -> ProcessOptions:
+        """Takes the ID and the number of processes from mpirun or srun, if the user gave neither."""
         if self.num_processes is None and self.process_id is None:
             for rank_variable, size_variable in _RANK_VARIABLES:
                 rank = os.environ.get(rank_variable, "")
-                size = os.environ.get(size_variable, "")
-                if rank.isdecimal() and size.isdecimal():
-                    return dataclasses.replace(self, process_id=int(rank), num_processes=int(size))
+                num_tasks = os.environ.get(size_variable, "")
+                if rank.isdecimal() and num_tasks.isdecimal():
+                    return dataclasses.replace(self, process_id=int(rank), num_processes=int(num_tasks))
         return self
 
     def _check_numbers(self) -> None:
+        """Checks the ports, the IDs and the numbers of processes, for an explicit coordinator."""
         if self.num_processes is None or self.process_id is None:
             missing = [
                 flag(name) for name in ("num_processes", "process_id") if getattr(self, name) is None

@@ -1,4 +1,9 @@
-"""The process group of several processes, whose barriers the coordinator runs."""
+"""The process group of several processes, whose barriers the coordinator runs.
+
+A *generation* is the set of trainers that form one `jax.distributed` system. A process has the same
+*ID* for the whole run. Its *rank* is its position among the members of the current generation, and may
+differ from its `jax.process_index`.
+"""
 
 import contextlib
 import functools
@@ -20,8 +25,8 @@ from gossip_jax.runner.util.snapshots import SnapshotStore
 
 _AXIS = "processes"
 _MESSAGE_BYTES = 2**23  # bounds the memory of a transfer on the devices
-_EPOCH_TIMEOUT_FACTOR = 10  # times the longest epoch so far
-_BARRIER_TIMEOUT_FACTOR = 3  # times --peer-timeout
+_EPOCH_TIMEOUT_FACTOR = 10  # an epoch may take this multiple of the longest epoch so far
+_BARRIER_TIMEOUT_FACTOR = 3  # a process may be late for a barrier by this multiple of --peer-timeout
 _MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead machine's lock for 90
 
 
@@ -49,7 +54,8 @@ class DistributedGroup(ProcessGroup):
         self.has_snapshots = len(start.joining) < self.size
         self.is_branch = start.is_branch
         self.newcomers = start.joining if self.has_trained and self.has_snapshots else ()
-        if self.has_restarted:  # it must give up on the lock before the others give up on it
+        if self.has_restarted:
+            # This process must stop waiting for the run's lock before the others stop waiting for it.
             self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)
 
     def exchange_jax_indices(self) -> None:
@@ -86,13 +92,15 @@ class DistributedGroup(ProcessGroup):
         name = f"a transfer to process {self.ids[target]}"
         outgoing = arrays or {}
         layout = self.gather(packing.layout(outgoing), packing.Layout, name)[source]
-        size = packing.size(layout)
+        num_bytes = packing.size(layout)
         devices = self.sort_devices([jax.local_devices(index)[0] for index in range(self.size)])
-        received = _send_bytes(outgoing if self.rank == source else {}, size, devices, source, target)
+        received = _send_bytes(
+            outgoing if self.rank == source else {}, num_bytes, devices, source, target
+        )
         self.barrier(f"the end of {name}")
         if received is None:
-            return None, size
-        return packing.split(received, layout), size
+            return None, num_bytes
+        return packing.split(received, layout), num_bytes
 
     @override
     @contextlib.contextmanager
@@ -104,14 +112,14 @@ class DistributedGroup(ProcessGroup):
             name, digest, self._barrier_timeout(), self._epoch_timeout(), is_epoch_start=True
         )
         digests = wait()
-        others = [
+        disagreeing = [
             process_name
             for process_name, process_digest in zip(self._start.names, digests, strict=True)
             if process_digest != digests[0]
         ]
-        if others:
+        if disagreeing:
             raise DisagreementError(
-                f"{', '.join(others)} drew different rounds than process {self.ids[0]} for {name}"
+                f"{', '.join(disagreeing)} drew different rounds than process {self.ids[0]} for {name}"
             )
         began = time.monotonic()
         yield
@@ -153,24 +161,29 @@ class DistributedGroup(ProcessGroup):
 
 
 def _send_bytes(
-    arrays: Mapping[str, np.ndarray], size: int, devices: Sequence[Any], source: int, target: int
+    arrays: Mapping[str, np.ndarray], num_bytes: int, devices: Sequence[Any], source: int, target: int
 ) -> np.ndarray | None:
-    """Sends arrays from one device's process to another's, which returns their `size` bytes.
+    """Sends arrays from the process of rank `source` to the process of rank `target`.
 
-    JAX's `multihost_utils` would fail if the processes have different numbers of devices.
+    All processes must call this function. `devices` holds one device of each, by rank, and `arrays` is
+    empty except at the source. JAX's `multihost_utils` would fail if the processes have different
+    numbers of devices.
+
+    Returns:
+      At the target, the arrays' bytes as uint8 [num_bytes]. In the other processes, None.
     """
     is_target = devices[target].process_index == jax.process_index()
-    received = np.empty(size if is_target else 0, np.uint8)
+    received = np.empty(num_bytes if is_target else 0, np.uint8)
     spec = PartitionSpec(_AXIS)
     mesh = Mesh(np.array(devices), (_AXIS,), axis_types=(AxisType.Auto,))
     permute = functools.partial(jax.lax.ppermute, axis_name=_AXIS, perm=[(source, target)])
     move = jax.jit(jax.shard_map(permute, mesh=mesh, in_specs=spec, out_specs=spec))
     pieces = packing.pieces(arrays, _MESSAGE_BYTES)
-    for start in range(0, size, _MESSAGE_BYTES):
-        stop = min(start + _MESSAGE_BYTES, size)
-        part = next(pieces) if arrays else np.zeros(stop - start, np.uint8)
+    for start in range(0, num_bytes, _MESSAGE_BYTES):
+        stop = min(start + _MESSAGE_BYTES, num_bytes)
+        piece = next(pieces) if arrays else np.zeros(stop - start, np.uint8)
         rows = jax.make_array_from_callback(
-            (len(devices), len(part)), NamedSharding(mesh, spec), lambda _, part=part: part[None]
+            (len(devices), len(piece)), NamedSharding(mesh, spec), lambda _, piece=piece: piece[None]
         )
         moved = np.asarray(move(rows).addressable_data(0))
         if is_target:

@@ -1,6 +1,7 @@
 """Tries the connections that JAX is about to make, to name the host and port that cannot be reached.
 
-JAX, gloo and NCCL wait for minutes on a blocked port, and then abort without naming it.
+JAX, gloo and NCCL wait for minutes on a blocked port, and then abort without naming it. A process's
+*rank* is its position among the processes that are about to train together.
 """
 
 import contextlib
@@ -37,8 +38,8 @@ class Reachability:
         """Checks that all processes will reach JAX's coordination service, which the first one runs.
 
         Raises:
-          ValueError: they will not, and this process should exit.
-          RuntimeError: they will not, and the trainers should restart.
+          ValueError: a process cannot reach the service, and this process should exit.
+          RuntimeError: a process cannot reach the service, and the trainers should restart.
         """
         self._require_one_family()
         with contextlib.ExitStack() as stack:
@@ -49,17 +50,20 @@ class Reachability:
                 except OSError as error:
                     listen_error = f"--jax-port: {error}"
             reports = self._processes.all_gather([listen_error, _port_range()], "the network check")
-            problem, ports = reports[0]
+            problem, port_range = reports[0]
             if problem:
                 self._fail(0, problem, is_transient=self._options.jax_port is None)
             remedy = (
                 f"open that port in its firewall, or choose an open one with --jax-port. Gloo and NCCL "
-                f"also need {ports} on every machine"
+                f"also need {port_range} on every machine"
             )
             self._require_connections({0: (address, remedy)})
 
     def await_service(self, address: Address) -> None:
-        """Holds the others back until the first process runs the service, to save gRPC's backoff."""
+        """Makes the other processes wait until the first one runs JAX's coordination service.
+
+        If a process connected too early, gRPC would pause before its next attempt.
+        """
         self._processes.all_gather(None, "the start of JAX")  # the check's listener is closed by then
         deadline = time.monotonic() + _GRPC_BACKOFF
         if self._rank == 0:
@@ -71,7 +75,8 @@ class Reachability:
         """Checks that the processes reach each other's free ports. Raises as `require_service` does.
 
         Args:
-          is_gloo: of each pair, only the process with the higher address connects, as in gloo.
+          is_gloo: whether to try only gloo's connections. In gloo, the process with the higher address
+            connects to the other process of each pair.
         """
         local_host = self._hosts[self._rank]
         family = socket.AF_INET if local_host.version == 4 else socket.AF_INET6
@@ -82,11 +87,11 @@ class Reachability:
                 [listener.getsockname()[1], _port_range()], "the network check of the devices"
             )
             targets = {}
-            for rank, (host, (port, ports)) in enumerate(zip(self._hosts, offers, strict=True)):
+            for rank, (host, (port, port_range)) in enumerate(zip(self._hosts, offers, strict=True)):
                 if not is_gloo or host.packed <= local_host.packed:
                     remedy = (
-                        f"let its firewall admit the run's machines at {ports}, of which gloo and NCCL "
-                        f"take any. If {host} is on the wrong network, give it --advertise-address"
+                        f"let its firewall admit the run's machines at {port_range}, of which gloo and "
+                        f"NCCL take any. If {host} is on the wrong network, give it --advertise-address"
                     )
                     targets[rank] = Address(str(host), port), remedy
             self._require_connections(targets)
@@ -95,9 +100,11 @@ class Reachability:
         """Fails if some processes have IPv4 addresses and others IPv6 addresses."""
         names = self._start.names
         first = self._hosts[0]
-        others = [rank for rank, host in enumerate(self._hosts) if host.version != first.version]
-        if others:
-            rank = others[0]
+        mismatched_ranks = [
+            rank for rank, host in enumerate(self._hosts) if host.version != first.version
+        ]
+        if mismatched_ranks:
+            rank = mismatched_ranks[0]
             other = self._hosts[rank]
             port = Address.parse(self._options.coordinator or "").port
             self._fail(
@@ -142,8 +149,8 @@ class Reachability:
         while self._rank != culprit:
             self._processes.barrier("the report of a network fault")
         if is_transient or not self._is_joining[culprit]:
-            # An exit would end a run that is under way. As a failure of JAX's runtime, it is tried
-            # again, and then costs only this process.
+            # An exit would end a run that is under way. So the problem is raised like a failure of
+            # JAX's runtime: the trainers restart, and a lasting problem removes only this process.
             raise RuntimeError(f"UNAVAILABLE: {problem}")
         raise ValueError(problem)
 

@@ -1,4 +1,8 @@
-"""Connects a supervisor to the coordinator, which process 0 starts if none is running."""
+"""Connects a supervisor to the coordinator, which process 0 starts if none is running.
+
+Before that, the processes may take a *survey*: through the coordinator, each learns a value of all the
+others, such as their devices.
+"""
 
 import contextlib
 import os
@@ -67,13 +71,16 @@ class Rendezvous:
         # A coordinator on another host may be about to start. But the name of a service may also lead
         # back to this host, so process 0 does not wait for long.
         is_remote = not (self.address in _served or is_local(address.host))
-        serve_after = min(options.peer_timeout, options.join_timeout) if is_remote else 0.0
+        seconds_before_serving = min(options.peer_timeout, options.join_timeout) if is_remote else 0.0
         while True:
             try:
                 connection = self._connect_once(address)
             except OSError as error:
-                waited = time.monotonic() - began
-                is_absent = isinstance(error, ConnectionRefusedError) and waited >= serve_after
+                seconds_waited = time.monotonic() - began
+                is_absent = (
+                    isinstance(error, ConnectionRefusedError)
+                    and seconds_waited >= seconds_before_serving
+                )
                 if is_absent and self._may_serve:
                     self._fork_coordinator()
                     address = _served[self.address]
@@ -86,12 +93,12 @@ class Rendezvous:
                     )
                 else:
                     question = "Is process 0 running there?"
-                if waited > options.join_timeout:
+                if seconds_waited > options.join_timeout:
                     raise ValueError(
                         f"no answer from --coordinator {self.address} for {options.join_timeout:g} s: "
                         f"{error.strerror or error}. {question}"
                     ) from error
-                if waited > _NOTICE_DELAY and not has_announced:
+                if seconds_waited > _NOTICE_DELAY and not has_announced:
                     why = f": {error.strerror or error}. {question}" if is_blocked else ""
                     announce(f"waiting for the coordinator at {self.address}{why}")
                     has_announced = True
@@ -114,7 +121,7 @@ class Rendezvous:
         return connection
 
     def _open(self, address: Address) -> socket.socket:
-        """Connects to the first usable IP address of a host that answers."""
+        """Tries the host's usable IP addresses in order, and connects to the first that answers."""
         *others, last = resolve(address.host, self._options.trust_network)
         for host in others:
             with contextlib.suppress(OSError):
@@ -124,13 +131,13 @@ class Rendezvous:
     def _fork_coordinator(self) -> None:
         """Starts the coordinator as a daemon, which outlives this process."""
         options = self._options
-        bound = listening_addresses(self.address, options.trust_network)
-        listeners = [listen(address) for address in bound]
+        addresses = listening_addresses(self.address, options.trust_network)
+        listeners = [listen(address) for address in addresses]
         pid = os.fork()
         if pid:
             for listener in listeners:
                 listener.close()
-            _served[self.address] = Address(bound[0].host or "localhost", bound[0].port)
+            _served[self.address] = Address(addresses[0].host or "localhost", addresses[0].port)
             return
         try:
             os.setsid()
@@ -139,7 +146,9 @@ class Rendezvous:
             for number in stop_signals():
                 signal.signal(number, signal.SIG_IGN)
             null = os.open(os.devnull, os.O_RDWR)
-            for stream in range(3):  # whoever reads the supervisor's output must not wait for a daemon
+            # Whoever reads the supervisor's output must not wait for the daemon. So the daemon's stdin,
+            # stdout and stderr (descriptors 0 to 2) go to the null device.
+            for stream in range(3):
                 os.dup2(null, stream)
             serve(
                 listeners, self._secret, options.join_timeout, options.trust_network, options.process_id
@@ -159,8 +168,9 @@ def survey[Value](
       value: this process's value.
 
     Returns:
-      The values of enough processes to start, by ID, and None. If the run has begun without this
-      process, the values that are known so far, and the settings of that run.
+      A pair `(values, settings)`. Normally `values` holds the values of enough processes to start, by
+      ID, and `settings` is None. If the run has begun without this process, `values` holds those that
+      are known so far, and `settings` holds the settings of that run.
 
     Raises:
       ValueError: the coordinator or a process did not answer within --join-timeout, or another
@@ -171,33 +181,35 @@ def survey[Value](
     last_arrival = time.monotonic()
     process = options.process_id or 0
     report = Report(process, topic, value, secrets.token_hex(8))
-    known: dict[int, Value] = {}
+    values: dict[int, Value] = {}
     has_reported = False
     while True:
         inventory = _ask(rendezvous, report)
         if inventory.settings is not None:
-            return known, inventory.settings
+            return values, inventory.settings
         reports = {other.process: other for other in inventory.reports if other.topic == topic}
         if has_reported and process in reports and reports[process].sender != report.sender:
             raise ValueError(f"two processes have --process-id {process}")
         # The first answer may still hold the report of an earlier process with this ID.
         has_reported = bool(inventory.reports)
         reports[process] = report
-        arrived = reports.keys() - known.keys()
+        arrived = reports.keys() - values.keys()
         for other in reports.values():
-            known[other.process] = msgspec.convert(other.value, type(value))
-        missing = ", ".join(str(expected) for expected in options.expected if expected not in known)
-        if arrived and missing:
+            values[other.process] = msgspec.convert(other.value, type(value))
+        missing_ids = ", ".join(
+            str(expected) for expected in options.expected if expected not in values
+        )
+        if arrived and missing_ids:
             last_arrival = time.monotonic()
-            if process == min(known):
-                announce(f"waiting for the {topic} of --process-id {missing}")
-        waited = time.monotonic() - last_arrival
-        if not missing or (len(known) >= options.quorum and waited > options.peer_timeout):
-            return known, None
-        if waited > options.join_timeout:
+            if process == min(values):
+                announce(f"waiting for the {topic} of --process-id {missing_ids}")
+        seconds_waited = time.monotonic() - last_arrival
+        if not missing_ids or (len(values) >= options.quorum and seconds_waited > options.peer_timeout):
+            return values, None
+        if seconds_waited > options.join_timeout:
             raise ValueError(
-                f"--process-id {missing} (of {options.num_processes} processes) did not connect within "
-                f"--join-timeout {options.join_timeout:g} s"
+                f"--process-id {missing_ids} (of {options.num_processes} processes) did not connect "
+                f"within --join-timeout {options.join_timeout:g} s"
             )
         time.sleep(_SURVEY_INTERVAL)
 

@@ -1,4 +1,8 @@
-"""`supervise`, the entry point of elastic training, and the life of a trainer process."""
+"""`supervise`, the entry point of elastic training, and the life of a trainer process.
+
+Each process of a run is a *supervisor*, which forks a *trainer* to do the work. The trainers that form
+one `jax.distributed` system are a *generation*. A new generation starts when a process leaves or joins.
+"""
 
 import functools
 import signal
@@ -26,6 +30,7 @@ from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.xla import is_runtime_failure
 
 Train = Callable[[ProcessGroup, str], str | None]
+"""Trains a run, given the processes and the proposal that they agreed on, and returns its result."""
 
 _SHARD_AUTOTUNING = "xla_gpu_shard_autotuning"
 
@@ -64,13 +69,14 @@ def supervise(
     """
     if not options.is_distributed:
         return train(SINGLE_PROCESS, proposal)
-    # This is compared before JAX starts, since a process with GPUs would wait for those of all others.
+    # The processes compare their use of GPUs before JAX starts, since a process with GPUs would wait
+    # for the GPUs of all others.
     uses_gpu = hardware.uses_gpu()
     settings = {**settings, "uses a GPU (JAX_PLATFORMS=cpu turns it off):": uses_gpu}
     if uses_gpu:
         # XLA would divide its autotuning among the processes, and wait a day for the results of a
-        # program that another process does not compile. Without that, each may choose other kernels,
-        # so the trainer compares the order of their collectives.
+        # program that another process does not compile. When each process autotunes alone, they may
+        # choose different kernels, so the trainer compares the order of their collectives.
         xla.add_flag(_SHARD_AUTOTUNING, "false")
     platforms = jax.config.values["jax_platforms"]
     if exchanges_on_cpu and platforms and "cpu" not in platforms.split(","):
@@ -151,7 +157,7 @@ def _join_network(
     platform = jax.default_backend()
     uses_gloo = platform == "cpu" or exchanges_on_cpu
     if platform == "gpu" and all(processes.all_gather(is_nccl_at_host, "NCCL's interface")):
-        reachability.require_peers(is_gloo=False)  # which includes gloo's connections
+        reachability.require_peers(is_gloo=False)  # this check includes gloo's connections
     elif uses_gloo:
         reachability.require_peers(is_gloo=True)
     processes.exchange_jax_indices()
@@ -171,7 +177,7 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Ad
     start = assignment.start
     pool = assignment.gpu_pool
     gpus = equal_parts(pool.size, start.pool_size)[start.pool_rank] if pool else ()
-    on_terminate = signal.getsignal(signal.SIGTERM)
+    sigterm_handler = signal.getsignal(signal.SIGTERM)
     jax.distributed.initialize(
         str(service),
         len(start.processes),
@@ -180,14 +186,16 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Ad
         cluster_detection_method="deactivate",
         coordinator_bind_address=str(service),
         initialization_timeout=int(options.join_timeout),
-        # Longer than ours, so that the coordinator notices a loss before JAX aborts this trainer.
+        # JAX's timeout is longer than --peer-timeout, so that the coordinator notices a loss before JAX
+        # aborts this trainer.
         heartbeat_timeout_seconds=int(2 * options.peer_timeout) + 10,
     )
     # JAX has taken over SIGTERM as a preemption notice, after which it would keep running.
-    signal.signal(signal.SIGTERM, on_terminate or signal.SIG_DFL)
+    signal.signal(signal.SIGTERM, sigterm_handler or signal.SIG_DFL)
     try:
         require_devices()
     except ValueError as error:
+        # A failure of JAX's runtime restarts the trainers, whereas a ValueError would end the run.
         if error.__cause__ and is_runtime_failure(error.__cause__):
             raise error.__cause__ from None
         raise
@@ -202,6 +210,6 @@ def is_compilation_cache_safe(platform: str, device_kinds: Collection[str]) -> b
     """Returns whether processes may load cached programs, though their caches may differ."""
     if platform != "gpu":
         return True
-    # An entry's key names only the first GPU's model. And with sharded autotuning, a process that
-    # compiles waits for all others to compile too.
+    # The key of a cache entry names only the first GPU's model, so all GPUs must be of one model. And
+    # with sharded autotuning, a process that compiles waits for all others to compile too.
     return len(set(device_kinds)) == 1 and f"--{_SHARD_AUTOTUNING}=false" in xla.flags().split()

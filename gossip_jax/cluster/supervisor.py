@@ -2,6 +2,10 @@
 
 Native code cannot be trusted to return once a peer is lost. So training runs in a child process that
 may be killed at any moment, and the supervisor, which never creates a JAX backend, forks the next one.
+
+The *snapshot* is a copy in memory of the state of this process's workers, which outlives the trainer.
+The trainers of all processes that train together are a *generation*. The *proposal* is a text that all
+processes agree on, such as the run's directory. An exit code of 128 + n stands for signal n.
 """
 
 import contextlib
@@ -61,8 +65,8 @@ class _Trainer:
         self.pid = pid
         self.connection = connection
         self.last_heard = now
-        self.outcome: Finished | Failed | Crashed | None = None  # as it announced before exiting
-        self.is_interruptible = False
+        self.outcome: Finished | Failed | Crashed | None = None  # what it announced before exiting
+        self.is_interruptible = False  # whether it is ready to save the run after a signal
         self.is_starting = True  # until it reaches its first epoch
         self.awaits_heartbeat = False  # it has sent something since the last heartbeat that it got
         self.snapshot_barrier: int | None = None  # the number of its latest barrier before a snapshot
@@ -236,6 +240,7 @@ class Supervisor:
     # The coordinator
 
     def _connect(self) -> None:
+        """Connects to the coordinator, and introduces this process."""
         self._coordinator = self._rendezvous.connect()
         route = self._coordinator.route
         ready = self._ready()
@@ -271,6 +276,7 @@ class Supervisor:
             self._abort(f"{reason}; {error}", LEFT_BEHIND)
 
     def _ready(self) -> messages.Ready:
+        """Returns the message that offers this process for a generation, with a port for JAX."""
         return messages.Ready(self._snapshots.position, self._options.jax_port or free_port())
 
     def _handle(self, message: messages.Message) -> None:
@@ -283,7 +289,8 @@ class Supervisor:
             case messages.Released(number):
                 if self._trainer:
                     if number == self._trainer.snapshot_barrier:
-                        self._snapshots.clear()  # from now on, only the new one is worth waiting for
+                        # From now on, only the new snapshot is worth waiting for.
+                        self._snapshots.clear()
                         self._trainer.has_begun_snapshot = True
                     self._trainer.connection.try_send(message)
             case messages.Halt():
@@ -293,7 +300,7 @@ class Supervisor:
                     self._trainer.connection.try_send(message)
             case messages.Notice(text):
                 announce(text)
-            case messages.Refused(reason) if not self._hello.generation:
+            case messages.Refused(reason) if not self._hello.generation:  # no trainer has started yet
                 raise ValueError(reason)
             case messages.Refused(reason):
                 self._abort(reason, LEFT_BEHIND)
@@ -311,11 +318,14 @@ class Supervisor:
             text = _describe(start, self._hello.num_processes)
             if text:
                 announce(text)
-        at_risk = () if process in start.with_coordinator else start.with_coordinator
+        lost_with_coordinator = () if process in start.with_coordinator else start.with_coordinator
         members = zip(start.processes, start.hosts, strict=True)
-        self._survivors = {member: host for member, host in members if member not in at_risk}
+        self._survivors = {
+            member: host for member, host in members if member not in lost_with_coordinator
+        }
         self._is_rescued = False
-        self._hello = msgspec.structs.replace(  # for a restarted coordinator
+        # If the coordinator restarts, it learns about this generation from the updated `Hello`.
+        self._hello = msgspec.structs.replace(
             self._hello,
             generation=start.generation,
             proposal=start.proposal,
@@ -325,26 +335,29 @@ class Supervisor:
         parent_end, child_end = socket.socketpair()
         flush_output()
         # A signal must reach the supervisor's handler here, and the original one in the child.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._handlers)
+        signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._handlers)
         pid = os.fork()
         if not pid:
             parent_end.close()
-            self._run_trainer(start, child_end, mask)
+            self._run_trainer(start, child_end, signal_mask)
         child_end.close()
         connection = Connection(parent_end, self._options.peer_timeout)
         self._trainer = _Trainer(pid, connection, self._clock.now)
         for number in self._handlers:
             signal.signal(number, self._on_signal)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
 
-    def _run_trainer(self, start: Start, supervisor: socket.socket, mask: set[Any]) -> NoReturn:
-        """Runs in the child, and never returns into the supervisor's call stack."""
+    def _run_trainer(self, start: Start, supervisor: socket.socket, signal_mask: set[Any]) -> NoReturn:
+        """Trains in the forked child, and then exits without returning into the supervisor's code.
+
+        `signal_mask` holds the signals that were blocked before `_start` blocked the stop signals.
+        """
         code = 1
         try:
             os.setpgid(0, 0)  # otherwise a terminal's Ctrl-C would reach it twice
             self._coordinator.close()  # that connection must end with the supervisor
             self._restore_handlers()
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
             client = HeartbeatClient(Connection(supervisor, self._options.peer_timeout))
             code = self._train(Assignment(start, self._gpu_pool, client, self._snapshots))
         except KeyboardInterrupt:
@@ -412,13 +425,13 @@ class Supervisor:
         self._trainer = None
         if trainer.is_done:
             self._exit_like_trainer(exit_code(code))
-        if self._is_leaving and exit_code(code) == 128 + signal.SIGTERM:  # the signal reached it too
+        if self._is_leaving and exit_code(code) == 128 + signal.SIGTERM:  # the trainer got SIGTERM too
             self._abort("this process has left after SIGTERM", LEFT_BEHIND)
         if isinstance(trainer.outcome, Crashed):
             crash = trainer.outcome
-        elif code == PEER_LOST:  # it got no heartbeat from this supervisor
+        elif code == PEER_LOST:  # the trainer got no heartbeat from this supervisor
             crash = Crashed(Cause.HUNG, "was suspended for too long")
-        elif code >= 0 or -code in self._stop_request.received:
+        elif code >= 0 or -code in self._stop_request.received:  # a code of -n stands for signal n
             self._coordinator.try_send(Failed(f"it exited with code {exit_code(code)}"))
             self._exit_like_trainer(exit_code(code))
         else:
@@ -445,7 +458,7 @@ class Supervisor:
             return
         timeout = self._options.peer_timeout
         deadline = self._clock.now + self._options.join_timeout
-        with contextlib.suppress(OSError):  # it has died
+        with contextlib.suppress(OSError):  # the trainer has died
             while self._snapshots.position is None:
                 now = self._clock.update(timeout)
                 if now > min(deadline, trainer.last_heard + timeout):
@@ -467,7 +480,7 @@ class Supervisor:
     # Exiting
 
     def _abort(self, reason: str, code: int, saves: bool = True) -> NoReturn:
-        """Ends the trainer and this process before the end of the run."""
+        """Ends the trainer and this process before the run is over. `saves` saves the snapshot."""
         if self._trainer and self._trainer.is_done:
             self._exit_like_trainer(self._trainer.join(self._options.peer_timeout))
         self._kill_trainer()
@@ -495,6 +508,7 @@ class Supervisor:
         self._exit(code)
 
     def _save(self) -> None:
+        """Saves the run from the snapshot, unless that has been done since the last trainer started."""
         if self._rescue and not self._is_rescued:
             self._rescue.save(self._snapshots, self._hello.proposal)
             self._is_rescued = True
@@ -504,9 +518,11 @@ class Supervisor:
         raise SystemExit(code)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """Forwards a signal to the trainer. With an unsaved snapshot, waits for one that can save it.
+        """Forwards a stop signal to the trainer, or exits if there is no trainer.
 
-        If this process is leaving, the coordinator decides when the trainer stops.
+        Unless the signal is urgent, it is held back in two cases. An unsaved snapshot waits for a
+        trainer that can save it. And if this process is leaving, the coordinator decides when the
+        trainer stops.
         """
         trainer = self._trainer
         is_first = self._stop_request.signal is None
@@ -534,16 +550,18 @@ def _is_readable(connection: Connection) -> bool:
 
 def _describe(start: Start, num_processes: int) -> str | None:
     """Returns the line that tells the user about a new generation; None for a normal start."""
-    count = len(start.processes)
-    if count == num_processes:
-        members = f"all {count} processes"
+    num_members = len(start.processes)
+    if num_members == num_processes:
+        members = f"all {num_members} processes"
     else:
-        members = f"{count} of {num_processes} processes"
+        members = f"{num_members} of {num_processes} processes"
     if start.generation > 1:
-        has_snapshots = len(start.joining) < count
+        has_snapshots = len(start.joining) < num_members
         origin = "the latest state" if has_snapshots or start.has_trained else "the start"
-        subject = f"process {start.processes[0]} continues" if count == 1 else f"{members} continue"
+        subject = (
+            f"process {start.processes[0]} continues" if num_members == 1 else f"{members} continue"
+        )
         return f"{start.reason}; {subject} from {origin}"
-    if count < num_processes:
+    if num_members < num_processes:
         return f"starting with {members}; the others can join later"
     return None

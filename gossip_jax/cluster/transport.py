@@ -1,6 +1,6 @@
 """Points gloo, NCCL and gRPC at the network on which the processes found each other.
 
-JAX has no public way to do some of that. This is the only module that uses its private names.
+JAX has no public way to do some of that. No other module of `cluster` uses JAX's private names.
 """
 
 import contextlib
@@ -32,16 +32,16 @@ def configure_gloo(host: str) -> None:
     By itself, gloo takes the address that the machine's own name resolves to, which may be public.
     JAX has no option for that, so this binds an argument of a private function of jaxlib.
     """
-    # By default it gives up after 30 minutes, even if bytes still move. The coordinator finds hangs.
+    # By default gloo gives up after 30 minutes, even if bytes still move. The coordinator finds hangs.
     xla.add_flag("xla_cpu_collective_timeout_seconds", _GLOO_TIMEOUT)
-    private: Any = importlib.import_module("jaxlib._jax")
-    make = private.make_gloo_tcp_collectives
+    jaxlib_module: Any = importlib.import_module("jaxlib._jax")
+    make_collectives = jaxlib_module.make_gloo_tcp_collectives
 
     def make_at_host(*arguments: Any, **keywords: Any) -> Any:
         keywords["hostname"] = host
-        return make(*arguments, **keywords)
+        return make_collectives(*arguments, **keywords)
 
-    private.make_gloo_tcp_collectives = make_at_host
+    jaxlib_module.make_gloo_tcp_collectives = make_at_host
 
 
 def detected_service(method: str | None, timeout: int) -> str | None:
@@ -58,19 +58,21 @@ def distributed_state() -> Any:
 
 
 def cache_programs_in_every_process() -> None:
-    """Lets this process write to the compilation cache, as JAX lets only the first one do.
+    """Lets this process write to the compilation cache, which JAX allows only in the first process.
 
     On CPUs, each process needs entries of its own. Without them it compiles again after every change of
     members, while all wait. JAX has no option, so its private writer is told that this is process 0.
     """
-    private: Any = importlib.import_module("jax._src.compiler")
-    write = private._cache_write
-    as_first = SimpleNamespace(global_state=SimpleNamespace(process_id=0))
-    private._cache_write = FunctionType(write.__code__, write.__globals__ | {"distributed": as_first})
+    compiler: Any = importlib.import_module("jax._src.compiler")
+    write = compiler._cache_write
+    process_zero = SimpleNamespace(global_state=SimpleNamespace(process_id=0))
+    compiler._cache_write = FunctionType(
+        write.__code__, write.__globals__ | {"distributed": process_zero}
+    )
 
 
 def configure_nccl(host: str) -> bool:
-    """Makes NCCL use this address's interface, unless the user chose one. Returns whether it does."""
+    """Makes NCCL use the interface of `host`, unless the user chose one. Returns whether it was set."""
     address = ip_address(host)
     user_variables = _nccl_variables()
     interface = interface_of(_LOOPBACK if address.is_loopback else host)
@@ -114,7 +116,7 @@ def compile_warm_up(devices: Sequence[Any], has_pairs: bool) -> Callable[[], obj
     The pairs take several round trips for each device, so only a run that `has_pairs` connects them.
 
     Returns:
-      A function that runs them. All processes must call it at the same time.
+      A function that runs the collectives. All processes must call it at the same time.
     """
     mesh = Mesh(np.array(devices), ("devices",), axis_types=(AxisType.Auto,))
 

@@ -23,7 +23,7 @@ from gossip_jax.compression._bitpack import as_bytes
 from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
 
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
-"""`(message, shape, dtype, key) -> array`"""
+"""Reads an array from a message: `(message, shape, dtype, key) -> array`."""
 
 
 _MAX_BLOCK = 2**16  # entries of a chunk or tile, so that an index fits in two bytes
@@ -51,13 +51,13 @@ class Compressor:
     mask: Decode | None = None
 
     def message(self, like: PyTree) -> PyTree:
-        """The shapes and dtypes of the messages for a pytree of arrays, or of their shapes."""
+        """Returns the shape and dtype of each leaf's message. A leaf is an array, or its shape."""
         key = jax.eval_shape(lambda: jax.random.key(0))
 
-        def of_leaf(leaf: Any) -> Any:
+        def message_shape(leaf: Any) -> Any:
             return jax.eval_shape(self.encode, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), key)
 
-        return jax.tree.map(of_leaf, like)
+        return jax.tree.map(message_shape, like)
 
 
 def identity() -> Compressor:
@@ -147,7 +147,9 @@ def _checked_block_side(name: str, value: int | None, maximum: int) -> int | Non
 class _TopK[Cut: (Blocks, JoinedBlocks)]:
     """The implementation of `top_k`.
 
-    A message holds the encoded values, [blocks, k], followed by their indices within the blocks.
+    An array is cut into equally large *blocks* (the chunks, the tiles, or the whole array), and k
+    entries are selected from each. A message holds the encoded values, [blocks, k], followed by their
+    indices within the blocks.
     """
 
     fraction: float
@@ -161,7 +163,10 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
 
     @staticmethod
     def of(compressor: Compressor) -> _TopK[Any] | None:
-        """Inverts `as_compressor`. Returns None for other compressors, or if a part was replaced."""
+        """Returns the `_TopK` from which `as_compressor` made a compressor.
+
+        The result is None for other compressors, and if one of the functions has been replaced.
+        """
         sparsifier = getattr(compressor.decode, "__self__", None)
         if isinstance(sparsifier, _TopK) and compressor == sparsifier.as_compressor(compressor.name):
             return sparsifier
@@ -195,7 +200,7 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
     def entries(
         self, message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array
     ) -> tuple[Array, Array]:
-        """The values in a message and their `Blocks.positions`, as two vectors."""
+        """Returns a message's values and their `Blocks.positions`, as two vectors [blocks * k]."""
         value_bytes, indices = self._parse(message, shape)
         values = self.values.decode(value_bytes, indices.shape, dtype, key)
         return values.ravel(), self.blocks(shape).positions(indices).ravel()
@@ -230,7 +235,10 @@ class _TopK[Cut: (Blocks, JoinedBlocks)]:
         return value_bytes, indices
 
     def _scatter(self, values: Array, indices: Array, shape: Sequence[int]) -> Array:
-        """Returns an array of `shape` with the values at their indices, and zeros elsewhere."""
+        """Returns an array of `shape` with the values at their indices, and zeros elsewhere.
+
+        `values` and `indices` have the shape [blocks, k].
+        """
         blocks = self.blocks(shape)
 
         def place(values: Array, indices: Array) -> Array:
@@ -284,7 +292,7 @@ def sign() -> Compressor:
 
 
 def quantise(bits: int) -> Compressor:
-    """Rounds each entry to a multiple of m / (2^(bits - 1) - 1), m the largest magnitude. Biased.
+    """Rounds each entry to a multiple of m / (2^(bits - 1) - 1), for the largest magnitude m. Biased.
 
     This is QSGD without stochastic rounding, and scaled by the largest entry instead of the norm. QSGD
     is unbiased, but on arrays of a few thousand entries its error is larger than the array itself.
@@ -301,17 +309,17 @@ def quantise(bits: int) -> Compressor:
     """
     if bits not in (2, 4, 8) or isinstance(bits, float):
         raise ValueError(f"quantise: bits must be 2, 4 or 8; got {bits!r}")
-    levels = 2 ** (bits - 1) - 1
+    max_level = 2 ** (bits - 1) - 1
 
     def encode(array: Array, key: Array) -> Array:
         largest = jnp.abs(array).max(initial=0)
-        level = jnp.round(array / jnp.where(largest == 0, 1, largest) * levels).astype(jnp.int32)
-        return jnp.concatenate([as_bytes(largest[None]), _bitpack.pack(level + levels, bits)])
+        level = jnp.round(array / jnp.where(largest == 0, 1, largest) * max_level).astype(jnp.int32)
+        return jnp.concatenate([as_bytes(largest[None]), _bitpack.pack(level + max_level, bits)])
 
     def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         (largest,), codes = _split_header(message, 1, dtype)
-        level = _bitpack.unpack(codes, math.prod(shape), bits) - levels
-        return (level.astype(dtype) * (largest / levels)).reshape(shape)
+        level = _bitpack.unpack(codes, math.prod(shape), bits) - max_level
+        return (level.astype(dtype) * (largest / max_level)).reshape(shape)
 
     return Compressor(f"quantise({bits})", encode, decode)
 
@@ -372,7 +380,10 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
 
 
 def _sums_and_counts(values: Array, codes: Array, bins: int) -> tuple[Array, Array]:
-    """The sum and the number of the values in each bin."""
+    """Returns the sum and the count of the values in each bin, both [bins].
+
+    `values` has the shape [n], and `codes`, int [n], holds the bin of each value.
+    """
     if bins > _MAX_COMPARED_BINS:
         counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins)
         return jax.ops.segment_sum(values, codes, bins), counts

@@ -17,7 +17,7 @@ _REMEDY = "To treat it as a constant, apply jax.lax.stop_gradient to what is com
 
 def packed_size(count: int, width: int) -> int:
     """The number of bytes that `pack` makes of `count` integers of `width` bits."""
-    return -(-count * width // 8)
+    return (count * width + 7) // 8
 
 
 def pack(codes: Array, width: int) -> Array:
@@ -28,7 +28,7 @@ def pack(codes: Array, width: int) -> Array:
 
 
 def unpack(message: Array, count: int, width: int) -> Array:
-    """The inverse of `pack`: int32 [count]."""
+    """Reads the `count` integers of `width` bits that `pack` has packed, as int32 [count]."""
     if not width:
         return jnp.zeros(count, jnp.int32)
     return _regrouped(message, 8, width)[:count].astype(jnp.int32)
@@ -37,7 +37,8 @@ def unpack(message: Array, count: int, width: int) -> Array:
 def _regrouped(fields: Array, old_width: int, new_width: int) -> Array:
     """Cuts a stream of fields of `old_width` bits into fields of `new_width` bits.
 
-    A new field may straddle several old ones, and is the sum of those, each shifted to its place.
+    `fields` is a vector of integers, and the result is a vector of uint32, which may end with padding.
+    A new field may straddle several old fields, and is their sum after each is shifted to its place.
     """
     period = math.lcm(old_width, new_width)  # after this many bits, an old and a new field end together
     old_starts = np.arange(0, period, old_width)[None, None]
@@ -55,51 +56,56 @@ def pack_indices(indices: Array, size: int) -> Array:
     """Packs rows of ascending, distinct indices below `size`, int32 [rows, k], by Elias-Fano coding.
 
     The low ⌊log2(size / k)⌋ bits of each index are stored as they are. The high bits ascend, so they
-    are stored in unary, in a bitmap of at most 3 k bits a row. For 128 of 4096 entries that is 7 bits
-    an index, against 12 for plain packing; no code can take less than 6.4.
+    are stored in unary, in a bitmap of at most 3 k bits per row. For 128 of 4096 entries that is 7 bits
+    per index, against 12 for plain packing; no code can take less than 6.4. If k equals `size`, every
+    index is selected, and nothing needs to be stored.
     """
     rows, count = indices.shape
     if count == size:
         return jnp.zeros(0, jnp.uint8)
-    width, length = _elias_fano(count, size)
+    low_width, bitmap_bits = _elias_fano(count, size)
     # The n-th index of a row sets the bit at n plus its high bits. The rows' bitmaps are concatenated.
-    bit_in_row = np.arange(count, dtype=np.uint32)[None] + (indices >> width).astype(jnp.uint32)
-    set_bits = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * length + bit_in_row).ravel()
-    bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32)
+    bit_in_row = np.arange(count, dtype=np.uint32)[None] + (indices >> low_width).astype(jnp.uint32)
+    set_bits = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * bitmap_bits + bit_in_row).ravel()
+    bitmap = jnp.zeros(packed_size(rows * bitmap_bits, 1), jnp.uint32)
+    # Bit b of the bitmap is bit b % 8 of byte b // 8.
     bitmap = bitmap.at[set_bits >> 3].add(1 << (set_bits & 7))
-    return jnp.concatenate([pack(indices & (2**width - 1), width), bitmap.astype(jnp.uint8)])
+    return jnp.concatenate([pack(indices & (2**low_width - 1), low_width), bitmap.astype(jnp.uint8)])
 
 
 def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
-    """The inverse of `pack_indices`: int32 [rows, count]."""
+    """Reads the indices below `size` that `pack_indices` has packed, as int32 [rows, count]."""
     ranks = np.arange(count, dtype=np.int32)[None]
     if count == size:
         return jnp.broadcast_to(ranks, (rows, count))
-    width, length = _elias_fano(count, size)
-    end = packed_size(rows * count, width)
-    low = unpack(message[:end], rows * count, width).reshape(rows, count)
-    bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
+    low_width, bitmap_bits = _elias_fano(count, size)
+    num_low_bytes = packed_size(rows * count, low_width)
+    low = unpack(message[:num_low_bytes], rows * count, low_width).reshape(rows, count)
+    bits = unpack(message[num_low_bytes:], rows * bitmap_bits, 1).reshape(rows, bitmap_bits)
     # Each set bit writes its position to its rank in the row. The other bits write past the end.
     rank = jnp.where(bits == 1, lax.cumsum(bits, 1) - 1, count)
     row = lax.broadcasted_iota(jnp.int32, bits.shape, 0)
     position = lax.broadcasted_iota(jnp.int32, bits.shape, 1)
     bit_in_row = jnp.zeros_like(low).at[row, rank].set(position, mode="drop")
     high = bit_in_row - ranks
-    return (high << width) | low
+    return (high << low_width) | low
 
 
 def packed_indices_size(rows: int, count: int, size: int) -> int:
     """The number of bytes that `pack_indices` returns."""
     if count == size:
         return 0
-    width, length = _elias_fano(count, size)
-    return packed_size(rows * count, width) + packed_size(rows * length, 1)
+    low_width, bitmap_bits = _elias_fano(count, size)
+    return packed_size(rows * count, low_width) + packed_size(rows * bitmap_bits, 1)
 
 
 def _elias_fano(count: int, size: int) -> tuple[int, int]:
-    """Returns the number of low bits of an index, and the length of a row's bitmap."""
-    width = (size // count).bit_length() - 1
-    return width, count + ((size - 1) >> width)
+    """Returns the number of low bits of an index, and the number of bits in a row's bitmap.
+
+    A row holds `count` indices below `size`.
+    """
+    low_width = (size // count).bit_length() - 1  # ⌊log2(size / count)⌋
+    return low_width, count + ((size - 1) >> low_width)
 
 
 @jax.custom_jvp

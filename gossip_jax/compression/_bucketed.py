@@ -1,4 +1,8 @@
-"""Compressing a bucket of arrays as one, with the results and the bytes of compressing each alone."""
+"""Compressing a bucket of arrays as one, with the results and the bytes of compressing each alone.
+
+A *bucket* is several leaves that are joined into one array, so that code is compiled once for all of
+them. A *block* is a chunk or tile of a leaf, from which top-k selects k entries.
+"""
 
 import dataclasses
 import itertools
@@ -17,10 +21,10 @@ from gossip_jax.compression._blocks import Blocks, JoinedBlocks, as_stacks
 def bucketed(
     compressor: Compressor, leaves: Sequence[Array], largest: float = MAX_BYTES
 ) -> tuple[Buckets, list[Compressor]]:
-    """Puts the leaves of up to `largest` bytes into buckets. Returns these, and a compressor for each.
+    """Divides the leaves into buckets, and returns the buckets and a compressor for each.
 
-    Leaves of one shape are stacked. Top-k treats blocks independently, so it joins all leaves whose
-    blocks are equally large.
+    A leaf of more than `largest` bytes stays alone. Leaves of one shape are stacked. Top-k treats
+    blocks independently, so it joins all leaves whose blocks are equally large.
     """
     sparsifier = _TopK.of(compressor)
     if sparsifier is None:
@@ -31,7 +35,7 @@ def bucketed(
         return buckets, compressors
 
     blocks = {i: sparsifier.blocks(leaf.shape) for i, leaf in enumerate(leaves) if leaf.size}
-    kinds = []
+    kinds = []  # leaves of equal kind share a bucket; a leaf of kind None stays alone
     for i, leaf in enumerate(leaves):
         kind = kind_of(leaf, largest) if leaf.size else None
         kinds.append(None if kind is None else (kind, blocks[i].size))
@@ -42,7 +46,7 @@ def bucketed(
         if len(bucket) == 1:
             indices.append(bucket)
             compressors.append(compressor)
-        else:  # leaves that are cut alike become neighbours, so that they can be stacked
+        else:  # leaves with the same blocks become neighbours, so that they can be stacked
             ordered = tuple(sorted(bucket, key=lambda i: (blocks[i].count, leaves[i].shape)))
             indices.append(ordered)
             compressors.append(_joined_top_k(sparsifier, [blocks[i] for i in ordered]))
@@ -50,49 +54,51 @@ def bucketed(
 
 
 def _stacked(compressor: Compressor) -> Compressor:
-    """Compresses each array of a stack, into a stack of messages."""
+    """Returns a compressor that encodes each row of a stack [n, ...] alone, into uint8 [n, bytes]."""
 
     def encode(stack: Array, key: Array) -> Array:
         return for_each_row(lambda array: compressor.encode(array, key), stack)
 
-    def of_stack(read: Decode) -> Decode:
+    def stacked_reader(read: Decode) -> Decode:
         def read_all(messages: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
             return for_each_row(lambda message: read(message, shape[1:], dtype, key), messages)
 
         return read_all
 
-    mask = None if compressor.mask is None else of_stack(compressor.mask)
-    return Compressor(compressor.name, encode, of_stack(compressor.decode), mask)
+    mask = None if compressor.mask is None else stacked_reader(compressor.mask)
+    return Compressor(compressor.name, encode, stacked_reader(compressor.decode), mask)
 
 
 def _joined_top_k(sparsifier: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
     """Returns top-k for several joined arrays. Each array's selected values are compressed alone."""
     blocks = JoinedBlocks(tuple(_run_lengths(members)))
     block_counts = [member.count for member in members]
-    values = _stacked(sparsifier.values)
+    value_compressor = _stacked(sparsifier.values)
     k = sparsifier.kept(blocks.size)
     # The selected values of consecutive arrays with equally many blocks form one stack.
     shapes = [(num_arrays, num_blocks, k) for num_arrays, num_blocks in _run_lengths(block_counts)]
     # Packed alone, each array's indices would end with unused bits, which are counted as traffic. So
     # the message is padded by as many bytes as joining saves.
     separate_bytes = sum(sparsifier.index_bytes(count, blocks.size) for count in block_counts)
-    padding = separate_bytes - sparsifier.index_bytes(blocks.count, blocks.size)
+    padding_bytes = separate_bytes - sparsifier.index_bytes(blocks.count, blocks.size)
 
     def encode(rows: Array, key: Array) -> Array:
-        messages = [values.encode(stack, key).ravel() for stack in as_stacks(rows, shapes)]
-        return jnp.concatenate([*messages, jnp.zeros(padding, jnp.uint8)])
+        messages = [value_compressor.encode(stack, key).ravel() for stack in as_stacks(rows, shapes)]
+        return jnp.concatenate([*messages, jnp.zeros(padding_bytes, jnp.uint8)])
 
     def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         stacks = [jax.ShapeDtypeStruct(stack_shape, dtype) for stack_shape in shapes]
-        sizes = [values.message(stack).size for stack in stacks[:-1]]
-        pieces = jnp.split(message[: message.size - padding], list(itertools.accumulate(sizes)))
+        bytes_per_stack = [value_compressor.message(stack).size for stack in stacks[:-1]]
+        pieces = jnp.split(
+            message[: message.size - padding_bytes], list(itertools.accumulate(bytes_per_stack))
+        )
         decoded = []
         for piece, stack_shape in zip(pieces, shapes, strict=True):
             messages = piece.reshape(stack_shape[0], -1)
-            decoded.append(values.decode(messages, stack_shape, dtype, key))
+            decoded.append(value_compressor.decode(messages, stack_shape, dtype, key))
         return concatenated(decoded).reshape(shape)
 
-    joined_values = Compressor(values.name, encode, decode)
+    joined_values = Compressor(value_compressor.name, encode, decode)
     joined = dataclasses.replace(sparsifier, blocks=lambda _: blocks, values=joined_values)
     return joined.as_compressor("top_k")
 

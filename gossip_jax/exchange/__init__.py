@@ -1,7 +1,12 @@
 """Communication between workers: the building blocks of protocols.
 
 Every function sees one worker's values, and runs under a worker axis that `jax.vmap`, `jax.pmap`,
-`jax.shard_map` or `gossip_jax.place` has bound. W is the number of workers, E the number of routes.
+`jax.shard_map` or `gossip_jax.place` has bound.
+
+A *route* is a permutation of the workers, on which each worker receives from one *source*. An *edge*
+is one worker's link to its source on a route, and a *contact* is an edge that communicates in the
+round. W is the number of workers, E the number of routes, D the number of devices that hold workers,
+and R = W / D the number of workers on each.
 
 `_weighted.py` decides which edges of a weighted sum take routes. For those, `_fold.py` decides how a
 replica is cut, bucketed and coded, and `_transport.py` calls `lax.ppermute`.
@@ -44,7 +49,7 @@ __all__ = [
 ]
 
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]
-"""(total, mine, theirs, route) -> total, for one leaf."""
+"""Folds one received leaf into its accumulator: `(total, mine, theirs, route) -> total`."""
 
 Weights = ArrayLike | Callable[[ArrayLike], Float[Array, " W"]] | EdgeWeights
 """A table [E, W], one worker's column [E], a function from a route to its row, or `EdgeWeights`."""
@@ -67,13 +72,14 @@ def receive(
 
     For each route in use, in the graph's order, every leaf of `into` becomes
     `combine(leaf, mine, theirs, route)`. `mine` is this worker's leaf of `tree`, rounded to the wire
-    dtype, and `theirs` is that of its source on the route. A worker that is its own source receives its
-    own values. Only the round decides which routes run, because workers that disagree on a conditional
-    around a collective deadlock.
+    dtype, and `theirs` is its source's leaf on the route. A worker that is its own source receives its
+    own values. Only the round decides which routes run, because the workers would deadlock if they
+    disagreed on a conditional around a collective.
 
     `lax.ppermute` needs a static permutation, so each route is compiled once per message, as a branch
-    of a conditional; if devices hold several workers, each permutation of devices is. If all routes are
-    known to be in use there is no conditional, and XLA can overlap the transfers with computation.
+    of a conditional. If devices hold several workers, the branches are the permutations of devices.
+    If all routes are known to be in use there is no conditional, and XLA can overlap the transfers
+    with computation.
     Within a device, the source is looked up by index, and each route in use costs a pass over all
     replicas. `mix` and `weighted_neighbour_sum` read only the replicas that are in contact.
 
@@ -87,8 +93,8 @@ def receive(
       combine: folds one received leaf into the accumulator.
       into: the accumulator, with the structure of `tree`.
       wire_dtype: the floating-point dtype in which leaves are sent. Default: their own.
-      wire_bits: 3 to 8, to send large leaves in so many bits an entry. For these, `mine` is zero and
-        `theirs` is an estimate of the difference. All routes must be matchings.
+      wire_bits: 3 to 8, the bits per entry in which large leaves are sent. For these, `mine` is zero
+        and `theirs` is an estimate of the difference. All routes must be matchings.
 
     Returns:
       The accumulator after all routes.
@@ -124,7 +130,7 @@ def mix(
       axis_name: the worker axis.
       wire_dtype: the floating-point dtype in which replicas are sent. Default: their own. Both sides
         use the rounded values, so the two workers of a swap still move by opposite amounts.
-      wire_bits: 3 to 8, to estimate differences from so many bits an entry. All routes must be
+      wire_bits: 3 to 8, the bits per entry from which differences are estimated. All routes must be
         matchings, whose two sides again move by opposite amounts.
 
     Returns:
@@ -223,12 +229,12 @@ def weighted_neighbour_sum(
 def total_weight(round: Round, weights: Weights, axis_name: AxisName) -> Float[Array, ""]:
     """Returns the sum of the weights that this worker gives to its contacts. Nothing is sent."""
     workers = axis.bound(axis_name)
-    by_edge = _by_edge(weights, round, axis_name)
+    edge_weights = _by_edge(weights, round, axis_name)
     if workers.num_devices == 1 and (round.peer is not None or not round.graph.has_full_routes):
-        return weighted_neighbour_sum(jnp.ones((), float), round, by_edge, axis_name)
+        return weighted_neighbour_sum(jnp.ones((), float), round, edge_weights, axis_name)
     all_edges = contacts.on_route(round.graph)
     edges = Edges(*(select_worker(field, axis_name) for field in all_edges))  # those into this worker
-    return jnp.where(contacts.is_contact(round, edges), by_edge.at(edges), 0).sum()
+    return jnp.where(contacts.is_contact(round, edges), edge_weights.at(edges), 0).sum()
 
 
 def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Num[Array, " E"]:
@@ -248,7 +254,7 @@ def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> 
 
 
 def of_sources(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Callable[[Edges], Array]:
-    """Sends a scalar to this worker's contacts. The result maps edges to their sources' values."""
+    """Sends a scalar to this worker's contacts. Returns a map from edges to their sources' scalars."""
     workers = axis.bound(axis_name)
     if workers.num_devices == 1:
         return lambda edges: axis.of_workers(value, edges.source, axis_name)
@@ -274,13 +280,13 @@ def all_gather(tree: PyTree, axis_name: AxisName) -> PyTree:
 def _message_buckets(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _buckets.Buckets:
     """Decides which leaves are joined into one message of a collective.
 
-    Coded leaves are joined, and over gloo all leaves are. Otherwise each leaf stays alone, because XLA
-    combines the collectives without a copy.
+    Leaves are joined if they are sent in a wire dtype (`is_coded`), or over gloo. Otherwise each leaf
+    stays alone, because XLA combines the collectives without a copy.
     """
     if workers.num_devices == 1 or not (is_coded or uses_gloo()):
         return _buckets.Buckets.vectors(leaves, [None] * len(leaves))
-    largest = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
-    return _buckets.Buckets.vectors(leaves, [_buckets.kind_of(leaf, largest) for leaf in leaves])
+    max_bytes = _buckets.MAX_BYTES if uses_gloo() else _buckets.part_bytes(leaves)
+    return _buckets.Buckets.vectors(leaves, [_buckets.kind_of(leaf, max_bytes) for leaf in leaves])
 
 
 def mean(
@@ -370,8 +376,8 @@ def _prepare_mean(
             )
     if weights is None:
         return workers, None, None
-    by_device = weights.reshape(workers.num_devices, -1)
-    return workers, by_device[workers.device()], by_device.sum(axis=1)
+    weights_by_device = weights.reshape(workers.num_devices, -1)
+    return workers, weights_by_device[workers.device()], weights_by_device.sum(axis=1)
 
 
 def _mean_over_devices(
@@ -383,7 +389,8 @@ def _mean_over_devices(
     dtype = np.dtype(wire_dtype or leaf.dtype)
     num_devices = workers.num_devices
     is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
-    # On CPU, XLA would send bfloat16 as float32. With check_vma=True, only a sum is typed as shared.
+    # On CPU, XLA would send bfloat16 as float32. `_scattered_mean` avoids that, but does not serve
+    # under check_vma=True, where JAX types only a sum as equal on all devices.
     xla_would_widen = (
         dtype == jnp.bfloat16 and axis.compiled_for() == "cpu" and not axis.varying_over(leaf)
     )
@@ -391,7 +398,8 @@ def _mean_over_devices(
         return _scattered_mean(leaf, workers, dtype, weights)
     summand = (_device_term(leaf, workers, weights) * _finite.summand_scale(num_devices)).astype(dtype)
     if dtype == jnp.bfloat16 and inner_axes() and axis.compiled_for() == "cpu":
-        summand = summand.astype(jnp.float32)  # XLA would do that too, but aborts beside automatic axes
+        # XLA would widen the summand itself, but aborts in doing so if the mesh has automatic axes.
+        summand = summand.astype(jnp.float32)
     total = lax.psum(summand, workers.devices).astype(dtype)
     return _finite.cast(_finite.mean_from_scaled_sum(total, num_devices), leaf.dtype)
 
@@ -404,13 +412,15 @@ def _device_term(leaf: Array, workers: Axis, weights: Array | None) -> Array:
 
 
 def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
-    """Returns a mean that is sent in a narrow dtype but summed in float32. Each device reduces a slice.
+    """Returns the mean of a leaf over devices, sent in the narrow `dtype` but summed in float32.
 
-    An all-reduce would sum in the narrow dtype, and on CPU XLA would send bfloat16 as float32.
+    Each device averages one slice of the leaf, and all devices then gather the slices. An all-reduce
+    would sum in the narrow dtype, and on CPU XLA would send bfloat16 as float32. `weights` holds the
+    weight of each device, [D].
     """
     num_devices = workers.num_devices
 
-    def of_shard(leaf: Array, weights: Array | None) -> Array:
+    def mean_of_shard(leaf: Array, weights: Array | None) -> Array:
         slices = _slices(leaf, num_devices)
         received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
         slice_mean = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
@@ -419,12 +429,11 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
     @jax.custom_jvp
     def scattered(leaf: Array, weights: Array | None) -> Array:
-        return on_shards(of_shard, leaf, weights)
+        return on_shards(mean_of_shard, leaf, weights)
 
     @scattered.defjvp
-    def scattered_jvp(
-        primals: PyTree, tangents: PyTree
-    ) -> tuple[Array, Array]:  # bits have no derivative
+    def scattered_jvp(primals: PyTree, tangents: PyTree) -> tuple[Array, Array]:
+        # The encoded messages have no derivative, so the tangent comes from the exact mean.
         leaf, weights = primals
         leaf_tangent, _ = tangents
         return scattered(leaf, weights), _mean_tangent(leaf_tangent, workers, weights)
@@ -433,11 +442,12 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array 
 
 
 def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
-    """Returns the mean minus this device's rounded values, with the messages of `_scattered_mean`.
+    """Returns this device's *gap*: the mean over devices, minus this device's rounded `leaf`.
 
-    The device that reduces a slice sends each other device its gap to the mean. A gap is small, so it
-    has a far smaller rounding error than the mean would have. The reducing device makes up for that
-    error in its own gap, so that the gaps still sum to zero.
+    Each device averages one slice of the leaf, as in `_scattered_mean`, but then sends each other
+    device its gap in place of the mean. A gap is small, so it has a far smaller rounding error than the
+    mean would have. The averaging device makes up for that error in its own gap, so that the gaps still
+    sum to zero. `weights` holds the weight of each device, [D].
     """
     num_devices = workers.num_devices
 
@@ -445,24 +455,23 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
         received = lax.all_to_all(wire.encode(rows, dtype, True), workers.devices, 0, 0)
         return wire.decode(received, dtype, rows.dtype)
 
-    def of_shard(leaf: Array, weights: Array | None, device: Array) -> Array:
+    def gap_of_shard(leaf: Array, weights: Array | None, device: Array) -> Array:
         rows = all_to_all(_slices(leaf, num_devices))
         mean = jnp.broadcast_to(_exact_mean(rows, weights), rows.shape)
         gaps = wire.round_to(_finite.difference(mean, rows), dtype)
         # A device of little weight would have to move far, and so makes up for only part of the error.
-        share = 1 if weights is None else jnp.maximum(weights[device] / weights.mean(), 0.25)
-        excess = _mean_of_rows(_finite.without_masks(gaps), weights) * (num_devices / share)
+        relative_weight = 1 if weights is None else jnp.maximum(weights[device] / weights.mean(), 0.25)
+        excess = _mean_of_rows(_finite.without_masks(gaps), weights) * (num_devices / relative_weight)
         gap_slices = all_to_all(gaps).at[device].add(-excess)
         return gap_slices.ravel()[: leaf.size].reshape(leaf.shape)
 
     @jax.custom_jvp
     def scattered(leaf: Array, weights: Array | None) -> Array:
-        return on_shards(of_shard, leaf, weights, workers.device())
+        return on_shards(gap_of_shard, leaf, weights, workers.device())
 
     @scattered.defjvp
-    def scattered_jvp(
-        primals: PyTree, tangents: PyTree
-    ) -> tuple[Array, Array]:  # bits have no derivative
+    def scattered_jvp(primals: PyTree, tangents: PyTree) -> tuple[Array, Array]:
+        # The encoded messages have no derivative, so the tangent comes from the exact gap.
         leaf, weights = primals
         leaf_tangent, _ = tangents
         return scattered(leaf, weights), _mean_tangent(leaf_tangent, workers, weights) - leaf_tangent
@@ -471,7 +480,7 @@ def _gap_over_devices(leaf: Array, workers: Axis, dtype: np.dtype, weights: Arra
 
 
 def _slices(leaf: Array, count: int) -> Array:
-    """Cuts a leaf into `count` equal vectors, padded with zeros."""
+    """Cuts a leaf into `count` equally long rows, [count, n], after padding it with zeros."""
     return jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1)
 
 
@@ -482,7 +491,7 @@ def _mean_tangent(tangent: Array, workers: Axis, weights: Array | None) -> Array
 
 
 def _exact_mean(rows: Array, weights: Array | None) -> Array:
-    """`_mean_of_rows`, without a rounding error where all rows are equal."""
+    """Returns the mean of `rows` [n, ...] with `weights` [n]. It is exact where all rows are equal."""
     mean = _mean_of_rows(rows, weights)
     are_equal = (rows == rows[:1]).all(axis=0)
     error = jnp.where(are_equal, _finite.difference(rows[0], mean), 0)
@@ -490,23 +499,23 @@ def _exact_mean(rows: Array, weights: Array | None) -> Array:
 
 
 def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
-    """Returns the mean over the first axis. It is finite even if the sum would overflow."""
+    """Returns the mean of `rows` [n, ...] with `weights` [n], finite even if the sum would overflow."""
     dtype = rows.dtype
-    count = len(rows)
-    # In float32 at least, because a bfloat16 sum of many equal values stops growing.
+    num_rows = len(rows)
+    # Sum in float32 or wider, because a bfloat16 sum of many equal values stops growing.
     rows = wire.at_least_float32(rows)
     if weights is not None:
         rows = _finite.weighted(rows, weights / weights.mean())
     if not jnp.issubdtype(rows.dtype, jnp.floating):
-        return (rows.sum(0, rows.dtype) / count).astype(dtype)
-    rows = rows * _finite.summand_scale(count)
+        return (rows.sum(0, rows.dtype) / num_rows).astype(dtype)
+    rows = rows * _finite.summand_scale(num_rows)
     # Both sums end in a reduction: XLA would repeat a sum of slices for each worker that receives it.
-    total = rows.sum(0) if count <= _FEW_ROWS else _sum_of_many(rows)
-    return _finite.mean_from_scaled_sum(total, count).astype(dtype)
+    total = rows.sum(0) if num_rows <= _FEW_ROWS else _sum_of_many(rows)
+    return _finite.mean_from_scaled_sum(total, num_rows).astype(dtype)
 
 
 def _sum_of_many(rows: Array) -> Array:
-    """Sums a few terms at a time, which is more accurate, and needs no copy of all rows."""
+    """Sums `rows` [n, ...] a few at a time, which is more accurate, and needs no copy of all rows."""
     num_divisible = len(rows) - len(rows) % _FUSED_TERMS
     partial_sums = functools.reduce(jnp.add, jnp.split(rows[:num_divisible], _FUSED_TERMS))
     rows = jnp.concatenate([partial_sums, rows[num_divisible:]])

@@ -2,7 +2,8 @@
 
 Several independent runs, such as seeds, may be batched by an outer `jax.vmap`. A predicate then differs
 between the runs, and `lax.cond` would always execute both branches. The conditionals here execute a
-branch only if some run needs it, and the other runs discard its result.
+branch only if some run needs it, and the other runs discard its result. In the code, `is_needed` says
+whether any run needs a branch, and `is_due` whether this run does.
 """
 
 import functools
@@ -46,10 +47,11 @@ def when_in_stages(
     axis_name: AxisName,
     otherwise: Callable[[Any], Any] | None = None,
 ) -> PyTree:
-    """Like `when`, for several changes in sequence. Each frees its temporary memory before the next.
+    """Applies several changes to `tree` in sequence if `predicate` holds, with the rules of `when`.
 
-    `otherwise` is the change if `predicate` does not hold. It runs without a loop, which is in place on
-    a GPU but not on CPU.
+    Each change is a *stage*, which frees its temporary memory before the next one starts. `otherwise`
+    is the change if `predicate` does not hold. That change runs directly in a conditional, and so is
+    in place on a GPU but not on CPU.
     """
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
 
@@ -112,23 +114,26 @@ def _in_place(
 def _loop_once(
     flag: Array, is_due: Array, stage: Jaxpr, constants: list[Array], leaves: list[Array]
 ) -> tuple[Array, list[Array]]:
-    """Evaluates `stage` in a loop that clears `flag`, and carries only the leaves that change.
+    """Evaluates `stage` once if `flag` is set. Returns the cleared flag and the new leaves.
 
+    The stage is the body of a loop that clears `flag`, and that carries only the leaves that change.
     Under a `jax.vmap` over runs, a run that is not due keeps its leaves. All runs share the flag,
     since JAX transposes the carry of a loop whose condition differs between them.
     """
-    changed = [i for i, result in enumerate(stage.jaxpr.outvars) if result is not stage.jaxpr.invars[i]]
+    changed_indices = [
+        i for i, result in enumerate(stage.jaxpr.outvars) if result is not stage.jaxpr.invars[i]
+    ]
 
     def all_leaves(carried: dict[int, Array]) -> list[Array]:
         return [carried.get(i, leaf) for i, leaf in enumerate(leaves)]
 
-    @jax.jit  # so that `jax.vmap` batches it only once, as in `cond`
+    @jax.jit  # without `jit`, `jax.vmap` would batch the body again for each enclosing loop
     def body(carry: tuple[Array, dict[int, Array]]) -> tuple[Array, dict[int, Array]]:
         flag, old = carry
         new = eval_jaxpr(stage.jaxpr, constants, *all_leaves(old))
-        return jnp.zeros_like(flag), {i: lax.select(is_due, new[i], old[i]) for i in changed}
+        return jnp.zeros_like(flag), {i: lax.select(is_due, new[i], old[i]) for i in changed_indices}
 
-    carried = {i: leaves[i] for i in changed}
+    carried = {i: leaves[i] for i in changed_indices}
     flag, carried = lax.while_loop(lambda carry: carry[0], body, (flag, carried))
     return flag, all_leaves(carried)
 
@@ -143,7 +148,8 @@ def for_first(
     """Applies `leaves = change(leaves, item)` for the first `count` of the integers `items`.
 
     On accelerators the loop ends after `count` items, since on a GPU each conditional waits for the
-    host. On CPU it skips the others, which keeps XLA from hoisting work out of the loop.
+    host. On CPU the loop visits all items, and a conditional skips those after the first `count`. That
+    keeps XLA from hoisting work out of the loop.
     """
 
     def skipping(
@@ -195,10 +201,11 @@ def _with_derivative_of(
     stages: list[Jaxpr],
     leaves: list[Array],
 ) -> list[Array]:
-    """Calls `fast(control, constants, leaves)`, which has the result and the derivative of `plain`.
+    """Returns `fast(control, constants, leaves)`, but differentiates `plain`, which has equal results.
 
-    A custom derivative may not close over traced values, so both take the constants of the traced
-    functions that they evaluate, `stages`, as an argument. `control` has no derivative.
+    Both functions evaluate the jaxprs `stages`. A custom derivative may not close over traced values,
+    so they take the constants of those jaxprs as an argument. `control` holds the values that steer
+    the functions, such as a predicate, and has no derivative.
     """
     axis_sizes = {}  # of the named axes that the stages use
     for stage in stages:
@@ -231,7 +238,7 @@ def cond(predicate: Array, change: Callable[[Any], Any], tree: PyTree) -> PyTree
     """
     is_needed, is_due = _over_runs(predicate)
 
-    @jax.jit  # or else `jax.vmap` would batch it again for each enclosing loop and conditional
+    @jax.jit  # without `jit`, `jax.vmap` would batch this again for each enclosing loop and conditional
     def changed(tree: PyTree) -> PyTree:
         return jax.tree.map(functools.partial(jnp.where, is_due), change(tree), tree)
 
@@ -269,7 +276,10 @@ def _over_runs_vmap(
 
 
 def switch(index: Array, branches: Sequence[Callable[[PyTree], PyTree]], tree: PyTree) -> PyTree:
-    """`lax.switch` without a derivative. Under `jax.vmap`, only the branches that a run needs run."""
+    """Returns `branches[index](tree)`, as `lax.switch` does, but has no derivative.
+
+    Under a `jax.vmap` over runs, a branch is executed only if some run needs it.
+    """
 
     def chosen(index: Array, tree: PyTree) -> PyTree:
         return lax.switch(index, branches, tree)
@@ -302,9 +312,9 @@ def varying(tree: PyTree, axis_name: AxisName) -> PyTree:
 
     With `check_vma=True`, `jax.shard_map` requires both branches of a conditional to have equal types,
     and the result of an exchange varies between workers. A select on the worker's index changes the
-    type. XLA removes it, but slowly, so only leaves whose type has to change get one. So do 16-bit
-    floats: without it, XLA may skip their rounding in a worker's own arithmetic, and equal replicas
-    would seem to differ.
+    type. XLA removes such a select, but slowly, so a leaf gets one only if its type has to change, or
+    if it holds 16-bit floats. Without the select, XLA may skip the rounding of those floats in a
+    worker's own arithmetic, and equal replicas would seem to differ.
     """
     varying_true = functools.cache(lambda: axis.worker_index(axis_name) >= 0)
     worker_axes = axis.would_vary_over(lambda: axis.worker_index(axis_name))

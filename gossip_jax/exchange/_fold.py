@@ -1,5 +1,8 @@
 """Plans and runs an exchange: sends each part along each route in use, and folds in what arrives.
 
+A *part* is a set of leaves that are sent together. To *fold in* a received leaf is to combine it with
+that leaf's accumulator, its *total*. A *coded* leaf is sent in `wire_bits` bits per entry.
+
 A plan says which arrays travel together, which are coded, and in what order. It is a static value, and
 depends only on the arrays' types, on what is known of the round at compile time, and on the platform.
 """
@@ -30,11 +33,18 @@ from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
 MAX_UNROLLED_ROUTES = 4  # within one device, up to this many routes that are always in use are unrolled
 
 RouteLoop = Literal["unrolled", "all", "single", "in_use"]
-"""How routes are visited: all of them, unrolled or in a loop; the only one in use; or those in use."""
+"""How routes are visited.
+
+- "unrolled": all routes, without a loop.
+- "all": all routes, in a loop.
+- "single": the only route in use, without a loop.
+- "in_use": the routes in use, in a loop.
+"""
 _Fold = Callable[[list[Array], ArrayLike], list[Array]]
-"""(totals, route) -> totals"""
+"""Sends along one route, and folds in what arrives: `(totals, route) -> totals`."""
 
 
+# While `exchanges_once` traces a step, this holds the round and JAX's trace state of each exchange.
 _calls = contextvars.ContextVar[list[tuple[Round, object]] | None]("calls", default=None)
 
 
@@ -74,7 +84,9 @@ def fold_received(
     wire_bits: int | None = None,
     weight_on: Callable[[ArrayLike], Array] | None = None,
 ) -> PyTree:
-    """Implements `exchange.receive`, whose arguments it takes.
+    """Sends `tree` along the routes in use, and folds what arrives into the accumulator `into`.
+
+    `exchange.receive` documents the arguments that the two functions share.
 
     With `weight_on`, which maps a route to this worker's weight on it, `combine` gets that weight in
     place of the route. `combine` must then be elementwise, since it may get a bucket of joined leaves,
@@ -128,8 +140,8 @@ class Part:
 
     def put_back(self, totals: list[Array], joined: list[Array]) -> list[Array]:
         """Splits this part's joined totals, and puts them back among the totals of all leaves."""
-        new = dict(zip(self.indices, self.totals.split(joined), strict=True))
-        return [new.get(i, total) for i, total in enumerate(totals)]
+        new_totals = dict(zip(self.indices, self.totals.split(joined), strict=True))
+        return [new_totals.get(i, total) for i, total in enumerate(totals)]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -168,7 +180,7 @@ def plan_exchange(
         indices_by_part = _buckets.parts(leaves, part_bytes)
     else:
         indices_by_part = [list(range(len(leaves)))]
-    # Between the CPU devices of one process a transfer is a copy, which joining would double.
+    # Between the CPU devices of one process a transfer is a copy, and joining would add a second copy.
     transfer_is_copy = axis.is_on_cpu() and not uses_gloo()
 
     def is_coded(leaf: Array) -> bool:
@@ -178,8 +190,8 @@ def plan_exchange(
         """Leaves of equal kind are joined into one message. A leaf of kind None travels alone."""
         if not (crosses_devices or is_coded(leaf)):  # a look-up needs no copy
             return None
-        largest = _buckets.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
-        kind = _buckets.kind_of(leaf, largest)
+        max_bytes = _buckets.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
+        kind = _buckets.kind_of(leaf, max_bytes)
         return None if kind is None else (kind, is_coded(leaf))
 
     def kind_of_total(leaf: Array, total: Array) -> Hashable | None:
@@ -215,7 +227,7 @@ def plan_exchange(
     return ExchangePlan(
         parts=[plan_part(indices) for indices in indices_by_part],
         route_loop=route_loop,
-        # On a GPU, each loop waits for the host.
+        # On a GPU each loop waits for the host, so all parts share one loop.
         loops_once=len(indices_by_part) > 1 and not uses_all_routes,
         checks_vma=bool(axis.varying_over(leaves)),
         # Under FSDP the skipped work has collectives, and on a GPU a conditional waits for the host.

@@ -1,4 +1,4 @@
-"""Estimates the difference of two replicas from a few bits an entry, without keeping any state.
+"""Estimates the difference of two replicas from a few bits per entry, without keeping any state.
 
 Replicas differ by much less than their size, so each side sends only the low bits of its quantised
 values, as in Moniqua (Lu and De Sa, 2020, https://arxiv.org/abs/2002.11787). The range need not be
@@ -12,7 +12,8 @@ size. Both sides run these pure functions on each leaf, with the same `Noise`:
     difference = unrotate(decode(codes, their_codes, step, bits), noise, leaf.shape)
 
 The two sides' estimates are exact negatives. Blocks are independent, so they can be sent in any parts.
-`Coder` sends the two messages of `wire_bits` along a route of matchings.
+B is the number of blocks in a leaf. `Coder` sends the two messages of `wire_bits` along a route that is
+a matching, so that each worker receives from the worker to which it sends.
 """
 
 import dataclasses
@@ -93,7 +94,7 @@ def rotate(leaf: Array, noise: Noise) -> Blocks:
 
 
 def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Array, "..."]:
-    """Inverts `rotate`."""
+    """Rotates the blocks back, and returns them as a leaf of `shape`, without the padding."""
     return (_hadamard(blocks) * noise.signs).ravel()[: math.prod(shape)].reshape(shape)
 
 
@@ -132,13 +133,14 @@ def encode(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise, bits: int)
 def decode(mine: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -> Blocks:
     """Estimates the other side's blocks minus this side's, from the codes of both."""
     levels = wrapped(_unpack(theirs, bits) - _unpack(mine, bits), bits)
-    # Half the range has the same low bits as its negative. Both sides take 0, so they stay opposite.
+    # A difference of exactly half the range has the same low bits as its negative. Both sides take 0
+    # for it, so that their estimates stay opposite.
     has_no_sign = levels == -(2 ** (bits - 1))
     return jnp.where(has_no_sign, 0, levels).astype(jnp.float32) * step
 
 
 def wrapped(levels: Array, bits: int) -> Array:
-    """Returns the integers nearest to 0 that have the same low bits."""
+    """Returns, for each level, the integer nearest to 0 whose lowest `bits` bits are the same."""
     half = 2 ** (bits - 1)
     return ((levels + half) & (2 * half - 1)) - half
 
@@ -154,14 +156,20 @@ def _unpack(codes: Codes, bits: int) -> Int32[Array, "B BLOCK"]:
 
 
 def _fields(bits: int) -> list[tuple[int, int]]:
-    """Splits a code into fields `(shift, width)` that divide a byte, so that packing vectorises."""
+    """Splits a code into fields `(shift, width)` whose widths divide a byte, so packing vectorises.
+
+    The widths are the powers of two that sum to `bits`, and each field starts where the narrower ones
+    end. For example, 5 bits give `[(0, 1), (1, 4)]`.
+    """
     return [(bits % width, width) for width in (1, 2, 4, 8) if bits & width]
 
 
 def _hadamard(blocks: Blocks) -> Blocks:
     """The orthonormal Walsh-Hadamard transform of each row, which is its own inverse."""
     pair = np.array([[1, 1], [1, -1]], np.float32)
-    matrix = functools.reduce(np.kron, [pair] * 6) / 8  # 64 by 64, applied to both axes of a block
+    # The matrix has 2^6 = 64 rows, and the division by √64 makes it orthonormal. A block is viewed as a
+    # square of 64 by 64 entries, and the matrix is applied to both of its axes.
+    matrix = functools.reduce(np.kron, [pair] * 6) / 8
     # Accelerators multiply with less precision by default, which would drown the difference.
     tiles = jnp.matmul(blocks.reshape(-1, _SIDE), matrix, precision="highest").reshape(-1, _SIDE, _SIDE)
     tiles = tiles.swapaxes(1, 2).reshape(-1, _SIDE)
@@ -170,7 +178,7 @@ def _hadamard(blocks: Blocks) -> Blocks:
 
 @dataclasses.dataclass(frozen=True)
 class Coder:
-    """Swaps arrays between peers in `bits` bits an entry.
+    """Swaps arrays between peers in `bits` bits per entry.
 
     For a coded array, the swap returns zero as `mine`, and an estimate of the difference as `theirs`.
     """
@@ -181,13 +189,15 @@ class Coder:
     skips_idle: bool  # whether a device without a peer on the route skips the encoding
 
     def prepare(self, arrays: list[Array], coded: list[int]) -> Swap:
-        """Returns the swap of `arrays`. `coded` holds the indices of those to code."""
+        """Returns a function that swaps `arrays` along a route. `coded` indexes the arrays to code."""
         # One rotation serves all routes, unless its result would need an Explicit sharding.
         if jax.sharding.get_abstract_mesh().explicit_axes:
             return functools.partial(self._swap_on_auto_axes, arrays, coded)
         return functools.partial(self._swap, arrays, coded, self._rotate(arrays, coded))
 
     def _swap_on_auto_axes(self, arrays: list[Array], coded: list[int], route: ArrayLike) -> Read:
+        """Rotates, swaps and decodes at once, with the mesh's Explicit axes treated as Auto axes."""
+
         def swap(
             arrays: list[Array], noise: Noise, route: ArrayLike
         ) -> tuple[list[Array], list[Array]]:
@@ -244,7 +254,7 @@ class Coder:
         return lax.cond(is_paired, traced_once, zeros)
 
     def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
-        """Like `Transport.receive`, for small messages: those of one dtype travel together."""
+        """Sends small messages, joined by dtype, and returns the messages of this worker's source."""
         crosses_devices = self.transport.crosses_devices
         kinds = [_buckets.kind_of(message) if crosses_devices else None for message in messages]
         buckets = _buckets.Buckets.vectors(messages, kinds)

@@ -1,4 +1,8 @@
-"""Estimates the mean of all replicas from one byte an entry, with the code of `_lattice`.
+"""Estimates the mean of all replicas from one byte per entry, with the code of `_lattice`.
+
+That code cuts the values into *blocks* and rotates each. A few entries of a block, its *probes*, decide
+its quantisation *step*. An entry's *code* is the low bits of its quantised value. W is the number of
+workers.
 
 A sum keeps the low bits of its terms, so an ordinary all-reduce of the workers' codes gives the low
 bits of the sum of their quantised values. Each worker takes the high bits from its own replica.
@@ -25,7 +29,7 @@ _LARGEST_ERROR = 0.02  # relative to the norm of each array's mean
 def num_bytes(leaf: Array | jax.ShapeDtypeStruct) -> int:
     """Returns the bytes that are reduced over the workers for a leaf: probes, step sizes and codes."""
     num_blocks = _lattice.padded_size(leaf) // BLOCK
-    bytes_per_block = 4 * PROBES + 4 + BLOCK * _BITS // 8
+    bytes_per_block = 4 * PROBES + 4 + BLOCK * _BITS // 8  # the probes and the step are float32
     return num_blocks * bytes_per_block
 
 
@@ -62,7 +66,8 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     offset = (workers.worker().astype(jnp.float32) + 0.5) / num_workers
     codes = _lattice.encode(weight * blocks, step, noise._replace(dither=offset), _BITS)
     low_bits = sum_over_workers(codes)
-    # The sum would be `expected` if all replicas were this one. Take the nearest with those low bits.
+    # The sum of the quantised values would be `expected` if all replicas were equal to this one. Take
+    # the integer nearest to `expected` that has the low bits of the true sum.
     expected = jnp.round(blocks * jnp.where(step > 0, num_workers / step, 0)).astype(jnp.int32)
     levels = expected + _lattice.wrapped(low_bits.astype(jnp.int32) - expected, _BITS)
 
@@ -70,6 +75,7 @@ def estimate(leaves: list[Array], weight: Array, axis_name: axis.AxisName) -> li
     mean = jnp.where(step == 0, _finite.without_masks(values), mean)
 
     # The estimate is accurate if each leaf's squared error, summed over its blocks, is within bounds.
+    # Each of the W workers adds a rounding error of variance (step / W)² / 12 to the mean.
     squared_error = jnp.square(step[:, 0]) / (12 * num_workers)
     excess = squared_error - _LARGEST_ERROR**2 * jnp.square(mean).mean(axis=1)
     leaf_of_block = np.repeat(range(len(leaves)), [part.size // BLOCK for part in padded])

@@ -3,6 +3,10 @@
 The replicas of a device are the rows of one array. A loop takes a chunk of edges at a time, reads only
 their rows, and adds to the receivers' totals in place. It ends after the last contact, so it needs no
 buffer that a round could overflow.
+
+An *edge* leads from a source row to a receiver row, and is a *contact* if its weight is not 0. A
+receiver's *degree* is its number of contacts, and a contact's *rank* is its position among them. A
+*hub* is a receiver of high degree. R is the number of rows.
 """
 
 import functools
@@ -30,7 +34,7 @@ Receivers = Literal["in_order", "distinct", "equal"]
 """What is known about the receivers of a chunk: nothing, that all differ, or that there is one."""
 
 Term = Callable[[Array, Array, Array], Array]
-"""(mine, theirs, weight) -> what one edge adds to a leaf of its receiver; 0 if the weight is 0."""
+"""Maps `(mine, theirs, weight)` to what one edge adds to a leaf of its receiver; 0 if `weight` is 0."""
 
 
 class Contacts(NamedTuple):
@@ -98,9 +102,9 @@ def _add_without_collisions(
     num_rows = len(stacks[0])
     contacts = _by_receiver(contacts)
     degree = degrees(contacts.receiver, contacts.weight != 0, num_rows)
-    first_of_receiver = jnp.cumsum(degree, dtype=jnp.int32) - degree
+    receiver_starts = jnp.cumsum(degree, dtype=jnp.int32) - degree
     for rank in range(min(max_degree, _FUSED_RANKS)):
-        positions = first_of_receiver + rank
+        positions = receiver_starts + rank
         # A receiver without a contact of this rank reads its own row, with weight 0.
         source = jnp.where(
             rank < degree, contacts.source[positions], jnp.arange(num_rows, dtype=jnp.int32)
@@ -112,7 +116,7 @@ def _add_without_collisions(
 
     chunk_size = max(2, math.ceil(num_rows / _CHUNKS))
     hub_degree = max(_MIN_HUB_DEGREE, chunk_size // 2)
-    ranks = jnp.arange(len(contacts.route), dtype=jnp.int32) - first_of_receiver[contacts.receiver]
+    ranks = jnp.arange(len(contacts.route), dtype=jnp.int32) - receiver_starts[contacts.receiver]
     is_pending = (contacts.weight != 0) & (ranks >= _FUSED_RANKS)
     # Sort the pending contacts into segments: first one for each rank, and then one for each hub.
     is_to_hub = degree[contacts.receiver] > hub_degree
@@ -120,13 +124,13 @@ def _add_without_collisions(
     segment = jnp.where(is_pending, segment, _LAST)
     segment, *fields = lax.sort((segment, *contacts), num_keys=1)
     contacts = Contacts(*fields)
-    first_of_hubs = (segment < hub_degree).sum()
+    hubs_start = (segment < hub_degree).sum()
     add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="distinct")
-    totals = _for_chunks(add, totals, contacts, segment, 0, first_of_hubs, chunk_size)
+    totals = _for_chunks(add, totals, contacts, segment, 0, hubs_start, chunk_size)
     if max_degree <= hub_degree:
         return totals
     add = functools.partial(_add_chunk, stacks=stacks, term=term, receivers="equal")
-    return _for_chunks(add, totals, contacts, segment, first_of_hubs, is_pending.sum(), chunk_size)
+    return _for_chunks(add, totals, contacts, segment, hubs_start, is_pending.sum(), chunk_size)
 
 
 def _by_receiver(contacts: Contacts) -> Contacts:
@@ -139,7 +143,7 @@ def _by_receiver(contacts: Contacts) -> Contacts:
 def _add_to_every_row(
     totals: list[Array], stacks: list[Array], source: Array, weight: Array, term: Term
 ) -> list[Array]:
-    """Adds one term to each row, given its source and weight, [R]."""
+    """Adds one term to each row. `source` and `weight`, both [R], describe each row's edge."""
 
     @axis.per_leaf
     def add(total: Array, stack: Array, source: Array, weight: Array) -> Array:
@@ -167,10 +171,10 @@ def _for_chunks(
     def add_next(carry: tuple[Array, list[Array]]) -> tuple[Array, list[Array]]:
         first, totals = carry
         positions = first + jnp.arange(chunk_size, dtype=jnp.int32)
-        is_taken = (positions < stop) & (segment[positions] == segment[first])
+        is_in_chunk = (positions < stop) & (segment[positions] == segment[first])
         chunk = Contacts(*(field[positions] for field in contacts))
-        chunk = chunk._replace(weight=jnp.where(is_taken, chunk.weight, 0))
-        return first + is_taken.sum(dtype=jnp.int32), add(totals, contacts=chunk)
+        chunk = chunk._replace(weight=jnp.where(is_in_chunk, chunk.weight, 0))
+        return first + is_in_chunk.sum(dtype=jnp.int32), add(totals, contacts=chunk)
 
     carry = jnp.asarray(start, jnp.int32), totals
     _, totals = lax.while_loop(lambda carry: in_any_run(carry[0] < stop), add_next, carry)

@@ -1,4 +1,9 @@
-"""Point-to-point transport: moves messages along the routes of a graph, within and between devices."""
+"""Point-to-point transport: moves messages along the routes of a graph, within and between devices.
+
+A *route* is a permutation of the workers, on which each worker receives from one *source*. Between
+devices, a route takes one or more *hops*, each a permutation of the devices. W is the number of
+workers, E of routes, H of hops per route, D of devices, and R = W / D of replicas per device.
+"""
 
 import functools
 from collections.abc import Callable
@@ -36,7 +41,7 @@ class HopPlan(NamedTuple):
 
 @functools.cache
 def plan_hops(graph: Graph, num_devices: int) -> HopPlan:
-    """Plans the hops of all routes. Device d holds the W / D workers from d W / D on.
+    """Plans the hops of all routes. Device d holds the R consecutive workers that start at d * R.
 
     A route uses the fewest hops possible: the largest number of messages that one device sends on it.
     Messages within a device need no hop.
@@ -70,7 +75,10 @@ def plan_hops(graph: Graph, num_devices: int) -> HopPlan:
 
 
 def _colours(sources: np.ndarray, receivers: np.ndarray, num_devices: int) -> list[int]:
-    """Colours the messages so that those with the same sender, or the same receiver, differ.
+    """Returns a colour for each message, such that no device sends or receives a colour twice.
+
+    `sources` and `receivers`, int [messages], hold the two devices of each message. The messages of one
+    colour form a hop.
 
     The messages are the edges of a bipartite graph of senders and receivers. By König's theorem, its
     edges need only as many colours as the busiest device has messages. This is the theorem's proof: a
@@ -119,9 +127,9 @@ def _colours(sources: np.ndarray, receivers: np.ndarray, num_devices: int) -> li
 
 
 Read = Callable[[], tuple[list[Array], list[Array]]]
-"""() -> (this worker's arrays as sent, those of its source). It decodes, but does not communicate."""
+"""Returns this worker's arrays as sent, and its source's arrays. It decodes, but sends nothing."""
 Swap = Callable[[ArrayLike], Read]
-"""Sends prepared messages along a route."""
+"""Sends prepared messages along a route, and returns the function that reads what has arrived."""
 
 
 class Transport:
@@ -170,8 +178,8 @@ class Transport:
         send = functools.partial(self._send, stacks, route)
         num_hops = int(possible_hops.max()) + 1
         if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
-            by_hop = [send(index) for index in range(num_hops)]
-            received = [jnp.stack(arrivals) for arrivals in zip(*by_hop, strict=True)]
+            arrivals_by_hop = [send(index) for index in range(num_hops)]
+            received = [jnp.stack(arrivals) for arrivals in zip(*arrivals_by_hop, strict=True)]
         else:
             received = lax.map(send, jnp.arange(num_hops))
         if (possible_hops >= 0).all():
@@ -183,7 +191,11 @@ class Transport:
         ]
 
     def _send(self, stacks: list[Array], route: ArrayLike, hop: ArrayLike) -> list[Array]:
-        """Runs one hop of a route, in the wire dtype. Each permutation of devices is compiled once."""
+        """Runs one hop of a route, in the wire dtype, and returns what arrives at this device.
+
+        Each stack holds one message of all the device's replicas, [R, ...], and the hop sends one row
+        of each stack. Each permutation of devices is compiled once.
+        """
         plan = plan_hops(self.graph, self.workers.num_devices)
         row = jnp.asarray(plan.sent)[route, hop, lax.axis_index(self.workers.devices)]
         permutes = [
@@ -222,7 +234,7 @@ class Transport:
 
     def _permute(self, messages: list[Array], permutation: Permutation) -> list[Array]:
         """Sends messages between devices: the only point-to-point collective of the protocols."""
-        if not permutation:  # padding: another route needs more hops
+        if not permutation:  # this hop is padding, since another route needs more hops
             return [jnp.zeros_like(message) for message in messages]
         devices = self.workers.devices
         partner = dict(permutation)
@@ -244,7 +256,7 @@ class Transport:
 
 @axis.per_leaf
 def _row(stack: Array, index: Array) -> Array:
-    """`stack[index]`, without the code of a look-up if there is only one row."""
+    """Returns `stack[index]`, without the code of a look-up if there is only one row."""
     return lax.squeeze(stack, [0]) if len(stack) == 1 else stack[index]
 
 

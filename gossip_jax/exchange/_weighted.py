@@ -1,5 +1,8 @@
 """Weighted sums over a round's contacts: chooses how the edges of a round are computed.
 
+An *edge* is one worker's link to its source on a route, and a *contact* is an edge that communicates in
+the round. Each contact adds one *term* to its receiver's accumulator, the *total*.
+
 | edges | computed by |
 | --- | --- |
 | between devices, or on routes that most workers use | `_fold`: one pass over the replicas per route |
@@ -40,7 +43,7 @@ class WeightedSum:
       of_differences: whether it adds `weight * (theirs - mine)`, or else `weight * theirs`.
       axis_name: the worker axis.
       wire_dtype: the dtype to which values are rounded, or None.
-      wire_bits: the bits an entry from which differences are estimated, or None.
+      wire_bits: the bits per entry from which differences are estimated, or None.
     """
 
     weights: EdgeWeights
@@ -53,13 +56,13 @@ class WeightedSum:
     def add_to(self, totals: PyTree, tree: PyTree, round: Round) -> PyTree:
         """Sends `tree` to this worker's contacts, and returns `totals` plus each contact's term."""
         workers = axis.bound(self.axis_name)
-        within_device = self._method_within_device(tree, totals, round, workers)
-        if within_device is None:
+        local_method = self._method_within_device(tree, totals, round, workers)
+        if local_method is None:
             return self._by_routes(totals, tree, round, functools.partial(contacts.is_contact, round))
         round = for_all_workers(round, self.axis_name)
-        add_local = functools.partial(within_device, tree=varying(tree, self.axis_name), round=round)
+        add_local = functools.partial(local_method, tree=varying(tree, self.axis_name), round=round)
         totals = varying(totals, self.axis_name)
-        if 0 in round.num_routes:
+        if 0 in round.num_routes:  # the round may be silent
             totals = cond(routes_in_use(round).any(), add_local, totals)
         else:
             totals = add_local(totals)
@@ -74,7 +77,7 @@ class WeightedSum:
     def _method_within_device(
         self, tree: PyTree, totals: PyTree, round: Round, workers: Axis
     ) -> Callable[..., PyTree] | None:
-        """Returns the method for the edges within a device, or None if they take routes too."""
+        """Returns the method that adds the edges within a device, or None to leave them to `_fold`."""
         leaves = jax.tree.leaves((tree, totals))
         if workers.num_replicas == 1 or not leaves or self.wire_bits is not None:
             return None
@@ -125,6 +128,7 @@ class WeightedSum:
         return _cast_like(totals, [total + row.astype(total.dtype) for total, row in pairs])
 
     def _stacked(self, tree: PyTree) -> list[Array]:
+        """Returns each leaf with a row for each worker on this device, [replicas, ...]."""
         workers = axis.bound(self.axis_name)
         return [axis.replica_rows(leaf, workers) for leaf in jax.tree.leaves(tree)]
 
