@@ -30,7 +30,7 @@ DTYPES = ("float32", "bfloat16", "float16", "auto")
 SHARD_BYTES = 2 * 10**9
 """The size limit of a weight file. A tensor that is larger by itself gets a larger file."""
 
-_LEAST_RETAINED = 0.9  # of the trained change; a type that rounds more of it away gets a warning
+_LEAST_RETAINED = 0.9  # the export warns if rounding keeps less than this share of the trained change
 # Weights within this relative distance count as equal. NF4 moves them by 0.09, and double quantisation
 # by 0.01.
 _SAME_WEIGHTS = 0.03
@@ -82,7 +82,7 @@ def write_model(
       quantise: whether the pretrained projections are first rounded to 4 bits, as in training.
       into: the pretrained weights. Default: those of `base`.
     """
-    named = _named(params)
+    params_by_name = _named(params)
     stored_type = _stored_type(base, dtype)
     pretrained = into or base.checkpoint
     # For each projection, the inner product of its exact change with the rounded one, and with itself.
@@ -90,11 +90,14 @@ def write_model(
     trained: list[float] = []
 
     def tensor(name: str) -> np.ndarray:
-        exact = named[name] if lora is None else pretrained.read(name, quantise)
+        """Returns one trained tensor in the stored type, and records what its rounding has kept."""
+        exact = params_by_name[name] if lora is None else pretrained.read(name, quantise)
         exact = exact.astype(np.float32, copy=False)
         module = name.removesuffix(".weight")
-        if lora and f"{module}.lora_A" in named:
-            exact += lora.scale * named[f"{module}.lora_B"] @ named[f"{module}.lora_A"]
+        if lora and f"{module}.lora_A" in params_by_name:
+            exact += (
+                lora.scale * params_by_name[f"{module}.lora_B"] @ params_by_name[f"{module}.lora_A"]
+            )
         rounded = _narrowed(name, exact, stored_type)
         if stored_type != np.float32 and name.endswith("_proj.weight"):
             before = pretrained.read(name, quantise).astype(np.float32)
@@ -103,7 +106,7 @@ def write_model(
             trained.append(float(np.vdot(change, change)))
         return rounded
 
-    shapes = _shapes(named if lora is None else base.checkpoint.tensors)
+    shapes = _shapes(params_by_name if lora is None else base.checkpoint.tensors)
     shards = huggingface_hub.split_state_dict_into_shards_factory(
         shapes,
         get_storage_size=lambda shape: stored_type.itemsize * math.prod(shape),
@@ -199,12 +202,14 @@ def _write_end_tokens(base: Pretrained, encoder: Encoder, folder: Path) -> None:
     _copy(base, (hub.GENERATION_CONFIG,), folder)
     path = folder / hub.GENERATION_CONFIG
     config = hub.read_json(path, is_optional=True)
-    listed = config.get("eos_token_id")
-    if isinstance(listed, int):
-        listed = [listed]
-    elif not listed:
-        listed = base.architecture.eos_token_ids
-    ends = list(dict.fromkeys([*listed, *encoder.tokenizer.end, *generation.end_tokens(encoder)]))
+    configured_ends = config.get("eos_token_id")
+    if isinstance(configured_ends, int):
+        configured_ends = [configured_ends]
+    elif not configured_ends:
+        configured_ends = base.architecture.eos_token_ids
+    ends = list(
+        dict.fromkeys([*configured_ends, *encoder.tokenizer.end, *generation.end_tokens(encoder)])
+    )
     if ends:
         _write_json(path, config | {"eos_token_id": ends})
 
@@ -248,7 +253,7 @@ def _narrowed(name: str, tensor: np.ndarray, dtype: np.dtype) -> np.ndarray:
 
 
 def _named(tree: PyTree) -> dict[str, np.ndarray]:
-    """Returns the leaves of a collection as float32 arrays, by their Hugging Face names."""
+    """Returns the leaves of a flax collection as float32 arrays, by their Hugging Face names."""
     return weights.unstack(jax.tree.map(lambda leaf: np.asarray(leaf, np.float32), tree))
 
 

@@ -18,13 +18,16 @@ from gossip_jax.runner.tasks.records.turns import Message
 _CALL = {"id": "call00001", "type": "function", "function": {"name": "f", "arguments": {"x": 1}}}
 _QUESTION: Message = {"role": "user", "content": "a"}
 _ANSWER: Message = {"role": "assistant", "content": "b"}
+# These chats are rendered to see how a template ends an answer and a tool call.
 _TRIAL_CHATS: tuple[list[Message], ...] = (
     [_QUESTION, _ANSWER, _QUESTION, _ANSWER],
     [_QUESTION, {"role": "assistant", "content": "", "tool_calls": [_CALL]}],
 )
-_ALIKE = 0.02  # two rows within this distance, relative to a typical row's norm, count as equal
+_EQUAL_DISTANCE = (
+    0.02  # two rows within this distance, relative to a typical row's norm, count as equal
+)
 _TEMPERATURE = 0.7
-_ROWS = 4096  # converted to float32 at once
+_ROWS = 4096  # rows of the output embedding that are converted to float32 at once
 
 
 def end_tokens(encoder: Encoder) -> list[int]:
@@ -43,18 +46,21 @@ def end_tokens(encoder: Encoder) -> list[int]:
 
 
 def indistinct(checkpoint: weights.Checkpoint, candidates: list[int]) -> list[int]:
-    """Returns the candidates whose output embedding nearly equals another token's, as if untrained."""
+    """Returns those of the candidate tokens on which the model seems not to have been trained.
+
+    The sign of such a token is that its row of the output embedding nearly equals another token's row.
+    """
     head = checkpoint.read(weights.HEAD if weights.HEAD in checkpoint.tensors else weights.EMBEDDING)
     candidate_rows = head[candidates].astype(np.float32)
     typical_squared_norm = np.median(np.square(head[:_ROWS].astype(np.float32)).sum(axis=1))
-    limit = _ALIKE**2 * typical_squared_norm
-    num_alike = np.zeros(len(candidates), int)  # each candidate also counts its own row
+    max_squared_distance = _EQUAL_DISTANCE**2 * typical_squared_norm
+    num_equal_rows = np.zeros(len(candidates), int)  # each candidate also counts its own row
     for start in range(0, len(head), _ROWS):
         rows = head[start : start + _ROWS].astype(np.float32)
         for index, candidate_row in enumerate(candidate_rows):
             squared_distances = np.square(rows - candidate_row).sum(axis=1)
-            num_alike[index] += (squared_distances <= limit).sum()
-    return [token for token, count in zip(candidates, num_alike, strict=True) if count > 1]
+            num_equal_rows[index] += (squared_distances <= max_squared_distance).sum()
+    return [token for token, count in zip(candidates, num_equal_rows, strict=True) if count > 1]
 
 
 @functools.partial(jax.jit, static_argnames=("model", "length", "top_k"))
@@ -75,20 +81,20 @@ def generate(
       The new tokens, int32 [length].
     """
     embedding = model.output_embedding(variables["params"])
-    last = len(prompt) - 1
+    last_position = len(prompt) - 1
     cache: Any = model.empty_cache(1, len(prompt) + length)
-    if last:  # all tokens but the last fill the cache at once
-        _, cache = model.apply(variables, prompt[None, :last], cache)
+    if last_position:  # all tokens but the last fill the cache at once
+        _, cache = model.apply(variables, prompt[None, :last_position], cache)
 
     def step(carry: tuple[Array, Any], position: Array) -> tuple[tuple[Array, Any], Array]:
         token, cache = carry
         output: Any = model.apply(variables, token[None, None], cache, position)
         hidden, cache = output
         logits = llama.logits(hidden[0, 0], embedding)
-        best, candidates = lax.top_k(logits, min(top_k, len(logits)))
-        drawn = jax.random.categorical(jax.random.fold_in(key, position), best / _TEMPERATURE)
+        top_logits, candidates = lax.top_k(logits, min(top_k, len(logits)))
+        drawn = jax.random.categorical(jax.random.fold_in(key, position), top_logits / _TEMPERATURE)
         token = candidates[drawn]
         return (token, cache), token
 
-    _, tokens = lax.scan(step, (prompt[last], cache), last + jnp.arange(length))
+    _, tokens = lax.scan(step, (prompt[last_position], cache), last_position + jnp.arange(length))
     return tokens

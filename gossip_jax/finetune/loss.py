@@ -1,4 +1,9 @@
-"""Next-token cross-entropy. Logits are computed once, in chunks, and only for tokens that count."""
+"""Next-token cross-entropy. Logits are computed once, in chunks, and only for tokens that count.
+
+In *packed* sequences, which hold whole chats or completions, only the marked tokens count in the loss,
+usually those of the answers. A *chunk* is `width` positions whose logits are computed together. A name
+`d_x` is the gradient of the loss with respect to `x`.
+"""
 
 import functools
 import math
@@ -42,7 +47,7 @@ def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> A
     if not skipping_loop.is_partitioned():  # a batch that is sharded over devices retains its rows
         hidden = hidden.reshape(1, targets.size, -1)
         targets = targets.reshape(1, -1)
-        if is_packed:
+        if is_packed:  # gather the tokens that count in the first chunks, so that the rest are skipped
             counted_first = jnp.argsort(targets[0] == _IGNORED)
             hidden = hidden[:, counted_first]
             targets = targets[:, counted_first]
@@ -74,7 +79,12 @@ def _sum_chunks(
 ) -> tuple[Array, Gradients]:
     """Returns the summed loss, and each gradient for which `zeros` holds an array to accumulate in.
 
-    With `may_skip`, the chunks in which no token counts are skipped.
+    Args:
+      hidden: the final hidden states, [chunks, width, hidden_size].
+      embedding: the output embedding, [vocab_size, hidden_size].
+      targets: the tokens to predict, int [chunks, width]; `_IGNORED` where a token does not count.
+      may_skip: whether to skip the chunks in which no token counts.
+      zeros: zeros shaped like `hidden` and like `embedding`, or None for a gradient that is not needed.
     """
     counts = targets != _IGNORED
 
@@ -114,12 +124,15 @@ def _total(hidden: Array, embedding: Array, targets: Array, may_skip: bool) -> A
 def _forward(
     hidden: CustomVJPPrimal, embedding: CustomVJPPrimal, targets: CustomVJPPrimal, may_skip: bool
 ) -> tuple[Array, Gradients]:
+    """Returns the summed loss, with its gradients as the residuals. A frozen embedding gets none."""
     d_embedding = jnp.zeros_like(embedding.value) if embedding.perturbed else None
     d_hidden = jnp.zeros_like(hidden.value)
     return _sum_chunks(hidden.value, embedding.value, targets.value, may_skip, (d_hidden, d_embedding))
 
 
 def _backward(may_skip: bool, gradients: Gradients, d_total: Array) -> tuple[Array | None, ...]:
+    """Scales the gradients that `_forward` has computed by the cotangent of the summed loss."""
+
     def scale(gradient: Array) -> Array:
         return (d_total * gradient.astype(jnp.float32)).astype(gradient.dtype)
 

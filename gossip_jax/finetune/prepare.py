@@ -1,4 +1,10 @@
-"""Turns a `Request` into the settings of a new or resumed run. It reads and shows the data."""
+"""Turns a `Request` into the settings of a new or resumed run. It reads and shows the data.
+
+A run has *begun* if it is stored and now continues, or if other machines have started it without this
+one. Its settings then fill in what the flags leave open. A *text* is one machine's training data, and
+the *context* is the number of tokens that are predicted in a sequence. To *pin* a dataset or an adapter
+is to record its commit or checksum.
+"""
 
 import dataclasses
 import itertools
@@ -65,14 +71,14 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
     if machines and request.text.dry_run:
         announce("a dry run finds the context, steps and passes as if all machines had this data")
     elif machines and not config.asynchrony.asynchronous:  # training refuses that combination later
-        counts = machines.workers(config)
-        agreed = stream_sizes.agree(reading, machines, counts)
+        worker_counts = machines.workers(config)
+        agreed = stream_sizes.agree(reading, machines, worker_counts)
         while agreed.context != reading.context:
             announce(f"reading the data again, since the machines agree on --context {agreed.context}")
-            in_context = request.changed("finetuning", context=agreed.context)
-            finetuning, new_reading = _read(in_context, must_fit=True)
+            agreed_request = request.changed("finetuning", context=agreed.context)
+            finetuning, new_reading = _read(agreed_request, must_fit=True)
             reading = new_reading._replace(context_is=reading.context_is)
-            agreed = stream_sizes.agree(reading, machines, counts)
+            agreed = stream_sizes.agree(reading, machines, worker_counts)
         texts = agreed.texts
         if begun is None and agreed.begun is not None and agreed.begun.get("task") == settings.TASK:
             # This process joins a run. The coordinator's settings lack the arguments that suit only one
@@ -109,7 +115,10 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
 
 
 def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_sizes.TextInContext]:
-    """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
+    """Checks the settings, and reads and shows the data.
+
+    With `must_fit`, a record that is longer than the context is an error, and is not just left out.
+    """
     pinned = lora.pinned(request.finetuning)
     config = request.config(request.training.steps)
     finetuning = Finetuning(Pretrained(request.model, pinned.revision or None), pinned)
@@ -160,7 +169,7 @@ def _stored_settings(output: OutputConfig) -> Mapping[str, Any] | None:
 
 def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
     """Fills in what the flags leave open, from the settings of a run that has begun."""
-    _, before = settings.from_task_args(begun["task_args"])
+    _, begun_config = settings.from_task_args(begun["task_args"])
     requested = request.finetuning
     training = request.training
     if datasets.is_pinned_as(begun.get("text_file"), request.text.text_file):
@@ -170,8 +179,8 @@ def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
     if training.eval_every is None:
         request = request.changed("training", eval_every=begun["eval_every"])
     unset = [name for name in ("revision", "chat_date", "drop") if not getattr(requested, name)]
-    inherited = {name: getattr(before, name) for name in (*unset, *settings.KEPT)}
-    inherited.update(_settled(requested, before))
+    inherited = {name: getattr(begun_config, name) for name in (*unset, *settings.KEPT)}
+    inherited.update(_settled(requested, begun_config))
     return _with_warmup(request, begun["warmup"]).changed("finetuning", **inherited)
 
 
@@ -189,12 +198,12 @@ def _with_parent_settings(request: Request) -> Request:
             break
     if parent is None or parent.data.task != settings.TASK:
         return request
-    model, before = settings.from_task_args(parent.data.task_args)
+    model, parent_config = settings.from_task_args(parent.data.task_args)
     inherited = {}
     if not request.finetuning.chat_date:
-        inherited["chat_date"] = before.chat_date
+        inherited["chat_date"] = parent_config.chat_date
     if model == request.model and not request.finetuning.revision:
-        inherited["revision"] = before.revision
+        inherited["revision"] = parent_config.revision
     return request.changed("finetuning", **inherited)
 
 
@@ -207,6 +216,7 @@ def _settled(requested: FinetuneConfig, before: FinetuneConfig) -> dict[str, Any
 
 
 def _with_warmup(request: Request, default: int) -> Request:
+    """Returns the request with `default` warm-up steps, unless the user has given a number."""
     if request.optimization.warmup is not None:
         return request
     return request.changed("optimization", warmup=default)
@@ -215,7 +225,7 @@ def _with_warmup(request: Request, default: int) -> Request:
 def _show_data(
     finetuning: Finetuning, config: Config, request: Request, must_fit: bool = False
 ) -> stream_sizes.TextInContext:
-    """Reads the data and prints what it holds."""
+    """Reads the data, prints what it holds, and returns its name, size and context."""
     data = config.data
     epochs = request.training.epochs
     batch_size = config.training.batch_size
@@ -246,7 +256,7 @@ def stored_run(path: Path) -> Resolved:
 
 
 def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
-    """Returns the settings with which a run continues. Raises like `new_run`.
+    """Returns the settings with which a run continues. Raises ValueError or OSError.
 
     Args:
       path: the run's directory.
@@ -262,14 +272,14 @@ def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
     if model != requested_model:
         raise ValueError(f"the run in {path} fine-tunes {model}, not {request.model}")
     for name, value in requested.items():
-        before = getattr(resumed, name)
-        if value == before:
+        stored_value = getattr(resumed, name)
+        if value == stored_value:
             continue
         if name == "chat_template_text":
             raise ValueError(f"the run in {path} has another chat template: leave out --chat-template")
         raise ValueError(
-            f"{flag(name)} is {value}, but {'not set' if before is None else before} in the run in "
-            f"{path}, and --resume cannot change it: leave it out"
+            f"{flag(name)} is {value}, but {'not set' if stored_value is None else stored_value} in "
+            f"the run in {path}, and --resume cannot change it: leave it out"
         )
     config = stored.replace(**request.run_settings(), task_args=arguments)
     if datasets.is_pinned_as(stored.data.text_file, config.data.text_file):
@@ -323,9 +333,9 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     held_out = [name for text in texts.held_out for name in text.tokens.reading.files]
     sizes = f"{number_of(dataset.validation)} validation and {number_of(dataset.test)} test sequences"
     records = f"{reading.records:,}"
-    empty = reading.empty - reading.unwanted
-    if empty:
-        records += f", {empty:,} empty"
+    num_empty = reading.empty - reading.unwanted
+    if num_empty:
+        records += f", {num_empty:,} empty"
     sequences = f"{dataset.train.num_sequences:,} of {context:,} tokens to train on"
     if tokens.is_packed:
         capacity = tokens.num_sequences(context) * (context + 1)
@@ -349,7 +359,7 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     scored = number_of(dataset.validation) + number_of(dataset.test)
     distinct = {text.tokens.sha256: text.tokens for text in texts.held_out}
     available = sum(held_out_tokens.num_sequences(context) for held_out_tokens in distinct.values())
-    if available > scored + 1:
+    if available > scored + 1:  # two sets of equal size may leave one sequence over
         warnings.append(
             f"only {scored:,} of {available:,} held-out sequences are scored; give "
             f"{flag('eval_sequences', 'all')}"
@@ -373,18 +383,18 @@ def _escaped(character: str) -> str:
 def _data_warnings(text: Text, context: int) -> Iterator[str]:
     """Yields a line for each reason for which records, or parts of them, are left out."""
     tally = text.tokens.tally
-    of_all = f"of the {text.tokens.reading.records:,} records of {text.name}"
+    all_records = f"of the {text.tokens.reading.records:,} records of {text.name}"
     if tally.too_long:
         yield (
-            f"{tally.too_long:,} {of_all} are longer than {flag('context', context)} and are left out; "
-            f"the longest, {tally.longest_place}, has at least {tally.longest:,} tokens. "
+            f"{tally.too_long:,} {all_records} are longer than {flag('context', context)} and are left "
+            f"out; the longest, {tally.longest_place}, has at least {tally.longest:,} tokens. "
             f"{flag('context', 'auto')} fits them, if the model does"
         )
     if tally.unanswered:
-        yield f"{tally.unanswered:,} {of_all} have no answer and are left out"
+        yield f"{tally.unanswered:,} {all_records} have no answer and are left out"
     unwanted = text.tokens.reading.unwanted
     if unwanted:
-        yield f"{unwanted:,} {of_all} are marked as unwanted and are left out"
+        yield f"{unwanted:,} {all_records} are marked as unwanted and are left out"
     yield from omissions.warnings(text)
 
 

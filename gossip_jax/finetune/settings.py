@@ -44,7 +44,9 @@ DROP_ALL = "all"
 ComputeType = Literal["auto", "bfloat16", "float32"]
 LossOn = Literal["answers", "all"]
 
-_ALLOWED = {  # by setting: the least integer that it takes (None for none), and the words that it takes
+# For each setting: the least integer that it takes, or None if it takes no integer; and the words that
+# it takes.
+_ALLOWED = {
     "lora_rank": (0, ()),
     "context": (1, ("auto",)),
     "eval_sequences": (1, ("auto", "all")),
@@ -54,7 +56,8 @@ _ALLOWED = {  # by setting: the least integer that it takes (None for none), and
 }
 _SEQUENCES_PER_WORKER = 4
 
-# These flags are no settings of `Config`, whose `epochs` are the intervals between evaluations.
+# These flags are not settings of `Config`. Here `epochs` counts passes over the data, whereas an epoch
+# of `Config` is the interval between two evaluations.
 _FINETUNE_ONLY_FLAGS = ("dry_run", "epochs")
 
 
@@ -167,14 +170,14 @@ def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) 
     values = {"model": model, **vars(config)}
     if begun and keywords.by_name(begun).keys() != values.keys():
         _, begun_config = from_task_args(begun)
-        before = {"model": None, **vars(begun_config)}
-        changed = {name: value for name, value in values.items() if value != before[name]}
+        begun_values = {"model": None, **vars(begun_config)}
+        changed = {name: value for name, value in values.items() if value != begun_values[name]}
         values = keywords.by_name(begun) | changed
     return tuple(f"{name}={value}" for name, value in values.items())
 
 
 def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
-    """Inverts `to_task_args`."""
+    """Returns the model's name and the settings that a run's `--task-args` hold."""
     texts = keywords.by_name(arguments)
     if "reader" in texts:  # a stored run; up to 0.9.0 it had no `drop`, and could leave out anything
         texts.setdefault("drop", DROP_ALL)
@@ -220,7 +223,7 @@ class _Training(TrainingConfig):
 
     epochs: float | None = None  # pyright: ignore[reportIncompatibleVariableOverride]
     """Instead of --steps: the number of passes that the workers together make over the data. If
-    machines have their own, each text gets at least so many."""
+    machines have their own, each text gets at least this many."""
 
     eval_every: int | None = None
     """Steps between evaluations. Other flags call this interval an epoch. Default: a tenth of
@@ -302,7 +305,7 @@ class Request:
         return values
 
     def config(self, steps: int | None) -> Config:
-        """Returns the settings of a run of so many steps, without its task."""
+        """Returns the settings of a run of `steps` steps, without its task."""
         if steps is None:
             steps = DEFAULT_STEPS
         values = self.run_settings()
@@ -311,7 +314,7 @@ class Request:
             values["batch_size"] = _SEQUENCES_PER_WORKER * self.training.workers
         if values["eval_every"] is None:
             values["eval_every"] = min(steps, max(steps // 10, 10), 500)
-        # Defaults are left out, since naming one would replace the one that a stored run began with.
+        # Defaults are left out, since giving a setting would replace the value that a stored run has.
         return Config(**{name: value for name, value in values.items() if value != DEFAULTS[name]})
 
 

@@ -2,6 +2,11 @@
 
 A rendered chat is compared with its record. If the template has dropped a part, the chat is rewritten
 in a form that the template takes, or else that part is reported.
+
+A *record* is one chat or one prompt with its completion, and an *example* is its tokens. A *turn* is
+one message of a chat, and an *answer* is a turn of the assistant. A *part* is a category of a chat's
+text, such as its reasoning, its tools or its system turns. The *marker* is a text that is rendered in
+place of a turn's content, to find where the template puts that content.
 """
 
 import bisect
@@ -33,9 +38,11 @@ THOUGHTS = "reasoning"
 TOOLS = "tools"
 """Parts of a chat that a template may lose. The others are named after their role or their key."""
 
-_NO_TEXT = ("role", "content", "id", "type", "tool_call_id")  # `content` is compared by itself
+# The keys of a turn that the search for lost texts skips. `content` is compared separately.
+_NO_TEXT = ("role", "content", "id", "type", "tool_call_id")
 _PART_BY_KEY = {"tool_calls": TOOLS, **dict.fromkeys(REASONING, THOUGHTS)}  # for the keys of a turn
-_SWITCHES = re.compile(r"</?think>|/(?:no_)?think|/system_override")  # which templates consume
+# Templates act on these switches and remove them, so their absence is no loss.
+_SWITCHES = re.compile(r"</?think>|/(?:no_)?think|/system_override")
 _OTHER_ROLE = {"developer": "system", "system": "developer", "tool": "ipython", "ipython": "tool"}
 
 
@@ -48,13 +55,13 @@ class Example(NamedTuple):
 
 @dataclasses.dataclass
 class Tally:
-    """What became of the records. It holds only JSON values."""
+    """Counts how many records became examples, and why others did not. It holds only JSON values."""
 
     kept: int = 0  # records that became examples
     chats: int = 0  # how many of those are chats
     too_long: int = 0
     longest: int = 0  # the tokens of the longest record, or a lower bound on them
-    longest_place: str = ""
+    longest_place: str = ""  # where that record is in the data, for messages
     unanswered: int = 0
     lost: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by the part they lose
 
@@ -68,7 +75,8 @@ class Encoder:
       template: renders chats.
       context: the number of input tokens. An example may have one more, which is only predicted.
       counts_all: whether all tokens count, and not only the answers.
-      is_literal: repair nothing; see `Reader.UNREPAIRED`.
+      is_literal: whether chats are rendered as they stand, without rewriting them for the template.
+        Runs that began with `Reader.UNREPAIRED` or an earlier reader need this to resume.
     """
 
     tokenizer: Tokenizer
@@ -88,8 +96,10 @@ class Encoder:
         Raises:
           ValueError: the template fails; the message names the record.
         """
-        limit = _MAX_TOKEN_CHARACTERS * (self.context + 1) + 2**16
-        rendered = ((record, text[:limit], lost) for record, text, lost in map(self._text, records))
+        max_characters = _MAX_TOKEN_CHARACTERS * (self.context + 1) + 2**16
+        rendered = (
+            (record, text[:max_characters], lost) for record, text, lost in map(self._text, records)
+        )
         for batch in itertools.batched(rendered, _BATCH, strict=False):
             encoded = self.tokenizer.encode_all([text for _, text, _ in batch])
             for (record, text, lost), tokens in zip(batch, encoded, strict=True):
@@ -98,7 +108,7 @@ class Encoder:
                 if len(tokens) > tally.longest:
                     tally.longest = len(tokens)
                     tally.longest_place = record.place
-                if len(tokens) > self.context + 1 or len(text) == limit:
+                if len(tokens) > self.context + 1 or len(text) == max_characters:
                     tally.too_long += 1
                     continue
                 counts = self._counted(record, text, tokens)
@@ -114,7 +124,11 @@ class Encoder:
                 yield Example(np.array(tokens), counts)
 
     def answers(self, chat: Chat) -> list[str]:
-        """Returns the text of each answer, with what ends it. Raises like `encode`."""
+        """Returns the text of each answer, up to the end of its turn.
+
+        Raises:
+          ValueError: the template fails.
+        """
         chat, text, _ = repaired(chat, self._render)
         return [text[start:end] for start, end in self._answers(chat, text)]
 
@@ -134,7 +148,10 @@ class Encoder:
             return self.template.render(chat.messages, chat.variables, to_answer)
 
     def _counted(self, record: Chat | Completion, text: str, tokens: list[int]) -> np.ndarray:
-        """Returns which tokens count, bool [n]. One that spans the prompt's end counts, as in TRL."""
+        """Returns which tokens count in the loss, bool [n].
+
+        A token that spans the end of the prompt counts, as in TRL.
+        """
         if self.counts_all and (self.is_literal or isinstance(record, Completion)):
             return np.ones(len(tokens), bool)
         if isinstance(record, Completion):
@@ -168,15 +185,18 @@ class Encoder:
         marker = _MARKER
         while marker in text:
             marker += "9"
-        last = indices[-1]
+        last_index = indices[-1]
         num_answers = sum(turn["role"] == "assistant" for turn in chat.messages)
         skips_answers = num_answers > len(indices)
-        _, closing = self._around(chat._replace(messages=chat.messages[: last + 1]), last, marker)
+        # `closing` is the text that the template puts after an answer that ends the chat.
+        _, closing = self._text_around(
+            chat._replace(messages=chat.messages[: last_index + 1]), last_index, marker
+        )
         for index in indices:
             try:
-                before, after = self._around(chat, index, marker)
+                before, after = self._text_around(chat, index, marker)
             except ValueError:  # a strict template takes no answer in place of a tool call
-                before, _ = self._around(_answered_at_once(chat, index), index, marker)
+                before, _ = self._text_around(_answered_at_once(chat, index), index, marker)
                 after = None
             start = common_length(before, text)
             if skips_answers and index > 0 and not self.is_literal:
@@ -200,15 +220,15 @@ class Encoder:
                 )
             yield start, end
 
-    def _header(self, asked: Chat) -> str:
-        """The generation prompt: what the template adds to have the assistant answer."""
-        if not asked.messages:
+    def _header(self, question: Chat) -> str:
+        """Returns the generation prompt, which the template appends to make the assistant answer."""
+        if not question.messages:
             return ""
-        plain = self._render(asked)
-        prompted = self._render(asked, to_answer=True)
+        plain = self._render(question)
+        prompted = self._render(question, to_answer=True)
         return prompted[common_length(plain, prompted) :]
 
-    def _around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
+    def _text_around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
         """Returns the rendered chat's text before and after the answer at an index."""
         messages = list(chat.messages)
         messages[index] = {"role": "assistant", "content": marker}
@@ -231,11 +251,11 @@ class Encoder:
     def _after_call(self, chat: Chat, index: int, marker: str, closing: str, text: str) -> str:
         """Returns what follows the tool call with which `text` begins.
 
-        The call is taken to end as an answer does. If it does not, this returns the marker, which no
-        text ends with.
+        The call is assumed to end with the same text as an answer. If that ending is not found, the
+        result is the marker, with which no text ends, so that `_answers` raises its error.
         """
         asked = [*chat.messages[: index + 1], {"role": "user", "content": "?"}]
-        _, after = self._around(chat._replace(messages=asked), index, marker)
+        _, after = self._text_around(chat._replace(messages=asked), index, marker)
         ending = after[: self._end_of_turn(after, closing)].strip()
         if not ending or ending not in text:
             return marker
@@ -260,29 +280,29 @@ class Encoder:
 
 
 def _answered_at_once(chat: Chat, index: int) -> Chat:
-    """Returns the chat without the turns between an index and the user's next one."""
+    """Returns the chat without the turns between turn `index` and the user's next turn."""
     later = itertools.dropwhile(lambda turn: turn["role"] != "user", chat.messages[index + 1 :])
     return chat._replace(messages=[*chat.messages[: index + 1], *later])
 
 
 class Rendered(NamedTuple):
-    """A chat in the form that its template takes, its text, and the part of each text that is lost."""
+    """A chat after its template has rendered it."""
 
-    chat: Chat
+    chat: Chat  # in the form that the template takes
     text: str
-    lost: list[str]
+    lost: list[str]  # for each piece of the chat that is missing from `text`, the name of its part
 
 
 def checked(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
-    """Renders a chat as it is, and finds what the template has lost. Raises like `render`."""
+    """Renders a chat as it is, and finds what the template has lost. Errors of `render` pass on."""
     text = render(chat)
     compact_text = _without_spaces(text)
     lost: list[str] = []
-    needed: collections.Counter[str] = collections.Counter()  # how often each piece must occur
+    required_counts: collections.Counter[str] = collections.Counter()  # how often each piece must occur
     for part, piece in _texts(chat):
-        needed[piece] += 1
+        required_counts[piece] += 1
         occurrences = (compact_text.count(_without_spaces(form)) for form in _forms(piece))
-        if all(count < needed[piece] for count in occurrences):
+        if all(count < required_counts[piece] for count in occurrences):
             lost.append(part)
     # A template that prints its arguments gives Python's notation, which is not the record's JSON.
     for turn in chat.messages:
@@ -294,7 +314,11 @@ def checked(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
 
 
 def repaired(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
-    """Renders the spelling of a chat of which the template loses least. Raises like `render`."""
+    """Tries equivalent forms of a chat, and returns the rendering that loses the fewest pieces.
+
+    Raises:
+      ValueError: `render` refuses every form.
+    """
 
     def rewritten(chat: Chat, rewrite: Callable[[Message], Message]) -> Chat:
         return chat._replace(messages=[rewrite(turn) for turn in chat.messages])
@@ -317,7 +341,7 @@ def repaired(chat: Chat, render: Callable[[Chat], str]) -> Rendered:
 
 
 def _texts(chat: Chat) -> Iterator[tuple[str, str]]:
-    """Yields every piece of text that must appear in a rendered chat, after the name of its part."""
+    """Yields `(part, text)` for every piece of text that must appear in the rendered chat."""
     texts: list[tuple[str, str]] = []
     for tool in _dictionaries(chat.variables.get("tools")):
         texts.extend((TOOLS, text) for text in _tool_texts(tool))
@@ -330,7 +354,7 @@ def _texts(chat: Chat) -> Iterator[tuple[str, str]]:
 
 
 def _turn_texts(turn: Message) -> Iterator[tuple[str, str]]:
-    """Yields every text of a turn, after the name of its part. Short metadata is left out."""
+    """Yields `(part, text)` for every text of a turn. Short metadata is left out."""
     for text in turns.texts(turn["content"]):
         thought, _, said = text.rpartition("</think>")
         yield THOUGHTS, thought
@@ -433,6 +457,7 @@ def _with_reasoning_as(key: str, turn: Message) -> Message:
 
 
 def _with_other_role(role: str, turn: Message) -> Message:
+    """Gives a turn of this role the other name by which templates know that role."""
     return turn | {"role": _OTHER_ROLE[role]} if turn["role"] == role else turn
 
 

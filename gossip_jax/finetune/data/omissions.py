@@ -1,4 +1,8 @@
-"""Refuses data of which a passage or a turn would be left out, unless `--drop` names that part."""
+"""Refuses data of which a passage or a turn would be left out, unless `--drop` names that part.
+
+A *part* is lost in one of two ways: the chat template leaves it out, as it may with reasoning or system
+turns, or it is a field of the records that is not trained on.
+"""
 
 import re
 from collections.abc import Iterator
@@ -18,15 +22,15 @@ _REMEDIES = {
 
 def require_named(texts: Texts, drop: str) -> None:
     """Raises ValueError if the data loses a part that is not in `drop`, the value of `--drop`."""
-    named = [name.strip() for name in drop.split(",") if name.strip()]
+    droppable = [name.strip() for name in drop.split(",") if name.strip()]
     problems: dict[str, str] = {}
-    for text in reversed((texts.train, *texts.held_out)):  # so the training data's message wins
+    for text in reversed((texts.train, *texts.held_out)):  # the training data's message wins
         for name, problem in _losses(text):
-            if name not in named:
+            if name not in droppable:
                 problems[name] = problem
     if problems and drop != DROP_ALL:
         are_plain = all(re.fullmatch(r"[\w.-]{1,40}", name) for name in problems)
-        value = ",".join([*named, *problems]) if are_plain else DROP_ALL
+        value = ",".join([*droppable, *problems]) if are_plain else DROP_ALL
         raise ValueError(
             f"{'. '.join(problems.values())}. To train without it, give {flag('drop', value)}"
         )
@@ -35,35 +39,37 @@ def require_named(texts: Texts, drop: str) -> None:
 def warnings(text: Text) -> Iterator[str]:
     """Yields a line for each part of the records that is left out, including metadata with words."""
     for name, count in text.tokens.tally.lost.items():
-        yield _of_template(text, name, count)
+        yield _template_message(text, name, count)
     for name, count in text.tokens.reading.unused.words.items():
-        yield _of_field(text, name, count)
+        yield _field_message(text, name, count)
 
 
 def _losses(text: Text) -> Iterator[tuple[str, str]]:
     """Yields the name of each passage or turn that is left out, and a message with the remedy."""
     for name, count in text.tokens.tally.lost.items():
         remedy = f"give a {flag('chat_template')} that keeps it{_REMEDIES.get(name, '')}"
-        yield name, f"{_of_template(text, name, count)}; {remedy}"
+        yield name, f"{_template_message(text, name, count)}; {remedy}"
     for name, count in text.tokens.reading.unused.passages().items():
         fields = "user=FIELD,assistant=FIELD,input=FIELD" if text.tokens.is_packed else "FIELD,FIELD"
         remedy = f"name the fields to use, as in {flag('text_field', fields)}"
-        yield name, f"{_of_field(text, name, count)}; {remedy}"
+        yield name, f"{_field_message(text, name, count)}; {remedy}"
 
 
-def _of_template(text: Text, name: str, count: int) -> str:
+def _template_message(text: Text, name: str, count: int) -> str:
+    """Says that the chat template leaves the part `name` out of `count` records."""
     if name in _DESCRIPTIONS:
-        what = _DESCRIPTIONS[name]
+        description = _DESCRIPTIONS[name]
     elif turns.is_role(name):
-        what = f"text in {name} turns"
+        description = f"text in {name} turns"
     else:
-        what = f"text in a turn's key {name!r:.40}"
-    return f"{_share(text, count)} have {what}, which the chat template leaves out"
+        description = f"text in a turn's key {name!r:.40}"
+    return f"{_record_counts(text, count)} have {description}, which the chat template leaves out"
 
 
-def _of_field(text: Text, name: str, count: int) -> str:
-    return f"{_share(text, count)} have text in the field {name!r:.40}, which is not trained on"
+def _field_message(text: Text, name: str, count: int) -> str:
+    """Says that `count` records have text in the unused field `name`."""
+    return f"{_record_counts(text, count)} have text in the field {name!r:.40}, which is not trained on"
 
 
-def _share(text: Text, count: int) -> str:
+def _record_counts(text: Text, count: int) -> str:
     return f"{count:,} of the {text.tokens.reading.records:,} records of {text.name}"

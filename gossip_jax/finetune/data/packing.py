@@ -18,8 +18,8 @@ _COUNTS = np.uint32(1 << 31)  # the token counts in the loss
 _STARTS = np.uint32(1 << 30)  # it is the first of an example
 _PADS = np.uint32(1 << 29)  # it is padding
 
-_WINDOW = 256  # sequences that are filled together
-_ONE_IN = 10  # at most one of so many examples is held out
+_WINDOW = 256  # examples are gathered until they fill this many sequences, and are then packed
+_ONE_IN = 10  # at most one in this many examples is held out
 
 
 class Packed(NamedTuple):
@@ -31,25 +31,28 @@ class Packed(NamedTuple):
 
 
 def pack(examples: Iterable[Example], length: int) -> Iterator[np.ndarray]:
-    """Yields sequences `DTYPE` [length], filled by best-fit decreasing within windows of examples."""
+    """Packs examples into sequences, and yields each as `DTYPE` [length].
+
+    It reads a window of examples at a time, and packs them by the best-fit decreasing heuristic.
+    """
     window: list[Example] = []
-    size = 0
+    window_tokens = 0
     for example in examples:
         window.append(example)
-        size += len(example.tokens)
-        if size >= _WINDOW * length:
+        window_tokens += len(example.tokens)
+        if window_tokens >= _WINDOW * length:
             yield from _best_fit(window, length)
             window = []
-            size = 0
+            window_tokens = 0
     yield from _best_fit(window, length)
 
 
 def unpack(stored: np.ndarray) -> Packed:
     """Decodes the sequences of `pack`, [..., length]."""
     stored = stored.astype(np.uint32)
-    numbers = np.cumsum((stored & _STARTS) > 0, axis=-1)
-    segments = np.where((stored & _PADS) > 0, 0, numbers)
-    tokens = stored & (_PADS - np.uint32(1))
+    example_numbers = np.cumsum((stored & _STARTS) > 0, axis=-1)
+    segments = np.where((stored & _PADS) > 0, 0, example_numbers)
+    tokens = stored & (_PADS - np.uint32(1))  # the bits below the three flags
     return Packed(tokens.astype(np.int32), segments.astype(np.int32), (stored & _COUNTS) > 0)
 
 
@@ -64,14 +67,14 @@ def _best_fit(examples: list[Example], length: int) -> Iterator[np.ndarray]:
     sequences: list[list[Example]] = []
     spaces: list[tuple[int, int]] = []  # (free tokens, index of the sequence), ascending
     for example in sorted(examples, key=lambda example: -len(example.tokens)):
-        size = len(example.tokens)
-        place = bisect.bisect_left(spaces, (size, 0))
+        num_tokens = len(example.tokens)
+        place = bisect.bisect_left(spaces, (num_tokens, 0))
         if place == len(spaces):
             spaces.append((length, len(sequences)))
             sequences.append([])
-        free, index = spaces.pop(place)
+        free_tokens, index = spaces.pop(place)
         sequences[index].append(example)
-        bisect.insort(spaces, (free - size, index))
+        bisect.insort(spaces, (free_tokens - num_tokens, index))
     for sequence in sequences:
         stored = np.full(length, _PADS, DTYPE)
         start = 0
@@ -90,10 +93,10 @@ def pack_with_held_out(
     It holds out whole records, from all over data that is read only once.
 
     Args:
-      examples: at most one in ten is held out, or `least`.
-      length: of a sequence.
+      examples: the examples to pack. At most one in ten is held out, unless `least` asks for more.
+      length: the number of tokens in a sequence.
       most: the largest number of sequences in each held-out set.
-      least: the records to hold out of a few, if that leaves one to train on.
+      least: the number of records to hold out of a small dataset, if that leaves one to train on.
       sizes: an output. The numbers of validation and test sequences are appended to it.
     """
     # A heap of (pseudorandom rank, number of the batch, example).

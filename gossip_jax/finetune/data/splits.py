@@ -1,6 +1,10 @@
 """Divides a user's data into a training stream, a validation set and a test set.
 
 Training batches are a pure function of the step, so that a checkpoint needs no data position.
+
+A *text* is any tokenised data. It is either *plain* text, which is cut into sequences anywhere, or
+examples (chats or completions), which are *packed* whole into sequences. The *context* is the number of
+tokens that are predicted in a sequence, so a sequence has context + 1 tokens.
 """
 
 import contextlib
@@ -29,7 +33,7 @@ ALL = 2**40
 
 _LENGTH_STEP = 64  # tokens; the automatic context of examples is a multiple of this
 _PLAIN_CONTEXTS = (1024, 512, 256, 128, 64, 32)  # the automatic contexts of plain text
-_PLAIN_SEQUENCES = 200  # the largest of them is chosen that gives so many sequences
+_PLAIN_SEQUENCES = 200  # the largest of those contexts that gives this many sequences is chosen
 
 _FEISTEL_ROUNDS = 6
 
@@ -95,7 +99,8 @@ def suitable_context(
 ) -> int:
     """Returns a context that all examples fit, or that cuts plain text into enough sequences.
 
-    It reads the data with any `encoder`, and raises like `read`. The result is cached.
+    It reads the data with `encoder`, which may have any context, and raises the errors of `read`. The
+    result is cached.
     """
 
     def measure() -> int:
@@ -150,8 +155,9 @@ def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.
       texts: the data.
       context: the tokens that are predicted in a sequence.
       eval_sequences: the largest size of the validation set, and of the test set.
-      reader: up to `PARTIAL`, the two sets may overlap. Up to `UNREPAIRED`, they are the end of plain
-        text, or random packed sequences.
+      reader: the version of `Reader` with which the run began, so that an older run resumes with the
+        same sets. Up to `PARTIAL`, the two sets may overlap. Up to `UNREPAIRED`, they are the end of
+        plain text, or random packed sequences.
 
     Raises:
       ValueError: a text is too short, or the held-out data is a copy of the training data.
@@ -212,13 +218,13 @@ def _divided(
     """
     least = 1 if may_share else 2
     tokens = text.tokens
-    total = _count(text, context, 1 + least, "one batch and held-out sequences")
+    num_sequences = _count(text, context, 1 + least, "one batch and held-out sequences")
     if tokens.is_packed:  # the held-out sequences are stored last
-        held_out = np.arange(total - sum(tokens.held_out), total)
+        held_out = np.arange(num_sequences - sum(tokens.held_out), num_sequences)
         halves = np.split(held_out, tokens.held_out[:1])
-    else:  # they are evenly spaced
-        size = max(2 * min(most, total // 20), least)
-        held_out = (2 * np.arange(size) + 1) * total // (2 * size)
+    else:  # the held-out sequences are evenly spaced, and each set takes up to a twentieth of the text
+        num_held_out = max(2 * min(most, num_sequences // 20), least)
+        held_out = (2 * np.arange(num_held_out) + 1) * num_sequences // (2 * num_held_out)
         halves = [held_out[0::2], held_out[1::2]]
     trained_before = held_out - np.arange(len(held_out))  # training sequences before each held-out one
 
@@ -227,26 +233,27 @@ def _divided(
         return tokens.sequences(numbers + num_skipped, context)
 
     sets = [tokens.sequences(half if half.size else held_out, context) for half in halves]
-    return sequences, total - len(held_out), sets
+    return sequences, num_sequences - len(held_out), sets
 
 
 def _evaluation_sets(texts: Sequence[Text], context: int, most: int, may_share: bool) -> list[Any]:
     """Returns the validation and the test set, whose sequences are evenly spaced in held-out texts.
 
-    There is a text for each set, or one text for both.
+    There is a text for each set, or one text for both. Each set has at most `most` sequences.
+    `may_share` says whether both sets may score the same example.
     """
     sets: list[Any] = []
     sets_per_text = 2 // len(texts)
     for text in texts:
-        total = _count(text, context, _least(text), "two held-out sequences")
+        num_sequences = _count(text, context, _min_sequences(text), "two held-out sequences")
         if most == ALL:
-            size = max(total, sets_per_text)
+            num_selected = max(num_sequences, sets_per_text)
         else:
-            size = sets_per_text * min(most, max(total // sets_per_text, 1))
-        numbers = np.arange(size) * total // size
+            num_selected = sets_per_text * min(most, max(num_sequences // sets_per_text, 1))
+        numbers = np.arange(num_selected) * num_sequences // num_selected
         for first in range(sets_per_text):
             sets.append(text.tokens.sequences(numbers[first::sets_per_text], context))
-        if total < sets_per_text and not may_share:
+        if num_sequences < sets_per_text and not may_share:
             # Both sets have the only sequence, and each scores every other example in it.
             shared = sets[0]
             if shared.segments.max() < 2:
@@ -259,7 +266,7 @@ def _evaluation_sets(texts: Sequence[Text], context: int, most: int, may_share: 
 
 
 def _without_shared_files(train: Source, held_out: Source) -> tuple[Source, Source]:
-    """Returns both, with the files of one left out of the other if that contains them."""
+    """Returns both sources. If one lies in the other's folder, the outer one leaves out its files."""
     if train.is_json_or_text:
         return train, held_out
     with errors_named():
@@ -284,19 +291,19 @@ def _held_out_splits(name: str, source: Source, encoder: Encoder) -> tuple[Text,
     return tuple(texts)
 
 
-def _least(held_out: Text) -> int:
+def _min_sequences(held_out: Text) -> int:
     """Returns how many sequences held-out data needs. One packed sequence can be divided."""
     return 1 if held_out.tokens.is_packed else 2
 
 
 def _is_long_enough(held_out: Text, context: int) -> bool:
-    return held_out.tokens.num_sequences(context) >= _least(held_out)
+    return held_out.tokens.num_sequences(context) >= _min_sequences(held_out)
 
 
 def _count(text: Text, context: int, least: int, needed: str) -> int:
     """Returns the number of sequences; raises ValueError if there are fewer than `least`.
 
-    `needed` says in the message what they are needed for.
+    `needed` says in the message what the sequences are needed for, such as "one batch".
     """
     tally = text.tokens.tally
     count = text.tokens.num_sequences(context)
@@ -332,8 +339,8 @@ class TokenStream:
 
     Attributes:
       read: maps sequence numbers int [...] to a pytree of arrays [..., context + 1].
-      num_sequences: how many there are.
-      may_repeat: whether a batch may hold a sequence twice. Packing leaves few of a small file.
+      num_sequences: the number of training sequences.
+      may_repeat: whether a batch may hold a sequence twice, since a small file packs into only a few.
       texts: the text of each worker. Default: all workers have this text.
     """
 
@@ -351,16 +358,16 @@ class TokenStream:
         """
         self.require_batch(batch_size)
         size = self.num_sequences
-        drawn = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
+        positions = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
         if len(self.texts) == num_workers:
             start = stream_sizes.start(self.texts, worker, size)
         else:
             start = worker * size // num_workers
-        numbers = shuffle((drawn + start) % size, size, seed, passes=drawn // size)
+        numbers = shuffle((positions + start) % size, size, seed, passes=positions // size)
         return self.read(numbers.reshape(num_steps, batch_size))
 
     def num_examples(self, worker: int, num_workers: int) -> float:
-        """The worker's part of the sequences, which it divides with the others that have this text."""
+        """Returns the number of sequences, divided by the number of workers that have this text."""
         if len(self.texts) == num_workers:
             return self.num_sequences / self.texts.count(self.texts[worker])
         return self.num_sequences / num_workers
@@ -385,7 +392,8 @@ def shuffle(indices: np.ndarray, size: int, seed: int, passes: np.ndarray) -> np
       indices: int [n], in range(size).
       size: the number of items.
       seed: selects the permutations.
-      passes: int [n]; each value has its own permutation.
+      passes: int [n], the pass over the data to which each index belongs. Each pass has its own
+        permutation.
     """
     half_bits = ((size - 1).bit_length() + 1) // 2
     mask = 2**half_bits - 1

@@ -1,4 +1,9 @@
-"""Chooses the context and counts the passes over the data, if machines may have different texts."""
+"""Chooses the context and counts the passes over the data, if machines may have different texts.
+
+A *text* is the training data of one machine, and its *readers* are the workers that train on it. A
+*pass* takes each of its sequences once. The *context* is the number of tokens that are predicted in a
+sequence, on which all machines must agree.
+"""
 
 import math
 import re
@@ -13,8 +18,8 @@ from gossip_jax.runner.util.messages import announce
 
 _RETRY_INTERVAL = 0.5  # seconds
 _NAME_LENGTH = 12  # hexadecimal digits
-_PASSES = 3  # that a run of the default length makes over the longest text
-_MOST_PASSES = 10  # that it makes over any text
+_PASSES = 3  # a run of the default length makes this many passes over the longest text
+_MOST_PASSES = 10  # a run of the default length makes at most this many passes over any text
 
 
 class WorkerText(NamedTuple):
@@ -37,7 +42,7 @@ def encode(texts: Sequence[WorkerText]) -> str:
 
 
 def decode(setting: str) -> list[WorkerText]:
-    """Inverts `encode`. Raises ValueError if it is no such setting."""
+    """Returns the text of each worker from a result of `encode`. Raises ValueError if it is invalid."""
     if not re.fullmatch(r"(\w+:\d+(,\w+:\d+)*)?", setting):
         raise ValueError(f"worker_texts must be NAME:SEQUENCES,...; got {setting}")
     return [WorkerText(name, int(size)) for name, size in re.findall(r"(\w+):(\d+)", setting)]
@@ -46,8 +51,8 @@ def decode(setting: str) -> list[WorkerText]:
 def start(texts: Sequence[WorkerText], worker: int, size: int) -> int:
     """Returns where a worker starts in the order of its text, which has `size` sequences.
 
-    The readers of a text are evenly spaced. Those of different texts are interleaved, since a process
-    that was absent may turn out to have the same text.
+    The readers of a text are evenly spaced. The readers of different texts are interleaved, since a
+    process that was absent may turn out to have the same text as another.
     """
     text = texts[worker]
     distinct = list(dict.fromkeys(texts))
@@ -59,8 +64,10 @@ def start(texts: Sequence[WorkerText], worker: int, size: int) -> int:
 
 def steps_for(passes: float, texts: Sequence[WorkerText], batch_size: int) -> int:
     """Returns the fewest steps that make these passes over every text, given the global batch size."""
-    longest = max(text.sequences / texts.count(text) for text in set(texts))  # per worker
-    steps = passes * longest * len(texts) / batch_size
+    max_sequences_per_worker = max(
+        text.sequences / texts.count(text) for text in set(texts)
+    )  # per worker
+    steps = passes * max_sequences_per_worker * len(texts) / batch_size
     return max(math.ceil(round(steps, 9)), 1)  # a floating-point error must not add a step
 
 
@@ -70,8 +77,10 @@ def default_steps(texts: Sequence[WorkerText], batch_size: int, most: int) -> in
     The result is at most `most`. Above ten it is a multiple of ten, so that the run ends on an
     evaluation and can be extended.
     """
-    shortest = min(text.sequences / texts.count(text) for text in set(texts) if text.sequences)
-    steps_of_most_passes = int(_MOST_PASSES * shortest * len(texts) / batch_size)
+    min_sequences_per_worker = min(
+        text.sequences / texts.count(text) for text in set(texts) if text.sequences
+    )
+    steps_of_most_passes = int(_MOST_PASSES * min_sequences_per_worker * len(texts) / batch_size)
     limit = min(most, max(steps_of_most_passes, 1))
     steps = min(steps_for(_PASSES, texts, batch_size), limit)
     if steps <= 10:
@@ -98,15 +107,16 @@ class TextInContext(NamedTuple):
 
     text: WorkerText
     context: int
-    # "fixed": the user gave it. "least": the records need so much. "most": plain text may take less.
+    # Whether the context may change. "fixed": the user gave it. "least": the records need at least this
+    # context. "most": the data is plain text, which may also take a smaller context.
     context_is: Literal["fixed", "least", "most"]
 
 
 class Agreement(NamedTuple):
     """What the processes of a run have agreed on."""
 
-    context: int  # if it is not this process's, the process must read its text again, and ask again
-    texts: list[WorkerText]  # of each worker
+    context: int  # if this process has used another context, it must read its text and ask again
+    texts: list[WorkerText]  # the text of each worker
     begun: Mapping[str, Any] | None = None  # the settings of the run, if this process joins one
 
 
@@ -120,7 +130,10 @@ class Machines(Protocol):
     def survey(
         self, reading: TextInContext
     ) -> tuple[Mapping[int, TextInContext], Mapping[str, Any] | None]:
-        """Waits for what the processes have read, or for the settings of a run that they have begun."""
+        """Sends what this process has read, and returns what the processes have read, by their IDs.
+
+        The second result is None, or the settings of a run that they have begun without this process.
+        """
         ...
 
 
@@ -156,7 +169,7 @@ def agree(reading: TextInContext, machines: Machines, counts: Sequence[int]) -> 
 
 
 def _common_context(reports: Iterable[TextInContext]) -> int:
-    """Returns the context that a user gave, or else that of the longest record or the shortest text."""
+    """Returns the context that a user gave, or else one for the longest record or the shortest text."""
     contexts: dict[str, list[int]] = {"fixed": [], "least": [], "most": []}
     for report in reports:
         contexts[report.context_is].append(report.context)
@@ -190,11 +203,12 @@ def show(
     passes = passes_over(local_text, texts, steps, batch_size, shares)
     bound = "at most " if config["balance"] and not shares else ""
     texts_differ = len(set(texts)) > 1
-    part = (
+    readers_note = (
         f", which is that of {texts.count(local_text)} of {len(texts)} workers" if texts_differ else ""
     )
     announce(
-        f"steps: {steps:,} of {batch_size} sequences, {bound}{passes:,.2f} passes over this data{part}"
+        f"steps: {steps:,} of {batch_size} sequences, {bound}{passes:,.2f} passes over this data"
+        f"{readers_note}"
     )
     warning = "warning: in so many passes, the model may learn the data by heart"
     if round(passes) > _MOST_PASSES and steps > 1 and epochs is None:

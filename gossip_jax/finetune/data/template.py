@@ -41,7 +41,7 @@ class ChatTemplate:
 
     Attributes:
       sources: the text of each template by name. Chats with tools use "tool_use", if there is one.
-      date: as given, or "" if no template asks for it.
+      date: the date that templates get, or "" if no template asks for it.
     """
 
     def __init__(self, folder: Path, replacement: str = "", date: str = ""):
@@ -77,7 +77,7 @@ class ChatTemplate:
                 f"the model has no chat template; give one with {flag('chat_template')} FILE"
             )
         pieces: list[str] = []
-        length = 0
+        num_characters = 0
         all_variables = {"tools": None, "documents": None, **self._tokens, **variables}
         self._sandbox.steps = 0
         try:
@@ -86,13 +86,13 @@ class ChatTemplate:
                 all_variables, messages=list(messages), add_generation_prompt=to_answer
             ):
                 pieces.append(piece)
-                length += len(piece)
-                _require(length, _MAX_RENDERED, "characters")
+                num_characters += len(piece)
+                _require(num_characters, _MAX_RENDERED, "characters")
         except jinja2.TemplateSyntaxError as error:
             raise ValueError(
                 f"the chat template is invalid in its line {error.lineno}: {brief(error)}"
             ) from error
-        except Exception as error:  # its expressions may raise anything
+        except Exception as error:  # a template's expressions may raise anything
             raise ValueError(f"the chat template fails: {brief(error):.300}") from error
         return "".join(pieces).encode(errors="replace").decode()  # JSON can hold lone surrogates
 
@@ -141,6 +141,7 @@ def _named(stored: object) -> dict[str, str]:
 
 
 def _require(amount: float, limit: int, unit: str) -> None:
+    """Ends a rendering that has taken more than `limit` characters or steps."""
     if amount > limit:
         raise jinja2.TemplateRuntimeError(f"it takes more than {limit:,} {unit}, which is the limit")
 
@@ -177,7 +178,7 @@ class _Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
             return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, **more)
 
         self.globals.update(raise_exception=raise_exception, strftime_now=strftime_now)
-        self.filters["tojson"] = tojson  # Jinja's own escapes HTML and sorts the keys
+        self.filters["tojson"] = tojson  # Jinja's own filter escapes HTML and sorts the keys
         self.steps = 0
 
     def call(
@@ -188,6 +189,7 @@ class _Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         *args: Any,
         **kwargs: Any,
     ) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Calls a function for the template, and counts the call and any range against `MAX_STEPS`."""
         result = super().call(context, function, *args, **kwargs)
         self.steps += 1
         if isinstance(result, range):

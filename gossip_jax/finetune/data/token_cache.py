@@ -25,17 +25,21 @@ from gossip_jax.runner.util.files import locked
 from gossip_jax.runner.util.messages import Reporter
 
 _FORMAT = 7  # part of the cache key: raise it when the same data would give other tokens
-_DIGEST = hashlib.sha256().digest_size  # bytes of the checksum at the end of a file
-_QUIET_TOKENS = 10**5  # fewer need no report of progress
-_LENGTH = 8  # bytes that say where the tokens end
+_DIGEST_BYTES = hashlib.sha256().digest_size  # bytes of the checksum at the end of a file
+_QUIET_TOKENS = 10**5  # progress is reported only after this many tokens
+_OFFSET_BYTES = 8  # bytes before the checksum, which hold the offset at which the tokens end
 
-_uncached: dict[str, Tokens] = {}  # for the life of the process, since a pipe can be read only once
+# Tokens that are not cached on disk stay here until the process ends, since a pipe can be read only
+# once.
+_uncached: dict[str, Tokens] = {}
 
 
 class Tokens:
     """A file of tokens, their description in JSON, and a checksum. It may be deleted once it is open.
 
-    Plain text is one run of tokens. Examples are stored as packed sequences.
+    Plain text is stored as one stream of tokens. Examples, which are chats or completions, are packed
+    whole into sequences of equal length. The file holds the tokens, the JSON, the offset at which the
+    JSON starts, and the SHA-256 of all that.
 
     Attributes:
       sha256: identifies the tokens.
@@ -51,12 +55,12 @@ class Tokens:
     """
 
     def __init__(self, file: BinaryIO):
-        size = os.fstat(file.fileno()).st_size - _DIGEST
-        if size < _LENGTH or _digest(file, size) != file.read():
+        content_bytes = os.fstat(file.fileno()).st_size - _DIGEST_BYTES
+        if content_bytes < _OFFSET_BYTES or _digest(file, content_bytes) != file.read():
             raise ValueError("the token file is damaged")
         self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        end = int.from_bytes(self._map[size - _LENGTH : size])
-        about = json.loads(self._map[end : size - _LENGTH])
+        token_bytes = int.from_bytes(self._map[content_bytes - _OFFSET_BYTES : content_bytes])
+        about = json.loads(self._map[token_bytes : content_bytes - _OFFSET_BYTES])
         self.sha256: str = about["sha256"]
         self.total: int = about["total"]
         self.counted: int = about["counted"]
@@ -65,7 +69,7 @@ class Tokens:
         self.reading = msgspec.convert(about["reading"], Reading)
         self.tally = Tally(**about["tally"])
         dtype = np.dtype(about["dtype"])
-        self._tokens = np.frombuffer(self._map, dtype, end // dtype.itemsize)
+        self._tokens = np.frombuffer(self._map, dtype, token_bytes // dtype.itemsize)
 
     @property
     def is_packed(self) -> bool:
@@ -73,7 +77,10 @@ class Tokens:
         return self.packed_by is not None
 
     def num_sequences(self, context: int) -> int:
-        """How many sequences of `context` + 1 tokens there are; in plain text neighbours share one."""
+        """Returns the number of sequences of `context` + 1 tokens.
+
+        In plain text, the last token of a sequence is also the first token of the next.
+        """
         if self.is_packed:
             return len(self._tokens) // (context + 1)
         return max(self.total - 1, 0) // context
@@ -93,8 +100,8 @@ class Tokens:
 class HoldOut(NamedTuple):
     """How many of the examples are held out for validation and test."""
 
-    most: int  # sequences for each
-    least: int  # records for both
+    most: int  # the largest number of sequences in each of the two sets
+    least: int  # the smallest number of records in the two sets together
 
 
 def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) -> Tokens:
@@ -107,25 +114,25 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
     path = source.path
     directory = cache.directory("tokens")
     with reader.errors_named():
-        # Named after the path, so that the tokens of an edited text replace the old ones.
+        # The file is named after the path, so that the tokens of an edited text replace the old ones.
         name = _key(
             [os.fsdecode(path.resolve()), repr(source), encoder.tokenizer.checksum, bool(hold_out)]
         )
         excluded_version = version(source.without) if source.without else None
-        state = _key([version(path), excluded_version])
+        version_key = _key([version(path), excluded_version])
     # Plain text, whose `packed_by` is None, does not depend on the encoder.
-    usable = (None, _key([encoder.identity, hold_out]))
+    usable_encoders = (None, _key([encoder.identity, hold_out]))
     if directory is None or not (path.is_file() or path.is_dir()):
-        key = _key([name, state])
-        if key not in _uncached or _uncached[key].packed_by not in usable:
+        key = _key([name, version_key])
+        if key not in _uncached or _uncached[key].packed_by not in usable_encoders:
             with tempfile.TemporaryFile() as file:
                 _uncached[key] = _write(source, encoder, hold_out, file)
         return _uncached[key]
-    cached = directory / f"{name}-{state}.tokens"
+    cached = directory / f"{name}-{version_key}.tokens"
     with locked(directory / f"{name}.lock"):  # other processes wait while the first tokenises
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
             tokens = Tokens(file)
-            if tokens.packed_by in usable:
+            if tokens.packed_by in usable_encoders:
                 return tokens
         for stale in directory.glob(f"{name}-*"):
             stale.unlink(missing_ok=True)
@@ -143,7 +150,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
     """Tokenises data into an empty file, and opens the result."""
     reading = Reading()
     tally = Tally()
-    held_out: list[int] = []
+    held_out_sizes: list[int] = []
     rest = reader.read(source, reading)
     first = next(rest)
     records = itertools.chain([first], rest)
@@ -158,7 +165,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         length = encoder.context + 1
         if hold_out:
             pieces = packing.pack_with_held_out(
-                examples, length, hold_out.most, hold_out.least, held_out
+                examples, length, hold_out.most, hold_out.least, held_out_sizes
             )
         else:
             pieces = packing.pack(examples, length)
@@ -183,12 +190,12 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         "total": total,
         "counted": counted,
         "packed_by": None if is_plain else _key([encoder.identity, hold_out]),
-        "held_out": held_out,
+        "held_out": held_out_sizes,
         "dtype": (encoder.tokenizer.dtype if is_plain else packing.DTYPE).str,
         "reading": dataclasses.asdict(reading),
         "tally": dataclasses.asdict(tally),
     }
-    trailer = json.dumps(about).encode() + file.tell().to_bytes(_LENGTH)
+    trailer = json.dumps(about).encode() + file.tell().to_bytes(_OFFSET_BYTES)
     digest.update(trailer)
     _append(file, trailer + digest.digest())
     return Tokens(file)

@@ -53,7 +53,7 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
         "tie_word_embeddings": True,
     },
 }
-_NULLABLE = ("sliding_window", "num_key_value_heads")  # null means "none", not "the default"
+_NULLABLE = ("sliding_window", "num_key_value_heads")  # here null turns the feature off
 
 # Fields that change the computation, with the only value that is implemented. Null or absent is also
 # accepted. Fields that transformers does not know are ignored here, as they are there.
@@ -101,21 +101,22 @@ class Rope:
     def _frequencies(self, head_dim: int) -> np.ndarray:
         """Returns the angle per position of each pair of features, [head_dim / 2]."""
         pairs = np.arange(head_dim // 2)
-        plain = self.rope_theta ** (-2.0 * pairs / head_dim)
-        rotations = plain * self.original_max_position_embeddings / (2 * math.pi)
+        unscaled = self.rope_theta ** (-2.0 * pairs / head_dim)
+        # The number of full turns that each pair makes over the context of pretraining.
+        rotations = unscaled * self.original_max_position_embeddings / (2 * math.pi)
         # The share of each frequency that is divided by `factor`.
         if self.rope_type == "linear":
-            scaled = 1.0
+            scaled_share = 1.0
         elif self.rope_type == "llama3":
-            scaled = 1 - _ramp(rotations, self.low_freq_factor, self.high_freq_factor)
+            scaled_share = 1 - _ramp(rotations, self.low_freq_factor, self.high_freq_factor)
         elif self.rope_type == "yarn":
             # The indices of the pairs that rotate `beta_fast` and `beta_slow` times.
             fast = head_dim / 2 * math.log(rotations[0] / self.beta_fast, self.rope_theta)
             slow = head_dim / 2 * math.log(rotations[0] / self.beta_slow, self.rope_theta)
-            scaled = _ramp(pairs, max(math.floor(fast), 0), min(math.ceil(slow), head_dim - 1))
+            scaled_share = _ramp(pairs, max(math.floor(fast), 0), min(math.ceil(slow), head_dim - 1))
         else:  # "dynamic" scales only beyond max_position_embeddings, which a context cannot exceed
-            scaled = 0.0
-        return plain * (1 - scaled + scaled / self.factor)
+            scaled_share = 0.0
+        return unscaled * (1 - scaled_share + scaled_share / self.factor)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -124,7 +125,7 @@ class LayerType:
 
     Attributes:
       rope: the position embedding, if the layer has one.
-      window: the number of tokens that each attends to, itself included. None for all before it.
+      window: the number of tokens that a token attends to, itself included. None for all earlier ones.
     """
 
     rope: Rope | None
@@ -231,6 +232,7 @@ def _attention_scale(config: Mapping[str, Any], head_dim: int) -> float:
 
 
 def _check_supported(config: Mapping[str, Any]) -> None:
+    """Raises ValueError if the config asks for a family or a feature that is not implemented."""
     model_type = config.get("model_type")
     if not isinstance(model_type, str) or model_type not in _CLASSES:
         raise _unsupported("model_type", model_type, ", ".join(_CLASSES))
@@ -256,29 +258,29 @@ def _check_supported(config: Mapping[str, Any]) -> None:
 def _layer_types(config: Mapping[str, Any], max_positions: int) -> tuple[LayerType, ...]:
     """Returns each layer's position embedding and window, by the rules of the model's family."""
     family = config["model_type"]
-    count = _count(config, "num_hidden_layers")
-    if count > MAX_LAYERS:
-        raise ValueError(f"num_hidden_layers must be at most {MAX_LAYERS}; got {count}")
-    numbers = range(1, count + 1)
+    num_layers = _count(config, "num_hidden_layers")
+    if num_layers > MAX_LAYERS:
+        raise ValueError(f"num_hidden_layers must be at most {MAX_LAYERS}; got {num_layers}")
+    layer_numbers = range(1, num_layers + 1)
     window = _count(config, "sliding_window") if "sliding_window" in config else None
-    has_rope = [True] * count
-    slides = [window is not None] * count
+    has_rope = [True] * num_layers
+    slides = [window is not None] * num_layers
     if family == "gemma3_text":
         period = _count(config, "sliding_window_pattern", 6)
-        slides = [number % period != 0 for number in numbers]
+        slides = [number % period != 0 for number in layer_numbers]
     elif family == "smollm3":
         period = _count(config, "no_rope_layer_interval", 4)
-        has_rope = [number % period != 0 for number in numbers]
+        has_rope = [number % period != 0 for number in layer_numbers]
         has_rope = _per_layer(config, "no_rope_layers", (0, 1), has_rope)  # 1 means that it has RoPE
         uses_window = window is not None and _flag(config, "use_sliding_window")
         slides = [uses_window and not rotates for rotates in has_rope]
     elif family in ("qwen2", "qwen3"):
         if not _flag(config, "use_sliding_window"):
             window = None
-        num_full = config.get("max_window_layers", 28) if window else count
+        num_full = config.get("max_window_layers", 28) if window else num_layers
         if type(num_full) is not int:
             raise ValueError(f"max_window_layers must be an integer; got {json.dumps(num_full)}")
-        slides = [number > num_full for number in numbers]
+        slides = [number > num_full for number in layer_numbers]
     allowed = (_FULL, _SLIDING) if window else (_FULL,)
     default_kinds = [_SLIDING if is_sliding else _FULL for is_sliding in slides]
     kinds = _per_layer(config, "layer_types", allowed, default_kinds)
@@ -304,15 +306,20 @@ def _per_layer(
 
 
 def _for_layers(config: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
-    """The config with the RoPE settings of one kind of layer. Only Gemma's differ."""
-    by_kind = config.get("rope_parameters", {})
-    if config["model_type"] != "gemma3_text" or not isinstance(by_kind, dict):
+    """Returns the config with the RoPE settings of the layers with full or with sliding attention.
+
+    `kind` is `_FULL` or `_SLIDING`. The settings of the two differ only in Gemma.
+    """
+    rope_by_kind = config.get("rope_parameters", {})
+    if config["model_type"] != "gemma3_text" or not isinstance(rope_by_kind, dict):
         return config
-    unknown = by_kind.keys() - {_FULL, _SLIDING}
+    unknown = rope_by_kind.keys() - {_FULL, _SLIDING}
     if unknown:
         name = min(unknown)
-        raise _unsupported(f"rope_parameters.{name}", by_kind[name], f"{_FULL} and {_SLIDING} only")
-    parameters = by_kind.get(kind) or {}
+        raise _unsupported(
+            f"rope_parameters.{name}", rope_by_kind[name], f"{_FULL} and {_SLIDING} only"
+        )
+    parameters = rope_by_kind.get(kind) or {}
     if kind == _SLIDING:
         theta = _positive(config, "rope_local_base_freq", 10_000.0)
         return {"rope_parameters": parameters, "rope_theta": theta}
@@ -323,6 +330,7 @@ def _for_layers(config: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
 
 
 def _rope(config: Mapping[str, Any], max_positions: int) -> Rope:
+    """Reads the RoPE settings of a config. Raises ValueError if one is invalid or unsupported."""
     # transformers 5 writes rope_parameters; earlier versions write rope_scaling and rope_theta.
     section = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
     parameters = config.get(section, {})
@@ -342,9 +350,9 @@ def _rope(config: Mapping[str, Any], max_positions: int) -> Rope:
         raise _unsupported(f"{section}.{name}", parameters[name], "null")
     if rope_type != "default" and "factor" not in parameters:
         raise ValueError(f"{section} of type {rope_type} has no factor")
-    original = "original_max_position_embeddings"
+    original_key = "original_max_position_embeddings"
     parameters.setdefault("rope_theta", config.get("rope_theta", 10_000.0))
-    parameters[original] = config.get(original, parameters.get(original, max_positions))
+    parameters[original_key] = config.get(original_key, parameters.get(original_key, max_positions))
     numbers: dict[str, Any] = {name: _positive(parameters, name) for name in parameters}
     return Rope(rope_type=rope_type, **numbers)
 
@@ -366,6 +374,7 @@ def _unsupported(name: str, value: Any, supported: str) -> ValueError:
 
 
 def _count(config: Mapping[str, Any], name: str, default: int | None = None) -> int:
+    """Returns a field that must be a positive int32, or raises ValueError."""
     value = config.get(name, default)
     if type(value) is not int or not 0 < value < 2**31:
         raise ValueError(f"{name} must be a positive integer; got {json.dumps(value)}")

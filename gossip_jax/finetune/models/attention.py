@@ -1,6 +1,9 @@
 """Causal grouped-query attention in memory that is linear in the length of the sequence.
 
-Queries are [B, T, heads, head_dim]; keys and values are [B, T, key-value heads, head_dim].
+Queries are [B, T, heads, head_dim]; keys and values are [B, T, key-value heads, head_dim]. B is the
+batch size and T the length of a sequence. A *group* is the query heads that share one key-value head.
+A long sequence is cut into *blocks* of `width` tokens. A token's *reach* is the number of earlier
+tokens that it attends to.
 
 References:
   Dao, FlashAttention-2, arXiv:2307.08691.
@@ -71,7 +74,10 @@ def dense(
     positions: Array | None = None,
     start: Array | int = 0,
 ) -> Array:
-    """As `attend`, with all scores at once. `start` is the index of the first query among the keys."""
+    """Computes causal attention with all scores at once. `attend` describes the shared arguments.
+
+    `start` is the index of the first query among the keys, which may come from a cache.
+    """
     indices = start + jnp.arange(query.shape[1])[None]
     distance = indices[:, :, None] - jnp.arange(key.shape[1])[None, None]
     reach = _reach(indices if positions is None else positions, window)
@@ -114,19 +120,19 @@ def _blockwise(
     """Computes attention in equal blocks, for only those pairs of blocks that the mask leaves."""
     batch_size, length, heads, head_dim = query.shape
     key_heads = key.shape[2]
-    count = math.ceil(length / block)
-    width = math.ceil(length / count)
-    blocks_back = count if window is None else math.ceil((window - 1) / width)
+    num_blocks = math.ceil(length / block)
+    width = math.ceil(length / num_blocks)
+    blocks_back = num_blocks if window is None else math.ceil((window - 1) / width)
     pairs: list[tuple[int, int]] = []
-    for query_block in range(count):
+    for query_block in range(num_blocks):
         for key_block in range(max(query_block - blocks_back, 0), query_block + 1):
             pairs.append((query_block, key_block))
 
     def blocks(x: Array) -> Array:
-        """From [B, T, groups · group size, F] to [count, B, groups, width · group size, F]."""
-        x = jnp.pad(x, [(0, 0), (0, count * width - length), (0, 0), (0, 0)])
-        x = x.reshape(batch_size, count, width, key_heads, -1, x.shape[-1])
-        return x.transpose(1, 0, 3, 2, 4, 5).reshape(count, batch_size, key_heads, -1, x.shape[-1])
+        """Cuts [B, T, groups · group size, F] into [num_blocks, B, groups, width · group size, F]."""
+        x = jnp.pad(x, [(0, 0), (0, num_blocks * width - length), (0, 0), (0, 0)])
+        x = x.reshape(batch_size, num_blocks, width, key_heads, -1, x.shape[-1])
+        return x.transpose(1, 0, 3, 2, 4, 5).reshape(num_blocks, batch_size, key_heads, -1, x.shape[-1])
 
     reach = _reach(jnp.arange(length)[None] if positions is None else positions, window)
     reach = blocks(jnp.broadcast_to(reach[:, :, None, None], (*query.shape[:3], 1)))
@@ -140,8 +146,8 @@ def _blockwise(
     output = jnp.asarray(
         _flash(blocks(query), blocks(key), blocks(value), reach, is_needed, scale, tuple(pairs))
     )
-    output = output.reshape(count, batch_size, key_heads, width, -1).transpose(1, 0, 3, 2, 4)
-    return output.reshape(batch_size, count * width, heads, head_dim)[:, :length]
+    output = output.reshape(num_blocks, batch_size, key_heads, width, -1).transpose(1, 0, 3, 2, 4)
+    return output.reshape(batch_size, num_blocks * width, heads, head_dim)[:, :length]
 
 
 Pairs = tuple[tuple[int, int], ...]
@@ -161,7 +167,19 @@ def _forward(
     scale: float,
     pairs: Pairs,
 ) -> tuple[Array, Saved]:
-    """Attention on blocks. The backward pass recomputes the scores instead of storing them."""
+    """Computes attention on blocks, and returns the output with what the backward pass needs.
+
+    The backward pass recomputes the scores instead of storing them.
+
+    Args:
+      query: [blocks, B, groups, width · group size, head_dim]. The output has this shape too.
+      key: [blocks, B, groups, width, head_dim].
+      value: the values, shaped like `key`.
+      reach: the reach of each query, int [blocks, B, groups, width · group size, 1].
+      is_needed: bool [pairs], False for the pairs that may be skipped; or None for all pairs.
+      scale: multiplies the scores.
+      pairs: the pairs of blocks in which a query may attend to a key.
+    """
     # The masks are equal in all layers. Unless they depend on the queries, differentiation moves them
     # out of the scan over layers, and stores those of all pairs.
     query, indices = lax.optimization_barrier((query, jnp.array(pairs)))
@@ -192,11 +210,15 @@ def _forward(
 def _backward(
     scale: float, pairs: Pairs, saved: Saved, d_output: Array
 ) -> tuple[Array, Array, Array, None, None]:
+    """Returns the gradients of the blocks of queries, keys and values, one pair of blocks at a time."""
     (query, key, value, reach, output, log_total), is_needed = saved
     indices = jnp.array(pairs)
     # For each query, the mean of the weights' gradients under those weights.
-    mean = jnp.sum(d_output.astype(jnp.float32) * output.astype(jnp.float32), axis=-1, keepdims=True)
-    # On CPU, a product that sums over the rows of both matrices takes three times as long.
+    mean_d_weights = jnp.sum(
+        d_output.astype(jnp.float32) * output.astype(jnp.float32), axis=-1, keepdims=True
+    )
+    # On CPU, a product that sums over the rows of both matrices takes three times as long. So the
+    # gradients of the keys and values are accumulated in transposed form.
     query_t = query.mT
     d_output_t = d_output.mT
 
@@ -204,7 +226,7 @@ def _backward(
         i, j = indices[pair]
         d_query, d_key, d_value = carry
         weights = jnp.exp(_scores(query[i], key[j], reach[i], i - j, scale) - log_total[i])
-        d_scores = scale * weights * (_product("qf,kf->qk", d_output[i], value[j]) - mean[i])
+        d_scores = scale * weights * (_product("qf,kf->qk", d_output[i], value[j]) - mean_d_weights[i])
         weights = weights.astype(query.dtype)
         d_scores = d_scores.astype(query.dtype)
         return (
@@ -229,18 +251,24 @@ _flash.defvjp(_forward, _backward)
 
 
 def _scores(query: Array, key: Array, reach: Array, blocks_back: Array, scale: float) -> Array:
-    """The masked scores of one pair of blocks, float32 [B, groups, width · group size, width]."""
+    """Returns the masked scores of one pair of blocks, float32 [B, groups, width · group size, width].
+
+    The block of keys lies `blocks_back` blocks before the block of queries.
+    """
     rows = query.shape[2]
     width = key.shape[2]
     group_size = rows // width
-    within = jnp.arange(rows)[:, None] // group_size - jnp.arange(width)[None]
-    distance = (blocks_back * width + within)[None, None]
+    distance_in_block = jnp.arange(rows)[:, None] // group_size - jnp.arange(width)[None]
+    distance = (blocks_back * width + distance_in_block)[None, None]
     scores = scale * _product("qf,kf->qk", query, key)
     return jnp.where((distance >= 0) & (distance <= reach), scores, _MASKED)
 
 
 def _product(axes: str, left: Array, right: Array) -> Array:
-    """A matrix product for each sequence and group, summed in float32."""
+    """Returns a matrix product for each sequence and group, summed in float32.
+
+    `axes` gives the einsum of the last two axes, where q counts queries, k keys and f features.
+    """
     batched = "bg" + axes.replace(",", ",bg").replace("->", "->bg")
     return jnp.einsum(batched, left, right, preferred_element_type=jnp.float32)
 
@@ -250,13 +278,14 @@ def _put(blocks: Array, index: Array, block: Array) -> Array:
 
 
 def _cudnn(query: Array, key: Array, value: Array, scale: float, window: int | None) -> Array:
-    sizes = None if window is None else (window - 1, 0)
+    sizes = None if window is None else (window - 1, 0)  # the tokens before and after each query
     return jax.nn.dot_product_attention(
         query, key, value, scale=scale, is_causal=True, local_window_size=sizes, implementation="cudnn"
     )
 
 
 def _can_use_cudnn(query: Array, key: Array, scale: float, window: int | None) -> bool:
+    """Whether cuDNN's kernel may be used. It must first pass a trial on random inputs, in `agrees`."""
     # With FSDP, XLA would have to partition the kernel, which the trial does not cover.
     if not is_on_gpu() or query.dtype != jnp.bfloat16 or skipping_loop.is_partitioned():
         return False

@@ -6,6 +6,8 @@ compute type where it is used (see `cast`). LoRA adapters are a second collectio
 
 A projection in 4 bits has "codes" and "scales" in place of its "weight". If that is so only in some
 layers, the others' weights are stacked under `UNQUANTISED`, and "row" is a layer's index there, or -1.
+To *widen* a projection is to convert it from 4 bits to floats. B is the batch size, and T the number of
+tokens in a sequence.
 """
 
 import functools
@@ -43,8 +45,12 @@ _STORE_PRODUCTS = jax.checkpoint_policies.save_only_these_names(_PRODUCT, attent
 BLOCK = 2**21
 """On CPUs, the entries of the output embedding that take part in one matrix product."""
 
-_STATE_COPIES = 8  # of the trained parameters: with gradients, moments, and a protocol's buffers
-_SHARE = 0.5  # of the remaining memory; the rest is for one layer's temporaries and the logits
+# A worker is assumed to hold this many copies of the trained parameters, counting the gradients, the
+# optimizer's moments and a protocol's buffers.
+_STATE_COPIES = 8
+# Stored activations may take this share of the remaining memory. The rest is for one layer's
+# temporaries and the logits.
+_ACTIVATION_SHARE = 0.5
 
 
 class Places(NamedTuple):
@@ -64,7 +70,8 @@ class Llama(nn.Module):
 
     Attributes:
       architecture: the shape of the model.
-      dtype: of activations and matrix products. Norms, RoPE, softmax and logits are float32.
+      dtype: the compute type, which activations and matrix products have. Norms, RoPE, softmax and
+        logits are float32.
       lora_scale: multiplies the output of adapters: alpha / rank.
       remat: whether to recompute each layer in the backward pass instead of storing its matrix
         products, which `activation_bytes` counts.
@@ -98,14 +105,13 @@ class Llama(nn.Module):
         architecture = self.architecture
         table = Embedding(architecture.vocab_size, architecture.hidden_size, name="embed_tokens")()
         if not architecture.tie_word_embeddings:
-            Embedding(
-                architecture.vocab_size, architecture.hidden_size, name="lm_head"
-            )()  # for `logits`
-        packed = None
+            # This call only declares the weight, which `output_embedding` reads.
+            Embedding(architecture.vocab_size, architecture.hidden_size, name="lm_head")()
+        packed_positions = None
         if segments is not None:
             indices = jnp.arange(tokens.shape[1])[None]
             is_first = segments != jnp.roll(segments, 1, axis=1)
-            packed = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
+            packed_positions = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
         layer = Layer
         if not self.is_initializing():
             # The weights are widened within `remat`, so that the backward pass does not store them.
@@ -130,7 +136,7 @@ class Llama(nn.Module):
         type_indices = jnp.array(
             [distinct.index(layer_type) for layer_type in architecture.layer_types]
         )
-        x, cache = layers(x, cache, type_indices, Places(start, packed))
+        x, cache = layers(x, cache, type_indices, Places(start, packed_positions))
         return RMSNorm(architecture, name="norm")(x), cache
 
     @nn.nowrap
@@ -146,14 +152,14 @@ class Llama(nn.Module):
     def empty_cache(self, batch_size: int, length: int) -> Cache:
         """A key-value cache for `length` positions."""
         architecture = self.architecture
-        size = (
+        shape = (
             architecture.num_hidden_layers,
             batch_size,
             length,
             architecture.num_key_value_heads,
             architecture.head_dim,
         )
-        return jnp.zeros(size, self.dtype), jnp.zeros(size, self.dtype)
+        return jnp.zeros(shape, self.dtype), jnp.zeros(shape, self.dtype)
 
 
 def cast(weight: Array, dtype: DTypeLike) -> Array:
@@ -176,7 +182,7 @@ def _widened(
     for block, name, _ in quantised:
         codes = flat.pop((block, name, "codes"))
         scales = flat.pop((block, name, "scales"))
-        if skipping_loop.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
+        if skipping_loop.is_partitioned():  # FSDP must gather the 4-bit codes, not the widened weight
             codes, scales = lax.with_sharding_constraint((codes, scales), jax.P())
         shape = weight_shapes(architecture)["layers"][block][name]["weight"].shape[1:]
         weight = nf4.widen(codes, scales, shape).astype(dtype)
@@ -188,7 +194,7 @@ def _widened(
 
 
 def logits(hidden: Array, output_embedding: Array) -> Array:
-    """From hidden states [..., hidden_size] to float32 [..., vocab_size]."""
+    """Returns the logits of hidden states [..., hidden_size], as float32 [..., vocab_size]."""
 
     def product(rows: Array) -> Array:
         return jnp.einsum("...i,oi->...o", hidden, rows, preferred_element_type=jnp.float32)
@@ -283,7 +289,7 @@ class Attention(nn.Module):
     def __call__(
         self, x: Array, cache: Cache | None, type_index: Array, places: Places
     ) -> tuple[Array, Cache | None]:
-        """From [B, T, hidden_size] to the same shape; `cache` is that of this layer."""
+        """From [B, T, hidden_size] to the same shape; `cache` holds only this layer's entries."""
         architecture = self.architecture
 
         def project(name: str, heads: int) -> Array:
@@ -424,31 +430,36 @@ def activation_bytes(architecture: Architecture, tokens: int, dtype: DTypeLike) 
 
 
 def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
-    """Whether storing these bytes for each worker might exhaust the memory. Call it within the step.
+    """Whether storing the activations might exhaust the memory. Call it within the step.
 
     It reads the memory's size and not its present use, so a machine always decides the same.
+
+    Args:
+      activations: the bytes that one worker would store, from `activation_bytes`.
+      params: one worker's trained parameters.
+      frozen: the frozen weights, which the workers of a device share.
     """
     try:
         workers = axis.bound("workers")
     except ValueError:  # asynchronous workers are threads, usually one for each device
         workers = axis.Axis(None, None, jax.local_device_count(), 1)
     if jax.default_backend() == "cpu":  # the other processes may be on this host too
-        limit = memory.host_limit()
+        limit_bytes = memory.host_limit()
         num_workers = workers.size
         frozen_copies = jax.process_count()
     else:
         statistics = [device.memory_stats() or {} for device in jax.local_devices()]
-        limit = min(entry.get("bytes_limit", 0) for entry in statistics)
+        limit_bytes = min(entry.get("bytes_limit", 0) for entry in statistics)
         num_workers = workers.num_replicas
         frozen_copies = 1
-    held = frozen_copies * traffic.num_bytes(frozen) + num_workers * _STATE_COPIES * traffic.num_bytes(
-        params
-    )
-    return num_workers * activations > _SHARE * (limit - held)
+    frozen_bytes = frozen_copies * traffic.num_bytes(frozen)
+    state_bytes = num_workers * _STATE_COPIES * traffic.num_bytes(params)
+    held_bytes = frozen_bytes + state_bytes
+    return num_workers * activations > _ACTIVATION_SHARE * (limit_bytes - held_bytes)
 
 
 def times_transpose(x: Array, weight: Array) -> Array:
-    """From [N, in] and [out, in] to [N, out], with a faster gradient of the weight on CPU."""
+    """Returns `x @ weight.T` for x [N, in] and weight [out, in], with a faster gradient on CPU."""
     # A supervisor traces one token for the shapes of the weights, and must create no backend.
     if len(x) > 1 and is_on_cpu():
         return _product_on_cpu(x, weight)

@@ -24,7 +24,8 @@ from gossip_jax.runner.util.flag_names import flag
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 
-# Fields that change what an adapter computes. Other variants show in tensors that LoRA does not have.
+# The fields of an adapter's config that change what it computes. Other variants of LoRA are recognised
+# by tensors that plain LoRA does not have.
 _VARIANTS = (
     "alora_invocation_tokens",
     "alpha_pattern",
@@ -72,9 +73,10 @@ class Lora:
         return self.alpha / self.rank
 
     def init(self, architecture: Architecture, key: Array) -> PyTree:
-        """The "lora" collection of `llama.Llama`, float32: `start`, or initialised as PEFT does.
+        """Returns the initial adapters, as the float32 "lora" collection of `llama.Llama`.
 
-        Then A is uniform within ±1 / √fan_in and B is zero, so training starts at the pretrained model.
+        They are `start`, if that is given. Otherwise, as in PEFT, A is uniform within ±1 / √fan_in and
+        B is zero, so that training starts at the pretrained model.
         """
         if self.start is not None:
             return jax.tree.map(jnp.asarray, self.start)
@@ -108,7 +110,9 @@ def configured(config: FinetuneConfig, architecture: Architecture) -> Lora | Non
 
 
 def pinned(config: FinetuneConfig) -> FinetuneConfig:
-    """The settings for a run to store: with the path, rank, alpha and targets of its `adapter`.
+    """Returns the settings with the path, checksum, rank, alpha and targets of their `adapter`, if any.
+
+    A run stores these, so that it can tell when it resumes whether the adapter has changed.
 
     Raises:
       ValueError: a setting is neither the default nor the adapter's.
@@ -151,7 +155,7 @@ class Adapter:
 
     Attributes:
       rank: the inner dimension of B A.
-      alpha: such that B A is scaled by alpha / rank, also for rank-stabilised LoRA.
+      alpha: B A is scaled by alpha / rank. The alpha of rank-stabilised LoRA is converted to this form.
       targets: the linear layers that it adapts.
       file: its weights.
 
@@ -188,7 +192,7 @@ class Adapter:
             raise ValueError(f"{self.file} adapts none of {', '.join(LORA_TARGETS)}")
 
     def load(self, shapes: PyTree) -> PyTree:
-        """The "lora" collection that has these shapes, float32; raises ValueError if they differ."""
+        """Reads the float32 "lora" collection. Raises ValueError if it does not have these shapes."""
         problem = f"{self.file} does not fit the model"
         flat: Any = traverse_util.flatten_dict(shapes)
         loaded = {}

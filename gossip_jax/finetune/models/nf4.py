@@ -2,7 +2,7 @@
 
 A flattened weight is cut into blocks. Each block stores its largest magnitude as a scale, and each
 entry the index of the nearest of 16 levels. Quantising uses NumPy, so all machines get the same codes.
-qwix has these levels too, but its blocks follow an axis and its codes are not packed in this way.
+The library qwix has these levels too, but its blocks follow an axis and it packs codes differently.
 
 In a file of bitsandbytes, beside the packed tensor NAME are NAME.absmax (the scales), NAME.quant_map
 (the levels) and a tensor of JSON with the shape. With double quantisation, the scales are 8-bit codes
@@ -24,7 +24,7 @@ from jax import Array
 from gossip_jax.runner.util.errors import prefixed
 from gossip_jax.runner.util.flag_names import flag
 
-BLOCK = 64
+BLOCK = 64  # entries that share a scale
 # fmt: off
 LEVELS = np.array([
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453,
@@ -35,7 +35,7 @@ LEVELS = np.array([
 # fmt: on
 
 _PAIRS = np.stack([LEVELS.repeat(16), np.tile(LEVELS, 16)], axis=1)  # the two levels of each byte
-_CACHED = 1024  # blocks that are quantised together
+_BLOCKS_AT_ONCE = 1024  # blocks that are quantised together
 
 STATE = ".quant_state.bitsandbytes__nf4"
 SUFFIXES = (STATE, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
@@ -46,11 +46,11 @@ _Size = Annotated[int, msgspec.Meta(gt=0, lt=2**31)]
 class Quantised(NamedTuple):
     """A weight, padded to whole blocks."""
 
-    codes: np.ndarray  # uint8, two entries a byte, the first in the high bits
+    codes: np.ndarray  # uint8, two entries per byte, the first in the high bits
     scales: np.ndarray  # float32, one for each block
 
     def to_float32(self, shape: tuple[int, ...]) -> np.ndarray:
-        """The values that `widen` computes, on the host."""
+        """Dequantises the weight on the host, with the same result as `widen`."""
         blocks = _PAIRS.take(self.codes, axis=0).reshape(-1, BLOCK)
         blocks *= self.scales[:, None]
         return blocks.ravel()[: math.prod(shape)].reshape(shape)
@@ -70,14 +70,16 @@ def quantise(weight: np.ndarray) -> Quantised:
     flat = weight.ravel()
     codes = []
     scales = []
-    for start in range(0, flat.size, _CACHED * BLOCK):
-        piece = flat[start : start + _CACHED * BLOCK].astype(np.float32)
+    for start in range(0, flat.size, _BLOCKS_AT_ONCE * BLOCK):
+        piece = flat[start : start + _BLOCKS_AT_ONCE * BLOCK].astype(np.float32)
         blocks = np.pad(piece, (0, -piece.size % BLOCK)).reshape(-1, BLOCK)
         block_scales = np.abs(blocks).max(axis=1)
         scales.append(block_scales)
         blocks *= 1 / np.maximum(block_scales[:, None], 1e-38)
         indices = np.zeros(blocks.size, np.uint8)
-        for middle in (LEVELS[:-1] + LEVELS[1:]) / 2:  # unlike a search, this is vectorised
+        # The index of the nearest level is the number of midpoints between levels that an entry
+        # exceeds. Unlike a search, counting them is vectorised.
+        for middle in (LEVELS[:-1] + LEVELS[1:]) / 2:
             indices += (blocks.ravel() > middle).view(np.uint8)
         codes.append(indices[::2] * 16 + indices[1::2])
     return Quantised(np.concatenate(codes), np.concatenate(scales))
@@ -85,6 +87,7 @@ def quantise(weight: np.ndarray) -> Quantised:
 
 def widen(codes: Array, scales: Array, shape: tuple[int, ...]) -> Array:
     """Dequantises the fields of a `Quantised` to a float32 weight of this shape."""
+    # Each byte holds two indices: the first in its high 4 bits, and the second in its low 4 bits.
     indices = (codes.astype(jnp.uint32)[:, None] >> np.array([[4, 0]], np.uint32)) & 15
     levels = jnp.asarray(LEVELS).at[indices.reshape(-1, BLOCK)].get(mode="promise_in_bounds")
     blocks = levels * scales[:, None]
@@ -92,6 +95,8 @@ def widen(codes: Array, scales: Array, shape: tuple[int, ...]) -> Array:
 
 
 class _State(msgspec.Struct):
+    """The JSON that bitsandbytes stores with a weight. "nested" refers to double quantisation."""
+
     shape: tuple[_Size, ...]
     blocksize: _Size
     nested_blocksize: _Size | None = None
@@ -115,9 +120,12 @@ def require_nf4(config: object) -> None:
 
 
 def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
-    """Assembles a weight from its tensors, given by suffix. Raises ValueError if they do not fit."""
+    """Assembles a weight from the tensors of bitsandbytes. Raises ValueError if they do not fit.
+
+    `tensor` reads the tensor whose name is the weight's name with a suffix, such as ".absmax".
+    """
     state = parse_state(tensor(STATE))
-    size = math.prod(state.shape)
+    num_entries = math.prod(state.shape)
     blocks = num_blocks(state.shape)
     if state.blocksize % BLOCK:
         raise ValueError(f"its blocksize {state.blocksize} is not a multiple of {BLOCK}")
@@ -131,19 +139,19 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     # The levels may have been saved in 16 bits. bitsandbytes computes with the exact ones.
     if not np.allclose(vector(".quant_map", 16).astype(np.float32), LEVELS, rtol=2**-8):
         raise ValueError("its quant_map is not that of NF4")
-    scales = vector(".absmax", _ceil_divide(size, state.blocksize))
+    scales = vector(".absmax", _ceil_divide(num_entries, state.blocksize))
     nested = state.nested_blocksize  # only with double quantisation
     if (scales.dtype == np.uint8) != bool(nested):
         raise ValueError(f"its absmax has type {scales.dtype}")
     if nested:
-        outer = vector(".nested_absmax", _ceil_divide(len(scales), nested)).astype(np.float32)
+        outer_scales = vector(".nested_absmax", _ceil_divide(len(scales), nested)).astype(np.float32)
         levels = vector(".nested_quant_map", 256).astype(np.float32)
-        scales = levels[scales] * outer[np.arange(len(scales)) // nested] + state.nested_offset
+        scales = levels[scales] * outer_scales[np.arange(len(scales)) // nested] + state.nested_offset
     if not np.isfinite(scales).all():
         raise ValueError("its scales contain NaN or infinity")
-    codes = tensor("").ravel().view(np.uint8)  # for FSDP they are stored as floats
-    if len(codes) != (size + 1) // 2:
-        raise ValueError(f"it has {len(codes)} bytes, not {(size + 1) // 2}")
+    codes = tensor("").ravel().view(np.uint8)  # a model saved for FSDP stores its codes as floats
+    if len(codes) != (num_entries + 1) // 2:
+        raise ValueError(f"it has {len(codes)} bytes, not {(num_entries + 1) // 2}")
     return Quantised(
         np.pad(codes, (0, -len(codes) % (BLOCK // 2))),
         scales.astype(np.float32)[np.arange(blocks) // (state.blocksize // BLOCK)],

@@ -42,7 +42,8 @@ class Pretrained:
                 "applies",
                 stacklevel=2,
             )
-        # A folder's revision is WEIGHTS-DESCRIPTION, two checksums. Older runs lack the second.
+        # A folder's revision is WEIGHTS-DESCRIPTION, a checksum of the weights and a checksum of the
+        # config and the tokenizer. Older runs lack the second.
         self._expected = revision if revision and self.is_local else ""
         _, _, description = self._expected.partition("-")
         if description and description != self._description_checksum():

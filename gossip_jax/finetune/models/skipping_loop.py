@@ -10,7 +10,7 @@ from jax import Array, lax
 def sparse_loop[Carry](
     count: int, body: Callable[[Array, Carry], Carry], start: Carry, is_needed: Array | None
 ) -> Carry:
-    """As `lax.fori_loop(0, count, body, start)`, but not differentiable.
+    """Runs the needed iterations of `lax.fori_loop(0, count, body, start)`. It is not differentiable.
 
     Args:
       count: the number of iterations.

@@ -1,4 +1,7 @@
-"""A model's tokenizer, for documents of any length."""
+"""A model's tokenizer, for documents of any length.
+
+A long document is split into *pieces* of a few thousand characters, which are encoded separately.
+"""
 
 import functools
 import hashlib
@@ -19,7 +22,9 @@ from gossip_jax.runner.util.files import brief
 _CONFIG = "tokenizer_config.json"
 _FLAGS = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
 _PIECE = 8192  # characters encoded in one call
-_LAST_TOKENS = 8  # white space may follow the end-of-sequence token of a text
+# This many of a text's last tokens are searched for the end-of-sequence token, since white space may
+# follow that token.
+_LAST_TOKENS = 8
 _BATCH = 32  # pieces encoded in parallel
 # These patterns are greedy, so they find the last single space between words, or the last line break.
 _BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
@@ -57,7 +62,11 @@ class Tokenizer:
     """
 
     def __init__(self, folder: Path, architecture: Architecture, is_literal: bool = False):
-        """With `is_literal`, tokenizer_config.json changes no token; see `Reader.UNREPAIRED`."""
+        """Reads the tokenizer in a model's folder.
+
+        With `is_literal`, tokenizer.json is used without the changes that tokenizer_config.json asks
+        for. Runs that began with `Reader.UNREPAIRED` or an earlier reader need this to resume.
+        """
         path = folder / "tokenizer.json"
         if not path.exists():
             raise ValueError(
@@ -83,6 +92,7 @@ class Tokenizer:
             raise ValueError(f"{path} is damaged: {brief(error)}") from error
         self._path = path
         self._vocab_size = architecture.vocab_size
+        # The start tokens are those that precede a sample text only if special tokens are added.
         marked = self._tokenizer.encode(_LEAD).ids
         plain = self.encode(_LEAD)
         self.start: list[int] = marked[: marked.index(plain[0])] if plain else []
@@ -101,7 +111,7 @@ class Tokenizer:
         return self._checked(self._tokenizer.encode(text, add_special_tokens=False).ids)
 
     def encode_all(self, texts: list[str]) -> list[list[int]]:
-        """Like `encode`, for several texts in parallel."""
+        """Returns the tokens of several short texts, without `start` and `end`, encoded in parallel."""
         encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
         return [self._checked(encoding.ids) for encoding in encodings]
 
@@ -132,7 +142,7 @@ class Tokenizer:
                 texts.add(spelling)
         longest_first = sorted(texts, key=len, reverse=True)
         pattern = "|".join(re.escape(text) for text in longest_first)
-        return re.compile(pattern or "(?!)")  # the latter matches nothing
+        return re.compile(pattern or "(?!)")  # "(?!)" matches nothing
 
     def encode_documents(
         self, documents: Iterable[Iterable[str]], always_enclose: bool = False
@@ -159,6 +169,7 @@ class Tokenizer:
             yield np.array(self._checked(tokens), self.dtype)
 
     def _checked(self, tokens: list[int]) -> list[int]:
+        """Returns the tokens, or raises ValueError if one is outside the model's vocabulary."""
         largest = max(tokens, default=0)
         if largest >= self._vocab_size:
             raise ValueError(
@@ -182,9 +193,10 @@ def _as_configured(stored: dict[str, Any], config: dict[str, Any]) -> dict[str, 
     """Returns the entries of tokenizer.json that transformers replaces, given tokenizer_config.json."""
     added = {token["id"]: token for token in stored.get("added_tokens", [])}
     for key, token in (config.get("added_tokens_decoder") or {}).items():
-        number = int(key)
-        added[number] = _FLAGS | added.get(number, {}) | token | {"id": number}
-    entries: dict[str, Any] = {"added_tokens": [added[number] for number in sorted(added)]}
+        token_id = int(key)
+        added[token_id] = _FLAGS | added.get(token_id, {}) | token | {"id": token_id}
+    entries: dict[str, Any] = {"added_tokens": [added[token_id] for token_id in sorted(added)]}
+    # transformers replaces the way in which Llama's tokenizer marks spaces with "▁".
     if _is_llama(config) and "▁" in f"{stored.get('normalizer')}{stored.get('pre_tokenizer')}":
         if config.get("add_prefix_space") is False:
             scheme = "never"

@@ -1,4 +1,8 @@
-"""Reads Hugging Face safetensors checkpoints, in one file or sharded."""
+"""Reads Hugging Face safetensors checkpoints, in one file or sharded.
+
+A checkpoint has a *tensor* for each layer, while a *leaf* of `llama.Llama` stacks the tensors of all
+layers. NF4 is the 4-bit format of `nf4.py`, in which a weight is codes and scales.
+"""
 
 import contextlib
 import dataclasses
@@ -31,7 +35,8 @@ EMBEDDING = "model.embed_tokens.weight"
 
 _DTYPES = {"F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": np.dtype(jnp.bfloat16)}
 _ALIGNMENT = 64  # bytes: JAX uses a host array that is aligned like this on CPU without a copy
-_PIECE_BYTES = 2**24  # of a tensor that are read at once, since reading takes three times their memory
+# A tensor is read in pieces of this size, since reading a piece takes three times its memory.
+_PIECE_BYTES = 2**24
 
 
 class Tensor(NamedTuple):
@@ -73,7 +78,9 @@ class Checkpoint:
                 shape = nf4.parse_state(self._raw(name + nf4.STATE)).shape
             available[name] = Tensor(available[name].file, shape, "F32")
         self.tensors = self._matching(available)
-        if HEAD in available and HEAD not in self.tensors:  # the config ties it, but the files hold it
+        if HEAD in available and HEAD not in self.tensors:
+            # The config ties the output layer to the embedding, but the files hold an output layer.
+            # Read it as untied, and return to the tied form if the two are equal.
             self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
             tied = self.tensors
             self.tensors = self._matching(available)
@@ -83,7 +90,7 @@ class Checkpoint:
 
     @property
     def dtype(self) -> np.dtype:
-        """The type of the model: that of its embedding."""
+        """The type of the model, which is taken from its embedding."""
         return _DTYPES[self.tensors[EMBEDDING].dtype]
 
     @property
@@ -92,9 +99,9 @@ class Checkpoint:
         return bool(self._packed)
 
     def read(self, name: str, quantise: bool = False) -> np.ndarray:
-        """One tensor with the values that `load` gives it; raises ValueError if it is damaged.
+        """Returns one tensor with the values that `load` gives it. Raises ValueError if it is damaged.
 
-        It has its stored type, or float32 if it is in 4 bits.
+        The result has the stored type, or float32 if the tensor is loaded in 4 bits.
         """
         if self._in_4_bits(name, quantise):
             return self._quantised(name).to_float32(self.tensors[name].shape)
@@ -115,8 +122,9 @@ class Checkpoint:
     def load(self, quantise: bool = False) -> PyTree:
         """The "params" collection of `llama.Llama`: host arrays in their stored types.
 
-        bfloat16 arrays are viewed as uint16; `llama.cast` says why. `quantise` converts the projections
-        to NF4, one at a time, unless the model was saved in NF4.
+        bfloat16 arrays are viewed as uint16, so that XLA on CPU does not convert whole stacks of them
+        to float32; `llama.cast` restores them. `quantise` converts the projections to NF4, one at a
+        time, unless the model was saved in NF4.
         """
         loaded = {}
         report = Reporter()
@@ -140,7 +148,8 @@ class Checkpoint:
             names = names_of(path, leaf.shape)
             module = path[:-1]
             unquantised = [name for name in names if not self._in_4_bits(name, quantise)]
-            if unquantised == names or leaf.ndim < 3:  # a quantised output layer is widened once
+            # Only stacks of matrices stay in 4 bits. A quantised output layer is dequantised here.
+            if unquantised == names or leaf.ndim < 3:
                 loaded[path] = stacked(names).reshape(leaf.shape)
                 continue
             blocks = nf4.num_blocks(leaf.shape[1:])
@@ -152,7 +161,7 @@ class Checkpoint:
                     report_tensor()
             loaded[*module, "codes"] = codes
             loaded[*module, "scales"] = scales
-            if unquantised:
+            if unquantised:  # "row" is each layer's index among the unquantised ones, or -1
                 rows = [unquantised.index(name) if name in unquantised else -1 for name in names]
                 loaded[*module, "row"] = np.array(rows, np.int32)
                 loaded[llama.UNQUANTISED, module[-1]] = stacked(unquantised)
@@ -170,11 +179,11 @@ class Checkpoint:
         report = Reporter()
         for file in self._files:
             file_hash = hashlib.sha256()
-            size = file.stat().st_size
+            file_bytes = file.stat().st_size
             with file.open("rb") as opened:
                 while piece := opened.read(2**20):
                     file_hash.update(piece)
-                    report(f"checksum of {file.name}: {opened.tell() / size:.0%}")
+                    report(f"checksum of {file.name}: {opened.tell() / file_bytes:.0%}")
             digest = file_hash.hexdigest()
             # The cache links each large file to a blob that is named after its SHA-256.
             blob = file.readlink() if file.is_symlink() else file
@@ -189,9 +198,9 @@ class Checkpoint:
         if name in self._packed:
             array[...] = self.read(name)
             return array
-        length = max(_PIECE_BYTES // array[0].nbytes, 1)
-        for start in range(0, len(array), length):
-            rows = slice(start, min(start + length, len(array)))
+        rows_per_piece = max(_PIECE_BYTES // array[0].nbytes, 1)
+        for start in range(0, len(array), rows_per_piece):
+            rows = slice(start, min(start + rows_per_piece, len(array)))
             array[rows] = read(self.tensors[name].file, name, rows)
         return array
 
@@ -202,6 +211,7 @@ class Checkpoint:
         return quantise and name.endswith("_proj.weight")
 
     def _quantised(self, name: str) -> nf4.Quantised:
+        """Returns a weight in NF4: as it is stored, or else quantised now."""
         if name not in self._packed:
             return nf4.quantise(self.read(name))
         with self._reading(name):
@@ -213,6 +223,7 @@ class Checkpoint:
         return _unchecked(self._stored[name].file, name)
 
     def _reading(self, name: str) -> contextlib.AbstractContextManager[None]:
+        """Returns a context that adds the file and the tensor's name to the message of an error."""
         return prefixed(f"{self._stored[name].file}: {name} cannot be read")
 
     def _matching(self, available: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -220,16 +231,16 @@ class Checkpoint:
         problem = f"the weights in {self._folder} do not match {hub.CONFIG}"
         if self._architecture.num_hidden_layers > len(available):
             raise ValueError(f"{problem}: there are fewer tensors than layers")
-        used = {}
+        tensors = {}
         for path, leaf in flat_shapes(self._architecture).items():
             shape = leaf.shape[1:] if path[0] == "layers" else leaf.shape
             for name in names_of(path, leaf.shape):
-                used[name] = require(available, name, shape, problem)
-        for name in sorted(available.keys() - used.keys()):
+                tensors[name] = require(available, name, shape, problem)
+        for name in sorted(available.keys() - tensors.keys()):
             # Some checkpoints store a copy of a tied embedding, or the RoPE frequencies.
             if name != HEAD and not name.endswith("rotary_emb.inv_freq"):
                 raise ValueError(f"{problem}: {name} is not part of such a model")
-        return used
+        return tensors
 
 
 def read(file: Path, name: str, rows: slice | None = None) -> np.ndarray:
@@ -241,7 +252,7 @@ def read(file: Path, name: str, rows: slice | None = None) -> np.ndarray:
 
 
 def _unchecked(file: Path, name: str, rows: slice | None = None) -> np.ndarray:
-    # Opened for each tensor, because the pages of an open file count as resident memory.
+    # The file is opened for each tensor, because the pages of an open file count as resident memory.
     with safetensors.safe_open(file, framework="numpy") as opened:
         return opened.get_tensor(name) if rows is None else opened.get_slice(name)[rows]
 
@@ -321,7 +332,8 @@ def _damaged(file: Path, reason: str) -> ValueError:
 
 
 def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
-    size = math.prod(shape) * dtype.itemsize
-    raw = np.zeros(size + _ALIGNMENT, np.uint8)
+    """Returns zeros whose address is a multiple of `_ALIGNMENT`."""
+    num_bytes = math.prod(shape) * dtype.itemsize
+    raw = np.zeros(num_bytes + _ALIGNMENT, np.uint8)
     offset = -raw.ctypes.data % _ALIGNMENT
-    return raw[offset : offset + size].view(dtype).reshape(shape)
+    return raw[offset : offset + num_bytes].view(dtype).reshape(shape)
