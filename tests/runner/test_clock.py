@@ -17,6 +17,7 @@ from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.trainer.compilation import compiler
+from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.trainer.steps import compiled, cpu
 from tests.support.regression import assert_close, set_up, trained
 
@@ -110,6 +111,8 @@ def launch_by(implementation, monkeypatch):
         return [choose(*arguments)[-1]._replace(implementation=implementation, length=1)]
 
     monkeypatch.setattr(compiler, "choose", chosen)
+    if implementation is cpu.ByRow:  # it is chosen only if each worker has its own replica
+        monkeypatch.setattr(Program, "can_hold_one_model", lambda *_: False)
 
 
 @pytest.mark.parametrize("implementation", [compiled.Looped, compiled.Split, cpu.ByRow])

@@ -122,7 +122,7 @@ def test_heavy_steps_on_one_device_overwrite_nothing_that_is_still_read(name, he
 )
 def test_heavy_steps_of_one_worker_at_a_time_equal_light_ones(settings, monkeypatch):
     light = trained(set_up(p=0.25, **settings))
-    monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
+    monkeypatch.setattr(workload, "of", lambda *_, **__: Workload(False, has_convolution=True))
     heavy = trained(set_up(p=0.25, **settings))
     assert_close(heavy.progress.state, light.progress.state)
     assert heavy.metrics.training_loss == pytest.approx(light.metrics.training_loss, rel=1e-5)
@@ -130,7 +130,7 @@ def test_heavy_steps_of_one_worker_at_a_time_equal_light_ones(settings, monkeypa
 
 @pytest.mark.slow
 def test_a_workers_gradient_does_not_pass_over_the_other_rows_of_its_device(monkeypatch):
-    monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
+    monkeypatch.setattr(workload, "of", lambda *_, **__: Workload(False, has_convolution=True))
     trained(setup := set_up(workers=12, batch_size=24))
 
     def on_all_rows(name):
@@ -147,7 +147,7 @@ def test_a_workers_gradient_does_not_pass_over_the_other_rows_of_its_device(monk
 def test_seeds_that_train_together_one_worker_at_a_time_equal_separate_runs(monkeypatch):
     setups = [set_up(p=0.25, seed=seed) for seed in range(2)]
     alone = [trained(setup).progress.state for setup in setups]
-    monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
+    monkeypatch.setattr(workload, "of", lambda *_, **__: Workload(False, has_convolution=True))
     together = Loop(RunGroup(setups)).train([*map(initial_progress, setups)])
     assert_close([one.state for one in together], alone)
 
@@ -282,7 +282,7 @@ def test_heavy_steps_keep_empty_arrays_and_keys(backend, workers, monkeypatch):
         loss=lambda params, batch, state: (TASK.loss(params, batch, state), jax.random.split(state)[0]),
     )
     light = trained(set_up(task, **settings))
-    monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
+    monkeypatch.setattr(workload, "of", lambda *_, **__: Workload(False, has_convolution=True))
     heavy = trained(set_up(task, **settings))
     assert_close(heavy.progress.state.params, light.progress.state.params)
 
