@@ -20,7 +20,7 @@ from gossip_jax.runner.doctor import advice, agreement, timing
 from gossip_jax.runner.doctor.agreement import Steps
 from gossip_jax.runner.trainer.devices.process_group import SINGLE_PROCESS
 from gossip_jax.runner.trainer.devices.resident import Rows
-from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.runner.trainer.programs.program import Program
 from gossip_jax.runner.util.address import free_port
 from gossip_jax.spec import _optimizer
 from tests.support.commands import PATIENCE
@@ -110,10 +110,10 @@ def test_a_hang_or_a_crash_ends_in_a_message(fault, flags, says, fork):
     [("elastic_gossip", 3, Steps.LIGHT), ("diloco", 2, Steps.SINGLE), ("all_reduce", 4, Steps.MANY)],
 )
 def test_each_kind_of_step_agrees_with_numpy(protocol, workers, steps, monkeypatch):
-    kinds, workload_of = [], workload.of
-    monkeypatch.setattr(workload, "of", lambda *a: kinds.append(workload_of(*a)) or kinds[-1])
+    kinds, workload_of = [], Program.workload
+    monkeypatch.setattr(Program, "workload", lambda *a: kinds.append(workload_of(*a)) or kinds[-1])
     assert agreement.difference(protocol, workers, steps) <= agreement.TOLERANCE
-    assert [one.is_light for one in kinds] == [steps is Steps.LIGHT]
+    assert {kind.is_light for kind in kinds} == {steps is Steps.LIGHT}
 
 
 @pytest.mark.slow

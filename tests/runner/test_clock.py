@@ -104,6 +104,13 @@ def test_milestones_after_the_end_are_named():
     assert "halve" not in warning
 
 
+@pytest.fixture(params=[compiled.Looped, compiled.Split, cpu.ByRow])
+def implementation(request, monkeypatch):
+    if request.param is cpu.ByRow:  # it is chosen only if each worker has its own replica
+        monkeypatch.setattr(Program, "can_hold_one_model", lambda *_: False)
+    return request.param
+
+
 def launch_by(implementation, monkeypatch):
     choose = compiler.choose
 
@@ -111,11 +118,8 @@ def launch_by(implementation, monkeypatch):
         return [choose(*arguments)[-1]._replace(implementation=implementation, length=1)]
 
     monkeypatch.setattr(compiler, "choose", chosen)
-    if implementation is cpu.ByRow:  # it is chosen only if each worker has its own replica
-        monkeypatch.setattr(Program, "can_hold_one_model", lambda *_: False)
 
 
-@pytest.mark.parametrize("implementation", [compiled.Looped, compiled.Split, cpu.ByRow])
 @pytest.mark.slow_but_one
 def test_a_loss_gets_the_number_of_steps_done_in_every_micro_batch(implementation, monkeypatch):
     launch_by(implementation, monkeypatch)
@@ -235,7 +239,6 @@ def state_after(task, **settings):
     return state.params, state.model_state
 
 
-@pytest.mark.parametrize("implementation", [compiled.Looped, compiled.Split, cpu.ByRow])
 @pytest.mark.slow_but_one
 def test_micro_batches_advance_a_teacher_and_a_counter_once_a_step(implementation, monkeypatch):
     whole = state_after(DISTILLATION)

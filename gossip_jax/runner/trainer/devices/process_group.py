@@ -1,8 +1,8 @@
 """Defines the process group, by which a trainer synchronises with those of the other processes.
 
 The processes agree to pause at the same step by polls, without waiting for each other's messages. About
-once a second, at the same step in all of them, each process posts a vote and reads the votes of the
-previous poll, which have had that second to arrive. A vote holds a `PauseRequest` and a `Timing`.
+every 1.5 seconds, at the same step in all of them, each process posts a vote and reads the votes of the
+previous poll, which have had that time to arrive. A vote holds a `PauseRequest` and a `Timing`.
 
 A *generation* is one set of trainers. A new one starts when a process is lost or joins.
 """
