@@ -396,7 +396,8 @@ def test_the_seconds_of_a_group_are_marked_and_not_drawn_beside_those_of_a_singl
 @pytest.mark.slow
 def test_a_group_shows_the_rounds_of_a_users_protocol_for_each_row(tmp_path, capsys):
     protocol = "gossip_jax.protocols.elastic_gossip:elastic_gossip"
-    rows = {f"row {p}": {"protocol": protocol, "alpha": 0.25, "p": p} for p in (0.1, 0.2)}
+    method = {"protocol": protocol, "alpha": 0.5, "peers": "pairing"}
+    rows = {f"row {p}": method | {"p": p} for p in (0.1, 0.2)}
     assert sizes(train(rows, tmp_path, quiet=False, runs_at_once=2)) == [2, 2]
     lines = [line for line in capsys.readouterr().out.splitlines() if "on the rounds of" in line]
     assert [line.split()[-1] for line in lines] == ["0.1", "0.2"]
