@@ -1,8 +1,9 @@
 """A group of processes on a Ray cluster.
 
-Each peer owns a mailbox: a small named actor on its own node. Drivers cannot receive calls, and an
-actor's calls would queue behind its training loop; a mailbox serves both. Ray removes it when its owner
-or its node dies, so Ray's list of named actors is the list of members.
+Each peer receives its messages through a mailbox: a small named actor on the peer's node. The peer
+cannot receive them directly, because a Ray driver cannot be called, and calls to an actor would queue
+behind its training loop. Ray removes a mailbox when its peer or its node dies, so Ray's list of named
+actors is the list of members.
 """
 
 import atexit
@@ -137,7 +138,11 @@ def _encode(message: Message) -> tuple[bytes, list[np.ndarray]]:
 
 
 class _RayEndpoint:
-    """Calls Ray from background threads only, because any call can block while a node is down."""
+    """A member's `Endpoint`, which owns its mailbox.
+
+    Any call of Ray can block while a node is down. `members` and `post` must not block, so each leaves
+    its calls to a background thread.
+    """
 
     def __init__(self, namespace: str, name: str):
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -147,11 +152,11 @@ class _RayEndpoint:
         self._ray = import_ray()
         node_id = self._ray.get_runtime_context().get_node_id()
         this_node = NodeAffinitySchedulingStrategy(node_id, soft=False)
-        mailbox = _mailbox_class().options(
+        mailbox_class = _mailbox_class().options(
             name=name, namespace=namespace, scheduling_strategy=this_node
         )
         try:
-            self._mailbox = mailbox.remote()
+            self._mailbox = mailbox_class.remote()
         except ValueError as error:
             raise ValueError(f"join: the group already has a peer named {name!r}") from error
         self._ray.get(self._mailbox.__ray_ready__.remote())
@@ -182,16 +187,16 @@ class _RayEndpoint:
                     self._pending_take = self._mailbox.take.remote()
                 items = ray.get(self._pending_take, timeout=timeout)
         except TimeoutError:
-            return []
+            return []  # the `take` stays pending, so that the next call gets its messages
         except ConnectionError:  # the mailbox is restarting, or gone
-            self._closed.wait(timeout)
+            self._closed.wait(timeout)  # keeps the caller from retrying in a busy loop
             items = []
         self._pending_take = None
         return [pickle.loads(header, buffers=buffers) for header, buffers in items]
 
     def close(self) -> None:
         atexit.unregister(self._closed.set)
-        self._outbox.put(None)
+        self._outbox.put(None)  # ends the loop of `_post_all`
         self._poster.join(_FLUSH_SECONDS + _CONNECT_SECONDS)
         self._closed.set()
 
@@ -227,7 +232,7 @@ class _RayEndpoint:
 
     def _post_all(self) -> None:
         """Sends the messages of the outbox until `close`, and then removes the mailbox."""
-        last_calls: dict[str, Any] = {}  # the latest call to each member
+        last_calls: dict[str, Any] = {}  # the latest call to each member, which is awaited at the end
         while item := self._outbox.get():
             to, message = item
             with contextlib.suppress(ConnectionError, TimeoutError), self._connected():

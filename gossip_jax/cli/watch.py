@@ -25,6 +25,7 @@ from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.text_tables import Grid, megabytes
 
 _RECENT = 20  # how many of the last validations are read; a loss spike stays on the screen that long
+# The three tables, each with no title, a header, no rows yet, and a note. `_table` adds the rows.
 _RUNS = Grid(
     "",
     ("run", "progress", "validation", "workers", "consensus", "MB sent", "steps/s", "state"),
@@ -45,10 +46,11 @@ _PROCESSES = Grid(
     "Time between the last two validations. If all processes wait for peers, the link is slow. If one "
     "does not, the others wait for that one",
 )
-# A run may have stopped if it has written nothing for this long, and for this many intervals between
-# validations. Before its first validation, it may still be reading or compiling.
+# A run may have stopped if it has written nothing for longer than both of these: a time, and a number
+# of intervals between validations.
 _STALLED_SECONDS = 20.0
 _STALLED_INTERVALS = 3
+# This limit applies instead before the first validation, while a run may be reading data or compiling.
 _STARTING_SECONDS = 600.0
 
 
@@ -69,11 +71,11 @@ class Options:
 class Status(NamedTuple):
     """A run's rows in the tables."""
 
-    cells: tuple[str, ...]
+    cells: tuple[str, ...]  # its row in `_RUNS`
     is_over: bool = False  # it has finished, or cannot be read
     error: str = ""
-    training: tuple[tuple[str, ...], ...] = ()  # one row; empty for a run of an earlier release
-    processes: tuple[tuple[str, ...], ...] = ()
+    training: tuple[tuple[str, ...], ...] = ()  # its row in `_TRAINING`; none if from an old release
+    processes: tuple[tuple[str, ...], ...] = ()  # its rows in `_PROCESSES`
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -126,7 +128,7 @@ def _find_runs(directories: Sequence[Path]) -> list[Path]:
         for folder, _, files in os.walk(directory):
             if _is_run(Path(folder), files):
                 candidates.add(Path(folder))
-    # Work that a run has set aside looks like another run within it.
+    # A run sets abandoned work aside in a subfolder, which looks like another run.
     set_aside = {
         path for path in candidates if path.name.startswith(SET_ASIDE) and path.parent in candidates
     }
@@ -186,7 +188,7 @@ def _read_status(run: RunDirectory) -> Status:
             _progress(config, last.epoch, last.updates),
             "diverged" if last.diverged else mean,
             worst_to_best,
-            # Across hosts, not every validation measures the distance.
+            # Across hosts, not every validation measures the distance; `mean_age` is 0 if it did.
             "not measured" if last.mean_age else f"{last.consensus_distance:.3g}",
             megabytes(last.bytes_sent_per_worker),
             f"{_steps_per_second(recent):.1f}",
@@ -243,7 +245,7 @@ def _format_rate(rate: float | None) -> str:
 class _Spike(NamedTuple):
     """The largest loss of a step between two validations. Spikes are ordered by their `excess`."""
 
-    excess: float  # how far it exceeds the other workers' largest loss, or else the mean loss
+    excess: float  # how far it exceeds the other workers' largest loss or, without one, the mean loss
     cells: tuple[str, ...]  # the loss, its worker, the step of the validation, and the others' loss
 
 
@@ -271,7 +273,7 @@ def _process_rows(config: Resolved, last: EpochMetrics) -> Iterator[tuple[str, .
         if total > 0:
             shares = [f"{spent / total:.0%}" for spent in seconds]
             yield name, f"{total:,.1f}", *shares
-        else:
+        else:  # the times of an absent process are NaN
             blanks = [""] * len(seconds)
             yield name, "absent", *blanks
 

@@ -2,7 +2,8 @@
 
 Each process of a run is a *supervisor* with one child, its *trainer*. The supervisor holds a *snapshot*
 of its workers in memory, and is a *member* while it is connected. The trainers that run together are a
-*generation*. A *position* says how far the run has trained.
+*generation*. A *position* says how far the run has trained. Processes are identified by their
+`--process-id`, and `messages.py` describes what they send.
 
 The coordinator holds one connection to each supervisor and never calls JAX, so nothing in it can hang.
 When a generation breaks, the coordinator has all trainers killed; once every supervisor is ready again,
@@ -67,7 +68,7 @@ def serve(
       timeout: seconds to wait for the first process. If it is infinite, processes that were refused
         before they began to train, for example for different settings, can try again.
       trust_network: whether processes may have public addresses. All of them must allow that too.
-      parent: the process that has started this coordinator, unless it is a standalone one.
+      parent: the `--process-id` of the process that started this coordinator; None if standalone.
     """
     authenticator = Authenticator(listeners, secret)
     while timeout:
@@ -88,7 +89,9 @@ class _Member:
 
     connection: Connection
     hello: Hello
-    route: Route | None  # the connection's addresses, as the coordinator sees them
+    # The connection's addresses as the coordinator sees them; `hello.route` is the supervisor's view.
+    # Both are None for a supervisor on the coordinator's machine.
+    route: Route | None
     last_heard: float  # when its last message arrived
     ready: messages.Ready | None  # None while it has a trainer, or has not answered a `Halt`
     generation: int  # the last generation that it trained in
@@ -120,7 +123,8 @@ class _Generation:
     """The current generation or, between two, the last one."""
 
     number: int = 0  # 0 until this coordinator has started one
-    position: Position = dataclasses.field(default_factory=Position)  # where its snapshots started
+    # The position of the members' snapshots when it started.
+    position: Position = dataclasses.field(default_factory=Position)
     barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
     last_barrier: str = "the start"
     last_progress: float = 0.0  # the time of that barrier, or of the last transfer after it
@@ -142,25 +146,29 @@ class _Coordinator:
         self._state = _State.GATHERING
         self._members: dict[int, _Member] = {}
         self._generation = _Generation()
-        # The first `Hello` from the latest generation. Its timeouts and policies apply to all.
+        # The `Hello` whose timeouts and policies apply to all: of those that name the highest
+        # generation, the first to arrive. That generation is above 0 if the run began earlier.
         self._reference: Hello | None = None
         self._proposal: str | None = None  # the run directory that the first process proposed
-        # Processes with the same key divide the same GPUs. A lost process keeps its entry, because its
-        # GPUs may be at fault.
+        # The GPU pool of each process. The processes of a pool divide the same GPUs. A lost process
+        # keeps its entry, so that no other process takes over its GPUs, which may be faulty.
         self._gpu_pools: dict[int, str | None] = {}
-        # The answers to surveys, by topic and process, each with the time at which it expires.
+        # Before they join, processes compare their devices and data by reports. These are stored by
+        # topic and process, each with the time at which it expires.
         self._reports: dict[tuple[str, int], tuple[Report, float]] = {}
         self._failures_in_a_row = 0
         self._has_trained = False  # whether any generation has begun an epoch
         self._is_branch = False  # whether any process gave --init-from
-        self._may_reconnect = False  # the last process that was lost may only have been cut off
+        self._may_reconnect = False  # the last process that was lost may be alive, but unreachable
         self._end_reason: str | None = None
         self._exit_deadline = math.inf
         self._num_missing = 0  # the number of awaited processes that the user was last told
         self._clock = Clock()
         self._last_arrival = 0.0  # when the last process was admitted
-        self._window_end = -math.inf  # until then, further processes may get SIGTERM
-        self._last_heartbeat = 0.0  # in real time: heartbeats are also due after a suspension
+        self._window_end = -math.inf  # the end of the wait for further SIGTERMs
+        # When the last heartbeat was sent, by `time.monotonic`. `_clock` would not do, because it
+        # stands still while this process is suspended.
+        self._last_heartbeat = 0.0
 
     def run(self, timeout: float) -> float:
         """Serves until no process is left, or none has connected within `timeout` seconds.
@@ -173,7 +181,7 @@ class _Coordinator:
         if self._reference is None:  # no process has connected
             return 0.0
         has_started = self._generation.number > 0 or self._reference.generation > 0
-        if math.isinf(timeout) and not has_started:
+        if math.isinf(timeout) and not has_started:  # the refused processes may try again
             return timeout
         if self._may_reconnect and self._state is not _State.ENDING:
             return self._reference.join_timeout
@@ -220,6 +228,7 @@ class _Coordinator:
 
     def _send_inventory(self, connection: Connection, route: Route | None, report: Report) -> None:
         """Answers a report with the recent reports of all processes, and closes the connection."""
+        # A report does not say whether its sender trusts the network; its `Hello` will.
         refusal = self._exposure(f"process {report.process}", list(route or ()), is_trusting=True)
         if refusal:
             connection.try_send(Refused(refusal))
@@ -251,8 +260,8 @@ class _Coordinator:
         for owner, addresses in owners:
             public = first_public(addresses)
             if public:
-                command = "every process, and to a standalone coordinator,"
-                return str(UntrustedNetworkError(f"the connection of {owner}", public, command))
+                who_needs_flag = "every process, and to a standalone coordinator,"
+                return str(UntrustedNetworkError(f"the connection of {owner}", public, who_needs_flag))
         return None
 
     def _admit(self, connection: Connection, route: Route | None, hello: Hello) -> None:
@@ -302,6 +311,7 @@ class _Coordinator:
             if now - member.last_heard > timeout:
                 raise TimeoutError(f"no heartbeat for {timeout:g} s")
         except OSError as error:
+            # If the coordinator has just been suspended, the member may have given up on it meanwhile.
             was_cut_off = isinstance(error, TimeoutError) or now - self._clock.resumed_at < timeout
             self._may_reconnect = was_cut_off and not member.is_done
             self._lose(process, f"is lost: {error.strerror or error}")
@@ -339,7 +349,10 @@ class _Coordinator:
                 raise messages.ProtocolError(f"it sent an unexpected {type(message).__name__}")
 
     def _lose(self, process: int, reason: str) -> None:
-        """Removes a member. The reason continues a sentence that begins with its name."""
+        """Removes a member, and fails the generation if the member was training in it.
+
+        The reason continues a sentence that begins with the member's name.
+        """
         member = self._members.pop(process)
         member.connection.close()
         if member.is_training and not member.is_done:
@@ -369,13 +382,21 @@ class _Coordinator:
         return {process: since for process, since in times.items() if since is not None}
 
     def _ends_with(self, processes: Collection[int]) -> bool:
-        """Returns whether the coordinator ends with these processes, while other machines need it."""
+        """Returns whether the run would lose its coordinator if these processes left.
+
+        That is so if one of them has started the coordinator, whose machine is then expected to shut
+        down, and some member is on another machine.
+        """
         return self._parent in processes and any(
             member.hello.route for member in self._members.values()
         )
 
     def _serve_leaving(self) -> None:
-        """Dismisses the leaving processes that have no work to save, or else stops the trainers."""
+        """Acts on the SIGTERMs that members have reported.
+
+        A leaving process with no work to save is dismissed at once. Otherwise the trainers are told to
+        save and stop: after the wait for further signals, or at once if the whole run ends anyway.
+        """
         leaving = self._leaving()
         generation = self._generation
         if not leaving or self._state is _State.ENDING or generation.is_finishing:
@@ -392,7 +413,7 @@ class _Coordinator:
         ends_run = len(leaving) == len(training) or self._ends_with(leaving)
         if (is_due or ends_run) and not generation.is_stopping:
             generation.is_stopping = True
-            for process in leaving:
+            for process in leaving:  # their trainers then make the others stop at the same step
                 self._members[process].connection.try_send(messages.Stop())
 
     def _let_leave(self, processes: Sequence[int]) -> None:
@@ -432,7 +453,7 @@ class _Coordinator:
         if self._ends_with(leaving):
             self._broadcast(messages.Notice(_ENDS_WITH_PARENT.format(self._parent)))
             return False
-        self._let_leave(leaving)
+        self._let_leave(leaving)  # this halts the generation, so the others start a new one
         return True
 
     # Ending a generation, or the run
@@ -465,7 +486,11 @@ class _Coordinator:
     # Starting a generation
 
     def _try_to_start(self) -> None:
-        """Starts a generation, if enough processes are connected. All of them are ready."""
+        """Starts a generation, waits for missing processes, or ends the run. All members are ready.
+
+        Only this coordinator's first generation waits for missing processes, and only until it has a
+        quorum or the join timeout has passed.
+        """
         options = self._options
         generation = self._generation
         reason = None
@@ -482,16 +507,19 @@ class _Coordinator:
                 f"--process-id {', '.join(missing)} (of {options.num_processes} processes) did not "
                 f"connect within --join-timeout {options.join_timeout:g} s"
             )
-            # If half are missing, they may have continued and finished the run by themselves.
+            # A new run cannot start without them. A run that has trained before continues if most of
+            # its processes are here. If not, the missing ones may have continued it by themselves.
             if not options.generation or 2 * len(missing) >= len(options.expected):
                 self._end(Refused(reason))
                 return
         _, position = self._progress()
-        if position != generation.position:
+        if position != generation.position:  # the last generation has made progress
             self._failures_in_a_row = 0
         if generation.failures:
+            # The failure with the lowest `Cause` is the likely origin of the others.
             _, process, reason = min(generation.failures, key=lambda failure: failure.cause)
-            if options.on_lost == "stop":  # without a lost process, the snapshots are incomplete
+            if options.on_lost == "stop":
+                # The snapshots are saved only if all processes are here, since each holds a part.
                 self._end(Abort(reason, saves=not missing))
                 return
             self._count_failure(process, reason)
@@ -500,7 +528,7 @@ class _Coordinator:
 
     def _count_failure(self, process: int, reason: str) -> None:
         """After repeated failures, evicts the process at fault, or aborts a run that cannot begin."""
-        if process not in self._members:
+        if process not in self._members:  # it was lost, so there is nobody to evict
             return
         self._failures_in_a_row += 1
         if self._failures_in_a_row < _MAX_FAILURES:
@@ -596,7 +624,10 @@ class _Coordinator:
             barrier.mismatch = f"{name} is at {arrival.name}, and others are at {barrier.first.name}"
 
     def _pass_barriers(self) -> None:
-        """Releases the barriers that all trainers have reached, unless the members change there."""
+        """Releases the barriers that all trainers have reached.
+
+        A barrier at which processes leave or join is not released: the generation is halted instead.
+        """
         generation = self._generation
         training = self._training()
         now = self._clock.now
@@ -610,7 +641,8 @@ class _Coordinator:
                 return
             if barrier.first.is_epoch_start:
                 if not generation.has_begun and now < self._window_end:
-                    # More signals may follow, and any step now would not be in the last checkpoint.
+                    # A process has just got SIGTERM, and the others may be next. They wait before
+                    # their first step, so that the last checkpoint still holds all their work.
                     generation.last_progress = now
                     return
                 if len(training) < len(self._members) and not generation.defers_joins:
@@ -686,10 +718,12 @@ def _hosts(hello: Hello, route: Route | None) -> list[str]:
 
 
 def _addresses(members: list[_Member]) -> list[str]:
-    """Returns each member's address: the one it was given, or its end of the route to the coordinator.
+    """Returns each member's address: its --advertise-address, or its end of its connection.
 
-    The members on the coordinator's machine get the address at which the others have reached it.
+    A member on the coordinator's machine has no such end that others could reach. It gets the address
+    at which they have reached the coordinator.
     """
+    # `member.route.local` is the coordinator's end of a connection, `hello.route.local` the member's.
     candidates = [member.route.local for member in members if member.route and member.hello.route]
     candidates += [member.hello.host for member in members if member.hello.host]
     coordinator_host = candidates[0] if candidates else "127.0.0.1"

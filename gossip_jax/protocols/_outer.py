@@ -61,13 +61,17 @@ def periodic(
       axis_name: the worker axis.
       init: maps the parameters to the state, a named tuple. All its fields but `optimizer` have the
         parameters' structure.
-      communicate: maps the parameters after the local step to the new ones. It must treat leaves
-        independently: it gets a list of some of them, and the same leaves of the state.
-      has_outer: whether the state has outer parameters, `params`. Then `communicate` gets the
-        `displacement` from them, times the worker's weight. Otherwise it also gets the weights.
+      communicate: exchanges values between the workers, and returns its results and the new state.
+        Without `finish`, the results are the new parameters. It must treat leaves independently: it
+        gets a list of some of them, and the same leaves of the state.
+      has_outer: whether the state has outer parameters, in its field `params`. If so, the call is
+        `communicate(values, state, round)`, with the `displacement` times this worker's weight as the
+        values. Otherwise it is `communicate(values, state, round, weights)`, with the parameters after
+        the local step, and all workers' weights or None.
       is_collective: whether all workers get one result. A round's inactive workers add nothing to it.
-      finish: if given, maps all results of `communicate`, as one tree, to the new parameters. It also
-        gets the extra arguments of `update`.
+      finish: if given, `finish(results, state, round, **extra_args)` maps all results of `communicate`,
+        as one tree, to the new parameters and state. In DiLoCo, the results are the outer gradients,
+        and `finish` steps the outer optimizer.
       start: if given, only steps after this one synchronise.
 
     Raises:
@@ -96,7 +100,7 @@ def periodic(
         if inactive is not None:
             active_weights = jnp.float32(1) if weights is None else weights
             weights = jnp.where(inactive, _NO_WEIGHT, active_weights)
-            weights = weights / weights.mean()
+            weights = weights / weights.mean()  # so a plain mean of weighted values is a weighted mean
         synchronisation = _Synchronisation(
             communicate=communicate,
             finish=finish,
@@ -122,6 +126,7 @@ def periodic(
     def synchronise(
         params: PyTree, state: PyTree, *, round: Any = None, **extra_args: Any
     ) -> tuple[PyTree, PyTree]:
+        """Like `update`, but for `apply_gradients`: it takes and returns parameters, not updates."""
         round = _arguments.checked_round(owner, params, round, axis_name)
         return advance(params, None, state, round, extra_args)
 
@@ -140,7 +145,7 @@ def periodic(
 
 
 _Carry = tuple[list[Array], PyTree]
-"""The `values` of a `Replica`, and the protocol's state."""
+"""A list of leaves and the protocol's state. Between stages, the leaves are a `Replica`'s `values`."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -162,7 +167,12 @@ class _Synchronisation:
     extra_args: dict[str, Any]  # the extra arguments of `update`
 
     def stages(self, leaves: list[Array]) -> list[Callable[[_Carry], _Carry]]:
-        """Divides the work into stages, each of which frees its temporary memory before the next."""
+        """Divides the work into stages, each of which frees its temporary memory before the next.
+
+        Without `finish`, each part is one stage. `finish` needs the results of all parts, so these wait
+        in the place of the leaves for a last stage. If the leaves' dtypes cannot hold the results, the
+        whole synchronisation is a single stage.
+        """
         min_bytes = _buckets.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
         parts = _buckets.parts(leaves, _buckets.part_bytes(leaves, min_bytes))
         whole = list(range(len(leaves)))
@@ -191,6 +201,7 @@ class _Synchronisation:
         """Completes the synchronisation, after `_exchange_and_hold` has run for every part."""
         results, state = carry
         new_params, state = self._finish(results, state)
+        # The results stand in for the leaves, of which `_write` needs only the dtypes here.
         return self._write(whole, new_params, results), state
 
     def _exchange(self, part: list[int], leaves: list[Array], state: PyTree) -> _Carry:
@@ -242,15 +253,15 @@ class _Synchronisation:
 class Replica(NamedTuple):
     """A worker's flattened parameters after the local step.
 
-    In `update` they are `base + values`, the old parameters plus the updates. In `apply_gradients`,
-    `base` is None.
+    In a protocol's `update` they are `base + values`, the old parameters plus the updates. Under
+    `apply_gradients`, `base` is None, and `values` are the parameters themselves.
     """
 
     values: list[Array]
     base: list[Array] | None
 
     def like(self, leaf: int) -> Array:
-        """Returns an array with the dtype of a parameter."""
+        """Returns an array with the dtype of the parameter at the index `leaf`."""
         return self.values[leaf] if self.base is None else self.base[leaf]
 
     def read(self, piece: Piece) -> Array:
@@ -273,7 +284,7 @@ class Replica(NamedTuple):
 
 
 def _can_hold_outer_gradients(leaves: list[Array], base: list[Array] | None) -> bool:
-    """Whether the leaves have the dtypes of outer gradients, and so can hold them."""
+    """Whether the leaves have the dtypes of outer gradients: the parameters', and float32 or wider."""
     params = leaves if base is None else base
     pairs = zip(leaves, params, strict=True)
     return all(leaf.dtype == param.dtype and leaf.dtype.itemsize >= 4 for leaf, param in pairs)
@@ -326,7 +337,8 @@ def float32_copy(params: PyTree) -> PyTree:
 def common_start(params: PyTree, axis_name: str) -> PyTree:
     """Returns worker 0's parameters if the worker axis is bound, and otherwise `params`.
 
-    Outer parameters move by the same amount on all workers, so a difference would stay for good.
+    The outer parameters start from the result. They move by the same amount on all workers, so an
+    initial difference between workers would never shrink.
     """
     try:
         workers = axis.bound(axis_name)
@@ -337,7 +349,8 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
     worker_axes = axis.varying_over(workers.worker())
 
     def of_first_worker(leaf: Array) -> Array:
-        if worker_axes - axis.varying_over(leaf):  # the leaf is known to be equal on all workers
+        # Under `check_vma`, a leaf's type may show that it is equal on all workers.
+        if worker_axes - axis.varying_over(leaf):
             return leaf
         # The first of this device's workers is selected by a masked sum, since an Explicit axis cannot
         # be indexed. A second masked sum then selects the first device.

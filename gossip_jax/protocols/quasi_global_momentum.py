@@ -111,8 +111,9 @@ def quasi_global_momentum(
             ratio = _rate_ratio(learning_rate, round.step)
             state = QuasiGlobalState(jax.tree.map(lambda m: ratio.astype(m.dtype) * m, state.momentum))
         moves = jax.tree.map(accelerate, state.momentum, updates)
-        point = jax.tree.map(lambda p, move: p + move.astype(p.dtype), params, moves)
-        moves = exchange.mix(moves, point, round, edge_weights(round), axis_name, wire_dtype)
+        moved_params = jax.tree.map(lambda p, move: p + move.astype(p.dtype), params, moves)
+        # `mix` adds the effect of averaging `moved_params` to the moves, which then equal θ' - θ.
+        moves = exchange.mix(moves, moved_params, round, edge_weights(round), axis_name, wire_dtype)
         momentum = jax.tree.map(lambda m, move: mu * m + (1 - mu) * move, state.momentum, moves)
         return _outer.cast_like(moves, updates), QuasiGlobalState(momentum)
 

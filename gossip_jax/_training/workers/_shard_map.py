@@ -19,7 +19,8 @@ from gossip_jax._base import axis
 from gossip_jax._base._mesh import set_mesh_unless_tracing, spec_of
 from gossip_jax._training.workers._mapping import Wrapped
 
-# JAX has no public exception class for these errors.
+# Matches the messages by which JAX rejects shardings, since it has no public exception class for them.
+# The last pattern finds a sharded type, such as `float32[8@workers]`.
 _ABOUT_SHARDING = re.compile(r"\b(Auto|Explicit)\b|[Ss]harding|\w@\w")
 
 
@@ -81,8 +82,8 @@ def shard_map_workers(
 def without_set_mesh(jitted: Any) -> Wrapped:
     """Wraps a jitted function so that it is called and lowered with the mesh of `jax.set_mesh` unset.
 
-    JAX lowers a nested shard_map, which `axis_index` needs beside Auto axes, on the mesh that is set.
-    That fails if the function's own mesh has other axis names.
+    If a mesh has Auto axes beside the worker axis, JAX lowers `axis_index` as a nested shard_map. For
+    that it uses the mesh of `jax.set_mesh`, which fails if the function's mesh has other axis names.
     """
 
     def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
@@ -93,19 +94,21 @@ def without_set_mesh(jitted: Any) -> Wrapped:
 
 
 def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
-    """Gives traced arrays types on `mesh`, keeping their sharding over its other Explicit axes.
+    """Reshards traced arrays onto `mesh`, as stacked or as shared values.
+
+    Each array keeps its sharding over the Explicit axes other than `mesh_axis`.
 
     Args:
       tree: a pytree of arrays.
       mesh: a mesh with Explicit axes.
       mesh_axis: the axis to shard the leading dimension over, or None for values shared by all workers.
     """
-    explicit = set(mesh.explicit_axes)
+    explicit_axes = set(mesh.explicit_axes)
 
     def reshard_leaf(leaf: Any) -> Any:
-        spec = restricted(spec_of(leaf), explicit - {mesh_axis})
+        spec = restricted(spec_of(leaf), explicit_axes - {mesh_axis})
         if mesh_axis is not None:
-            spec = [mesh_axis if mesh_axis in explicit else None, *spec[1:]]
+            spec = [mesh_axis if mesh_axis in explicit_axes else None, *spec[1:]]
         return jax.sharding.reshard(leaf, NamedSharding(mesh.abstract_mesh, PartitionSpec(*spec)))
 
     with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
@@ -127,7 +130,7 @@ def is_set(mesh: Mesh) -> bool:
 
 
 def on_mesh(tree: Any, mesh: Mesh, axis_name: str, is_stacked: bool) -> Any:
-    """Relabels arrays on a mesh of the same devices as arrays on `mesh`, without moving data.
+    """Moves arrays to `mesh` from another mesh of the same devices, without copying data.
 
     Under `jax.set_mesh`, JAX computes only with arrays whose mesh has the same axis types.
     """
@@ -151,22 +154,31 @@ def _relabelled(leaf: jax.Array, mesh: Mesh, axis_name: str, is_stacked: bool) -
 def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, explicit: Any) -> Wrapped:
     """Returns a mapped function that is traced with Explicit or Auto axes, whichever it needs.
 
-    `auto` is the jitted function on `auto_mesh`, and `explicit` the one on `mesh`. Explicit axes are
-    tried first under `jax.set_mesh(mesh)`, and Auto axes otherwise.
-    """
-    worker_axis = auto_mesh.axis_names[mesh.axis_names.index(axis_name)]
-    # The key says whether `mesh` is set, and the value whether to try Explicit axes first. The value
-    # changes when only the other style worked.
-    uses_explicit = {True: True, False: False}
+    Explicit axes are tried first under `jax.set_mesh(mesh)`, and Auto axes otherwise. If only the other
+    style works, later calls try that one first.
 
-    def typed(leaf: Any) -> Any:
-        """Moves an array's sharding into its type, so that an FSDP array stays sharded."""
+    Args:
+      mesh: the user's mesh, which has Explicit axes.
+      axis_name: the worker axis in `mesh`.
+      auto_mesh: a mesh of the same devices with Auto axes. Its worker axis may have another name.
+      auto: the jitted function that is traced with Auto axes.
+      explicit: the jitted function that is traced with Explicit axes.
+    """
+    auto_worker_axis = auto_mesh.axis_names[mesh.axis_names.index(axis_name)]
+    # Maps whether `mesh` is set to whether Explicit axes are tried first.
+    tries_explicit_first = {True: True, False: False}
+
+    def to_explicit_mesh(leaf: Any) -> Any:
+        """Moves an array from `auto_mesh` to `mesh`, where its sharding is part of its type.
+
+        An array that FSDP has sharded thus stays sharded in `explicit`.
+        """
         if isinstance(leaf, Tracer) or not isinstance(leaf, jax.Array):
             return leaf
         sharding = leaf.sharding
         if not isinstance(sharding, NamedSharding) or sharding.mesh != auto_mesh:
             return leaf
-        is_stacked = tuple(sharding.spec)[:1] == (worker_axis,)
+        is_stacked = tuple(sharding.spec)[:1] == (auto_worker_axis,)
         return _relabelled(leaf, mesh, axis_name, is_stacked)
 
     def run(method: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
@@ -174,13 +186,13 @@ def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, expl
 
         def attempt(is_explicit: bool) -> Any:
             if is_explicit:
-                return getattr(explicit, method)(*jax.tree.map(typed, arguments), **keywords)
+                return getattr(explicit, method)(*jax.tree.map(to_explicit_mesh, arguments), **keywords)
             results = getattr(auto, method)(*arguments, **keywords)
             if is_mesh_set and method != "lower":
                 return on_mesh(results, mesh, axis_name, is_stacked=True)
             return results
 
-        prefers_explicit = uses_explicit[is_mesh_set]
+        prefers_explicit = tries_explicit_first[is_mesh_set]
         try:
             return attempt(prefers_explicit)
         except jax.errors.JaxRuntimeError:
@@ -189,7 +201,7 @@ def in_either_style(mesh: Mesh, axis_name: str, auto_mesh: Mesh, auto: Any, expl
             if not _ABOUT_SHARDING.search(f"{type(error).__name__}: {error}"):
                 raise
             results = attempt(not prefers_explicit)  # if this fails too, both errors are shown
-        uses_explicit[is_mesh_set] = not prefers_explicit
+        tries_explicit_first[is_mesh_set] = not prefers_explicit
         return results
 
     return Wrapped(run, auto)

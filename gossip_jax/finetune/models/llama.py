@@ -4,10 +4,11 @@ Parameters have the names and the [out, in] layout of Hugging Face checkpoints. 
 along a leading axis and scanned, so compile time does not grow with depth. Each weight is cast to the
 compute type where it is used (see `cast`). LoRA adapters are a second collection, "lora".
 
-A projection in 4 bits has "codes" and "scales" in place of its "weight". If that is so only in some
-layers, the others' weights are stacked under `UNQUANTISED`, and "row" is a layer's index there, or -1.
-To *widen* a projection is to convert it from 4 bits to floats. B is the batch size, and T the number of
-tokens in a sequence.
+A projection in 4 bits has "codes" and "scales" in place of its "weight". To *widen* it is to convert
+it to floats. Some layers may keep that projection unquantised. Their weights are then stacked under
+`UNQUANTISED`, and each layer also has a "row": its index in that stack, or -1 if it is quantised.
+
+B is the batch size, and T the number of tokens in a sequence.
 """
 
 import functools
@@ -38,12 +39,13 @@ UNQUANTISED = "unquantised"
 
 _NORMAL = nn.initializers.normal(0.02)
 
-# What is cheap is always recomputed: norms, activation functions, and weights in the compute type.
+# Even without `Llama.remat`, the forward pass stores only the matrix products and attention's result.
+# The backward pass recomputes what is cheap: norms, activation functions, and converted weights.
 _PRODUCT = "product"
 _STORE_PRODUCTS = jax.checkpoint_policies.save_only_these_names(_PRODUCT, attention.RESULT)
 
 BLOCK = 2**21
-"""On CPUs, the entries of the output embedding that take part in one matrix product."""
+"""On CPUs, a larger output embedding is multiplied in blocks of about this many entries."""
 
 # A worker is assumed to hold this many copies of the trained parameters, counting the gradients, the
 # optimizer's moments and a protocol's buffers.
@@ -109,6 +111,7 @@ class Llama(nn.Module):
             Embedding(architecture.vocab_size, architecture.hidden_size, name="lm_head")()
         packed_positions = None
         if segments is not None:
+            # A token's position is its index, minus the index of the first token of its example.
             indices = jnp.arange(tokens.shape[1])[None]
             is_first = segments != jnp.roll(segments, 1, axis=1)
             packed_positions = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
@@ -165,8 +168,8 @@ class Llama(nn.Module):
 def cast(weight: Array, dtype: DTypeLike) -> Array:
     """Converts a weight, which is either a float array or the bits of a bfloat16 array as uint16.
 
-    XLA on CPU widens a whole bfloat16 stack to float32 before it slices out one layer, which triples
-    the memory of frozen weights. It slices integers as they are.
+    Weights are stored as such bits because XLA on CPU converts a whole bfloat16 stack to float32 before
+    it slices out one layer, which triples the memory of frozen weights. It slices integers as they are.
     """
     if weight.dtype == jnp.uint16:
         weight = lax.bitcast_convert_type(weight, jnp.bfloat16)
@@ -224,8 +227,8 @@ def hidden_gradient(d_logits: Array, output_embedding: Array) -> Array:
 def _is_used_in_blocks(embedding: Array) -> bool:
     """Whether products with the output embedding take one block of its rows at a time.
 
-    A product on a CPU may copy its whole matrix into a buffer that the compiler's figure for the memory
-    omits. Blocks make that copy small, and also avoid a copy of the matrix in the compute type.
+    A product on a CPU may copy its whole matrix into a buffer, which XLA's memory estimate does not
+    count. Blocks make that copy small, and also avoid a copy of the matrix in the compute type.
     """
     return embedding.size > BLOCK and is_on_cpu() and not skipping_loop.is_partitioned()
 
@@ -263,7 +266,7 @@ class Layer(nn.Module):
     def __call__(
         self, x: Array, cache: Cache | None, type_index: Array, places: Places
     ) -> tuple[Array, Cache | None]:
-        """From [B, T, hidden_size] to the same shape. `type_index` selects a distinct layer type."""
+        """From [B, T, hidden_size] to the same shape. `type_index` indexes `_distinct_layer_types`."""
         architecture = self.architecture
 
         def norm(name: str, y: Array) -> Array:
@@ -304,7 +307,8 @@ class Attention(nn.Module):
         if architecture.qk_norm:
             query = RMSNorm(architecture, name="q_norm")(query)
             key = RMSNorm(architecture, name="k_norm")(key)
-        # Layers share one scanned body, and a window must be static for its blocks to be skipped.
+        # All layers share one scanned body. Each type of layer gets a branch in it, because attention
+        # can skip the keys outside a sliding window only if the window's size is static.
         branches = [
             functools.partial(_attend, layer_type, architecture.attention_scale)
             for layer_type in _distinct_layer_types(architecture)
@@ -343,7 +347,7 @@ def _attend(
             lax.dynamic_update_slice_in_dim(cache[0], key, start, axis=1),
             lax.dynamic_update_slice_in_dim(cache[1], value, start, axis=1),
         )
-        if places.start is not None:
+        if places.start is not None:  # earlier tokens are in the cache, so the queries attend to it
             return attention.dense(query, *cache, scale, layer.window, start=start), cache
     return attention.attend(query, key, value, scale, layer.window, places.packed), cache
 
@@ -398,14 +402,15 @@ class RMSNorm(nn.Module):
         """Normalises the last axis."""
         architecture = self.architecture
         weight = cast(self.param("weight", nn.initializers.ones, x.shape[-1:]), jnp.float32)
-        wide = x.astype(jnp.float32)
-        # An untrained token's zero embedding stays zero at the start of a sequence. Each norm would
-        # multiply its gradient by 1 / sqrt(eps), until it overflows.
-        is_zero = jnp.mean(wide**2, axis=-1, keepdims=True) < 1e-6 * architecture.rms_norm_eps
-        wide = jnp.where(is_zero, lax.stop_gradient(wide), wide)
-        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + architecture.rms_norm_eps)
+        y = x.astype(jnp.float32)
+        # No gradient flows through a zero vector. An untrained token may have a zero embedding, and at
+        # the start of a sequence its hidden state stays zero in all layers. Each norm would multiply
+        # its gradient by 1 / sqrt(eps), until it overflows.
+        is_zero = jnp.mean(y**2, axis=-1, keepdims=True) < 1e-6 * architecture.rms_norm_eps
+        y = jnp.where(is_zero, lax.stop_gradient(y), y)
+        y *= lax.rsqrt(jnp.mean(y**2, axis=-1, keepdims=True) + architecture.rms_norm_eps)
         gain = 1 + weight if architecture.is_gemma else weight
-        return (wide * lax.broadcast_to_rank(gain, x.ndim)).astype(x.dtype)
+        return (y * lax.broadcast_to_rank(gain, x.ndim)).astype(x.dtype)
 
 
 class Embedding(nn.Module):
@@ -423,7 +428,8 @@ class Embedding(nn.Module):
 def activation_bytes(architecture: Architecture, tokens: int, dtype: DTypeLike) -> int:
     """Returns what all layers store without rematerialisation: their inputs and matrix products."""
     heads = architecture.num_attention_heads + architecture.num_key_value_heads
-    attention_features = 2 * heads * architecture.head_dim
+    attention_features = 2 * heads * architecture.head_dim  # queries and results; keys and values
+    # The layer's input and the result of `o_proj`. Gemma's last norm also needs that of `down_proj`.
     hidden_features = (3 if architecture.is_gemma else 2) * architecture.hidden_size
     features = attention_features + hidden_features + 2 * architecture.intermediate_size
     return architecture.num_hidden_layers * tokens * features * jnp.dtype(dtype).itemsize
@@ -443,6 +449,7 @@ def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
         workers = axis.bound("workers")
     except ValueError:  # asynchronous workers are threads, usually one for each device
         workers = axis.Axis(None, None, jax.local_device_count(), 1)
+    # `num_workers` counts the workers that share one memory: the host's, or a device's.
     if jax.default_backend() == "cpu":  # the other processes may be on this host too
         limit_bytes = memory.host_limit()
         num_workers = workers.size
@@ -460,7 +467,8 @@ def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
 
 def times_transpose(x: Array, weight: Array) -> Array:
     """Returns `x @ weight.T` for x [N, in] and weight [out, in], with a faster gradient on CPU."""
-    # A supervisor traces one token for the shapes of the weights, and must create no backend.
+    # `weight_shapes` traces a single token, and that must not call `is_on_cpu`, which initialises JAX's
+    # backend: a supervisor process needs the shapes, but must leave the devices to its trainer.
     if len(x) > 1 and is_on_cpu():
         return _product_on_cpu(x, weight)
     return _product(x, weight)

@@ -13,6 +13,7 @@ from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.text_tables import Grid
 
 FIRST_PAGE = "REPORT"
+"""The stem of the first page's file name."""
 GENERAL_TITLE = "Results"
 """The title of the first page, unless a project writes that page itself."""
 
@@ -21,11 +22,11 @@ COLORS = ("#000", "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e
 DASHES = ("-", "--", "-.", ":")
 MARKERS = ("*", "o", "s", "^", "D", "v", "P", "X", "<", ">")
 MARKS_PER_CURVE = 6
+"""About how many markers a line gets, however many points it has."""
 PARTLY_SHOWN = "partly off the scale"
 
-_DIGITS = (
-    6  # significant digits: more than a screen shows, and few enough to be the same on every machine
-)
+# Significant digits: more than a screen shows, and few enough to be the same on every machine.
+_DIGITS = 6
 _MAX_NOTE = 40  # the characters of a note beside a point
 _MARGIN = 0.05  # around the data, as a share of their range
 _MAX_LOG_TICKS = 7
@@ -51,9 +52,9 @@ class Series:
     is_points: bool = False  # whether each point has a marker, and an error bar in place of the band
     notes: Sequence[str] = ()  # a text beside each point
     remarks: tuple[str, ...] = ()  # texts that follow the name, such as "1 of 3 diverged"
-    size: str = (
-        ""  # the size in a table, such as "W = 8", that the dash stands for if axes show several
-    )
+    # A table of runs may compare its methods at several sizes, such as "W = 8". If one panel shows
+    # several sizes, this is the size of the series, and the dash distinguishes it from the others.
+    size: str = ""
 
     @property
     def label(self) -> str:
@@ -102,8 +103,10 @@ class Figure(NamedTuple):
 
     chart: Chart | Heatmaps
     caption: str
-    source: str = ""  # a credit line below the chart in files, which may be used without the report
-    warnings: tuple[str, ...] = ()  # the sentences of the source that a user's axes show too
+    # A line below the chart in image files, which may be shown without the caption. It names the table
+    # of runs, and repeats the caption's remarks.
+    source: str = ""
+    warnings: tuple[str, ...] = ()  # the remarks that are shown even on a user's matplotlib axes
 
 
 class Page(NamedTuple):
@@ -184,14 +187,15 @@ def _placed_on_axes(series: Series, x: Axis, y: Axis) -> Series:
     low, high = cast(tuple[float, float], y.limits)
     values = [value for value in series.y if math.isfinite(value)]
     outside = [value for value in values if not low <= value <= high]
-    are_zeros = all(value == 0 for value in outside)  # A logarithmic axis cannot show those.
+    are_zeros = all(value == 0 for value in outside)  # A logarithmic axis cannot show zeros.
     remarks = series.remarks
+    # A line that leaves the axis gets a remark only if it also ends outside.
     if outside and len(outside) == len(values):
         remarks += ("always 0" if are_zeros else "off the scale",)
     elif outside and (series.is_points or values[-1] in outside) and PARTLY_SHOWN not in remarks:
         remarks += ("reaches 0" if are_zeros else PARTLY_SHOWN,)
     lower_edge, upper_edge = series.band
-    if y.is_log:  # The axis has no place for an edge of 0 or less.
+    if y.is_log:  # An edge of 0 or less cannot be drawn, so the band extends to the axis's bottom.
         lower_edge = tuple(
             min(low, mean) if edge <= 0 else edge
             for edge, mean in zip(lower_edge, series.y, strict=False)
@@ -232,7 +236,7 @@ def _rounded(values: Iterable[float]) -> tuple[float, ...]:
 
 
 def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
-    """Returns an axis whose open limits fit the data, with ticks if it is logarithmic."""
+    """Fits an axis's limits that are None to the data, and adds ticks if it is logarithmic."""
     values = np.concatenate([[], *data])
     values = np.log10(values[values > 0]) if axis.is_log else values[np.isfinite(values)]
     minimum, maximum = (values.min(), values.max()) if len(values) else (0.0, 1.0)
@@ -245,7 +249,7 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
         # The clipping keeps the powers within float64.
         fitted_limits = 10 ** np.clip(fitted_limits, -300, 300)
     elif not axis.ticks and minimum >= 0 and fitted_limits[0] < 0:
-        fitted_limits[0] = minimum / 2  # The quantity may be unable to become negative.
+        fitted_limits[0] = minimum / 2  # The margin must not suggest negative values, as of a time.
 
     fixed_low, fixed_high = axis.limits
     low = fitted_limits[0] if fixed_low is None else fixed_low
@@ -263,7 +267,11 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
 
 
 def _log_ticks(low: float, high: float) -> tuple[tuple[float, str], ...]:
-    """Returns ticks that read 1, 2, 5, 10, or powers of ten if such numbers would be long."""
+    """Returns the positions and labels of the ticks on a logarithmic axis.
+
+    A narrow range gets evenly spaced values, a wider one 1, 2, 5, 10, ..., and the widest only powers
+    of ten. The labels are written as powers if any would otherwise be long.
+    """
     if high < 5 * low:
         positions = list(MaxNLocator(5).tick_values(low, high))
     else:

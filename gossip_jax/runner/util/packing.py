@@ -19,12 +19,12 @@ def layout(arrays: Mapping[str, np.ndarray]) -> Layout:
 
 
 def size(layout: Layout) -> int:
-    """Returns the bytes of the arrays in a layout."""
+    """Returns the total size in bytes of the arrays in a layout."""
     return sum(math.prod(shape) * jnp.dtype(dtype).itemsize for dtype, shape in layout.values())
 
 
 def pieces(arrays: Mapping[str, np.ndarray], length: int) -> Iterator[np.ndarray]:
-    """Yields the bytes of all arrays, in order, in pieces of this length and a shorter last one."""
+    """Yields the bytes of all arrays, in order, in pieces of `length`. The last may be shorter."""
     parts: list[np.ndarray] = []  # the beginning of the next piece
     missing_bytes = length  # the bytes that this piece still lacks
     for array in arrays.values():

@@ -1,9 +1,10 @@
 """Reads what earlier releases stored of a run: its config, result, claims and provenance.
 
 The provenance has an entry for each *start*: the first one, and each resumption. Today an entry holds
-an *identity*, the digests of all that the result depends on. Up to 0.8.0, it holds digests of source
-code and a sample of the frozen parameters instead. A *claim* is the file by which a process reserves a
-table's run. A protocol's *revision* increases when a correction changes its results.
+an *identity*, the digests of all that the result depends on, or a list of them if the processes differ.
+Up to 0.8.0, it holds digests of source code and a sample of the frozen parameters instead. A *claim* is
+the file by which a process reserves a table's run. A protocol's *revision* increases when a correction
+changes its results.
 """
 
 import collections
@@ -40,15 +41,16 @@ _ONLY_SOURCE = "a release before 0.9.0 did not record what it computes"
 def upgrade_config(stored: Any, saved: Iterable[Mapping[str, Any]]) -> Any:
     """Returns the content of a `config.json`, with the original value of the setting `shares`.
 
-    On resuming, release 0.5.0 wrote the history of the shares over that setting. `saved` yields the
-    settings in the run's checkpoints, which still have the original.
+    On resuming, release 0.5.0 overwrote that setting with the history of the shares, a list of pairs
+    `[step, shares]` that begins at step 0. `saved` yields the settings in the run's checkpoints, which
+    still have the original. Without a checkpoint, the setting is inferred from the initial shares.
     """
     match stored:
         case {"shares": [[0, [*initial]], *_]}:
             settings = next(iter(saved), None)
             if settings is not None:
                 return stored | {"shares": settings["shares"]}
-            were_set = len(set(initial)) > 1  # measured shares start equal
+            were_set = len(set(initial)) > 1  # without --shares, all workers start with equal ones
             return stored | {"shares": initial if were_set else []}
     return stored
 
@@ -81,7 +83,7 @@ def upgrade_claim(content: bytes) -> bytes:
 def changes(
     starts: Sequence[Mapping[str, Any]], config: Resolved, frozen: Callable[[], PyTree]
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
-    """Compares a run with its last start, which recorded no identity.
+    """Compares the present code and frozen parameters with a run's last start, which has no identity.
 
     Returns:
       The fields of `Changes`: the names of what has changed, and the name of each edited piece of code
@@ -102,7 +104,8 @@ def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
         return _matches_sample(start["frozen"], frozen)
     identities = start["identity"]
     hashes = {stored["parts"].get("frozen parameters") for stored in identities}
-    if None in hashes or hashing.of_arrays(frozen) in hashes:  # a built-in task checks them itself
+    # The identity of a built-in task has no such hash, since that task checks its parameters itself.
+    if None in hashes or hashing.of_arrays(frozen) in hashes:
         return True
     present = rounding.Computed(Floats.of(frozen), device())
     return any(
@@ -150,14 +153,15 @@ def _code_digest(name: str, config: Resolved) -> str:
     is_task_object = name == "task" and config.data.task_object is not None
     if isinstance(value, user_objects.Given) or is_task_object:
         return ""
-    user_objects.find(name, value, directory, object)
+    user_objects.find(name, value, directory, object)  # `digest_of` knows only imported code
     return loading.digest_of(value, directory) or ""
 
 
 def upgrade_parts(parts: Mapping[str, Any], protocol: str) -> dict[str, Any]:
     """Returns a stored identity's parts, with revision 2 in place of 1 if the protocol was corrected.
 
-    The run can then continue. `is_outdated` says whether the correction affects its results.
+    The part "revision" is the task's revision, a dot, and the protocol's. Once it equals the present
+    one, the run can be resumed. `is_outdated` says whether the correction affects its results.
     """
     if protocol not in ("corrected_gossip", "local_sgd", "push_sum", "gosgd"):
         return dict(parts)
@@ -193,12 +197,13 @@ def is_outdated(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, A
 
 
 def _has_missed_workers(settings: Mapping[str, Any], provenance: Sequence[Mapping[str, Any]]) -> bool:
-    """Returns whether a worker was ever lost or isolated, if only until its restart."""
+    """Returns whether a worker was ever lost, or was isolated or restarted after it diverged."""
     if any(start.get("lost") or start.get("isolated") for start in provenance):
         return True
     if provenance and "faults" in provenance[-1]:
         return any(fault["action"] != "continued" for fault in provenance[-1]["faults"])
-    return settings["on_nan"] in ("isolate", "restart")  # a record names the policy only if it acted
+    # A record lists no faults. Its `on_nan` is "stop" unless another policy has handled a fault.
+    return settings["on_nan"] in ("isolate", "restart")
 
 
 def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:

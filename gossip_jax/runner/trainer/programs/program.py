@@ -1,4 +1,9 @@
-"""The compiled functions of a run. Runs that differ only in traced settings or seed share them."""
+"""The compiled functions of a run. Runs that differ only in traced settings or seed share them.
+
+The *traced* settings, such as the learning rate, are arguments of those functions. They are passed in
+the dictionary `traced`, which also holds the frozen parameters. The *code* of a function is a cache key
+for what it computes, as in `Trace.code`.
+"""
 
 import dataclasses
 import functools
@@ -74,12 +79,17 @@ class Programs:
         once_a_step: OnceAStep = OnceAStep(),  # noqa: B008
         holds_one_model: bool = False,
     ) -> Program:
-        """Returns the cached program for such a `Step`. Raises ValueError if the devices do not fit."""
-        # Runs on one dataset have the same optimizer code, so the key says only whether there is any.
-        # A program built without that code would be cached for later calls under the wrong key.
+        """Returns a run's program, which is built on the first call. The arguments are as in `Program`.
+
+        Raises ValueError if the devices do not suit the run.
+        """
+        # `usage.code` stands for the user's optimizer. Runs on one dataset have the same one, so the
+        # key says only whether that code is known. It is not yet known for the first program, with
+        # which the task is inspected. If that program trained, a later run of this process with another
+        # optimizer could reuse its compiled steps.
         compiled = config.compiled()
-        without_code = usage._replace(code=bool(usage.code))
-        key = compiled, updates_per_epoch, without_code, values, shared, once_a_step, holds_one_model
+        usage_key = usage._replace(code=bool(usage.code))
+        key = compiled, updates_per_epoch, usage_key, values, shared, once_a_step, holds_one_model
         if key not in self._programs:
             placement = _place(config.training, self._processes)
             frozen_key = config.data_key, placement.devices, placement.mesh
@@ -105,7 +115,10 @@ class Programs:
         return self._programs[key]
 
     def batches(self, config: Resolved, worker: int) -> Batches:
-        """Returns a run's batches. Runs that exist at once share them, if they read the same arrays."""
+        """Returns a run's batches. Runs that exist at once share them, if they read the same arrays.
+
+        `worker` is any worker of this process. It matters only for a stream, which is never shared.
+        """
         settings = config.data, config.training, config.asynchrony
         for batches, their_settings in self._batches.items():
             if their_settings == settings:
@@ -129,6 +142,8 @@ class Program:
       placement: the placement of the workers of all processes.
       local: the placement of this process's workers.
       stepping: the one of those two on which the steps run.
+      holders: a placement with one worker for each row of the parameters and of the optimizer's state.
+        It is `placement`, unless the workers of a device share one row.
       cohorts: the subsets of workers that a step computes at once under `--participation`.
       can_fuse: whether the gradient and the update may be compiled into one program.
     """
@@ -169,7 +184,6 @@ class Program:
         self.placement = placement
         self.frozen = frozen
         self.local = layout.placement_of_process(placement)
-        # This placement has a worker for each row of the parameters and of the optimizer's state.
         self.holders = layout.of_devices(placement) if holds_one_model else placement
         # With --balance or --participation, each process runs its steps on its local devices.
         participation = compiled.communication.participation
@@ -194,8 +208,9 @@ class Program:
             once_a_step=once_a_step,
             holds_one_model=holds_one_model,
         )
-        # A user's protocol has no complete trace, so its programs are never reused. The cache key
-        # leaves out the task object, which would keep its data alive.
+        # `_code` is the cache key of the step, except for the task's functions. A user's protocol has
+        # no complete trace, so its programs are never reused. The key leaves out the task object,
+        # which would keep its data alive.
         has_user_protocol = (
             user_objects.is_own(compiled.communication.protocol) or compiled.has_own_compressor
         )
@@ -262,8 +277,9 @@ class Program:
     ) -> bool:
         """Returns whether a new program can communicate with those of the other processes.
 
-        If not, later programs leave out more of what may differ: first the gradient, and then the
-        kernels of matrix products. The caller must compile again. All processes must call it.
+        If not, the caller must compile again, and this object changes so that the programs are more
+        likely to agree. After the first mismatch, the gradient gets a program of its own, if it had
+        none. After the next, matrix products are computed in a fixed order. All processes must call it.
 
         Args:
           processes: the processes.
@@ -314,12 +330,12 @@ class Program:
 
         def init(constants: list[Array] | None, frozen: PyTree, run_key: Array) -> Model:
             key = keys.derive(run_key, Purpose.INITIALISE)
-            if constants is None:
+            if constants is None:  # the trace is not valid on this placement, so `init` is traced again
                 return learner(frozen).init(key)
             return trace(frozen, key, constants=constants)
 
-        # This program has no optimizer, so that it serves all protocols. Pretrained weights are
-        # arguments, since a program that holds them takes long to compile.
+        # This program has no optimizer, so that it serves all protocols. The trace's constants, such as
+        # pretrained weights, are arguments, since a program that holds them takes long to compile.
         constants = self.placement.share(trace.constants) if self.traces.is_portable else None
         arguments = (constants, traced.get(FROZEN), key)
         mapped = self.holders.map(init, None)
@@ -362,7 +378,10 @@ class Program:
         return (*values, *sorted(norms))
 
     def infinite(self, key: Array, traced: dict[str, Any]) -> measurements.Infinite:
-        """Returns the arrays in which `init` puts infinities. All processes must call it."""
+        """Returns the paths of the arrays that hold infinities from the start, such as masks.
+
+        An infinity in those arrays is no sign of divergence. All processes must call it.
+        """
 
         @retracing.anew()
         def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
@@ -383,12 +402,12 @@ class Program:
         num_holders = self.holders.num_workers
         model = self.initial_model.result
 
-        def of_worker() -> WorkerState:
+        def compute_shapes() -> WorkerState:
             stacked = jax.tree.map(lambda leaf: leaf.update(shape=(num_holders, *leaf.shape)), model)
             state = jax.eval_shape(self._init, *stacked, traced)
             return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
 
-        return self.cache(("shapes", self._code, signature(model)), of_worker)
+        return self.cache(("shapes", self._code, signature(model)), compute_shapes)
 
     @property
     def stacked_state(self) -> WorkerState:
@@ -407,14 +426,16 @@ class Program:
             state = self.worker_state
             micro_batches = self._config.training.accumulate
             if self._config.exchanges_apart:
+                # Exchanges have their own program, so a step holds only the local optimizer's state.
                 state = state._replace(opt_state=state.opt_state[0])
+            # The trace returns the loss's results and the gradient. Only the former are wanted.
             forward, _ = self.gradient(batch).part((True, False))
             self._workloads[shapes] = workload.of(forward, capacity.num_bytes(state), micro_batches)
         return self._workloads[shapes]
 
     @property
     def temporary_bytes(self) -> int:
-        """The temporary memory of the latest check, summed over the devices that share a memory."""
+        """The temporary bytes in `MemoryBudget`'s last estimate, over all devices in one memory."""
         if self.memory is None:
             return 0
         device_memory, _ = self.memory
@@ -431,7 +452,8 @@ def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) ->
     key = ("traces", config.data_key, *config.select(config.task.options).values())
     if key not in known:
         if config.data.task is None:
-            # Such a task has no frozen parameters, and its traces must not refer to the dataset.
+            # The task of a `--dataset` has no frozen parameters. Its learner is made here, because
+            # a function that made it later would keep the dataset alive with the traces.
             learner = make_learner(config, dataset)
             known[key] = Traces(lambda frozen: learner)
         else:
@@ -441,7 +463,7 @@ def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) ->
 
 
 def make_learner(config: Resolved, dataset: Dataset | None, frozen: PyTree = None) -> Learner:
-    """Returns the functions of a run's task. A task with frozen parameters does not read `dataset`."""
+    """Returns the functions of a run's task. A task that `--task` names does not read `dataset`."""
     options = config.select(config.task.options)
     if frozen is None:
         return config.task.make(dataset, **options)
