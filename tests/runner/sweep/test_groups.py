@@ -400,4 +400,4 @@ def test_a_group_shows_the_rounds_of_a_users_protocol_for_each_row(tmp_path, cap
     rows = {f"row {p}": method | {"p": p} for p in (0.1, 0.2)}
     assert sizes(train(rows, tmp_path, quiet=False, runs_at_once=2)) == [2, 2]
     lines = [line for line in capsys.readouterr().out.splitlines() if "on the rounds of" in line]
-    assert [line.split()[-1] for line in lines] == ["0.1", "0.2"]
+    assert [line.partition("`p` ")[2].split()[0] for line in lines] == ["0.1", "0.2"]
