@@ -48,6 +48,7 @@ def preserves_sum(round: Round, may_miss: bool) -> bool:
       may_miss: whether workers may be inactive.
     """
     uses_all_routes_or_none = set(round.num_routes) <= {0, round.graph.num_routes}
+    # The weights of a round of peers are symmetric, so such a round always preserves the sum.
     return round.peer is not None or measures.keeps_sum(round.graph, uses_all_routes_or_none, may_miss)
 
 
@@ -73,10 +74,11 @@ def edge_weights(round: Round) -> EdgeWeights:
         return 1 / (1 + jnp.maximum(degree[edges.receiver], degree[edges.source])).astype(float)
 
     def of_routes(edges: Edges) -> Array:
-        num_turns = (contacts.degrees(graph.turns, round.routes, graph.num_turns) > 0).sum()
+        # Here `degrees` counts how many routes of each turn are in use.
+        num_used_turns = (contacts.degrees(graph.turns, round.routes, graph.num_turns) > 0).sum()
         in_one_turn = contacts.look_up(graph.turn_weights, edges.route, edges.receiver)
         in_whole_graph = contacts.look_up(graph.weights, edges.route, edges.receiver)
-        return jnp.where(num_turns == 1, in_one_turn, in_whole_graph)
+        return jnp.where(num_used_turns == 1, in_one_turn, in_whole_graph)
 
     weight = of_routes if round.peer is None else of_peers
     return EdgeWeights(lambda edges: jnp.where(contacts.is_contact(round, edges), weight(edges), 0))

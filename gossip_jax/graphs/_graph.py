@@ -156,6 +156,7 @@ class Graph:
             equal_routes.setdefault((sources.tobytes(), receives.tobytes()), []).append(route)
         inverse = np.zeros(self.num_routes, np.int64)
         for routes in equal_routes.values():
+            # On the way back, a worker receives from the one that it sent to, if that one accepted.
             sources_back = np.argsort(self.sources[routes[0]]).astype(np.int32)
             receives_back = self.receives[routes[0]][sources_back]
             routes_back = equal_routes.get((sources_back.tobytes(), receives_back.tobytes()), [])

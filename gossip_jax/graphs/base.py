@@ -122,6 +122,8 @@ def _by_blocks(workers: Sequence[int], k: int) -> list[_Turn]:
                 add_to_turn(second_start + turn, cliques)
     for number, block in enumerate(blocks[:-1]):
         later_workers = [worker for other in blocks[number + 1 :] for worker in other]
+        # Each later worker mixes with one worker of the block, which is larger than all later blocks
+        # together. This weight moves the block's mean to the mean over it and the later workers.
         weight = len(block) / (len(block) + len(later_workers))
         pairs = zip(block, later_workers, strict=False)
         add_to_turn(first_exchange + number, [(list(pair), weight) for pair in pairs])
@@ -163,8 +165,8 @@ def _routes(turn: _Turn, num_workers: int) -> Iterator[tuple[np.ndarray, np.ndar
     for number in range(_num_routes(turn)):
         sources = np.arange(num_workers)
         weights = np.zeros(num_workers)
-        for clique, partners, weight in cliques:
-            if number < len(partners):
-                sources[clique] = clique[partners[number]]
+        for clique, clique_matchings, weight in cliques:
+            if number < len(clique_matchings):
+                sources[clique] = clique[clique_matchings[number]]
                 weights[clique] = weight
         yield sources, weights

@@ -16,7 +16,7 @@ import numpy as np
 from gossip_jax._base import limits
 from gossip_jax.graphs._graph import Graph
 
-_Arcs = dict[tuple[int, int], Any]  # unchecked weights, by (source, receiver)
+_Arcs = dict[tuple[int, int], Any]  # unchecked weights, by (source, receiver); None if an arc has none
 _ROUNDING = 5e-3  # the tolerance for a row's sum, whose entries may be written with three decimals
 
 
@@ -66,7 +66,11 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
 
 
 def _edges_and_arcs(num_workers: int, description: Any) -> tuple[Iterable[object], _Arcs | None]:
-    """Returns the unchecked edges of a graph, and its arcs if it has directions and weights."""
+    """Returns the unchecked edges and the arcs of `description`, the argument `edges` of `from_edges`.
+
+    A networkx graph or a matrix [W, W] has arcs. They include its loops, which the edges leave out.
+    Anything else is read as pairs of workers, which have no directions or weights: the arcs are None.
+    """
     if hasattr(description, "is_directed"):  # a networkx graph
         loops = {(worker, worker) for worker in range(num_workers)}
         edges = (edge for edge in description.edges() if edge not in loops)
@@ -123,11 +127,11 @@ def _of_arcs(num_workers: int, arcs: list[tuple[int, int]]) -> Graph:
     sources = np.full((max(colours) + 1, num_workers), -1)
     for (source, receiver), colour in zip(arcs, colours, strict=True):
         sources[colour, receiver] = source
-    receives = sources >= 0
+    receives = sources >= 0  # -1 remains where no arc of that colour leads to the worker
     # The arcs of a colour form cycles and open paths. A route must be a permutation, so the last worker
     # of each path sends to the first, which ignores that message.
     for row in sources:
-        for last in np.setdiff1d(np.arange(num_workers), row):
+        for last in np.setdiff1d(np.arange(num_workers), row):  # the workers that send to nobody
             first = last
             while row[first] >= 0:
                 first = row[first]

@@ -70,7 +70,7 @@ def matcha(graph: Graph, budget: float) -> Matcha:
     sources = np.where(graph.receives, graph.sources, np.arange(graph.num_workers))
     identity = np.eye(graph.num_workers)
     laplacians = identity - identity[sources]  # [E, W, W]
-    if not len(laplacians):
+    if not len(laplacians):  # nothing mixes, so ρ is 1; a single worker has no disagreement, and ρ = 0
         return Matcha(graph, np.zeros(0), float(graph.num_workers > 1))
     probabilities = _maximise_connectivity(laplacians, budget * len(laplacians))
     weight, norm = _best_weight(laplacians, probabilities)
@@ -129,6 +129,7 @@ def _best_weight(laplacians: np.ndarray, probabilities: np.ndarray) -> tuple[flo
 
     def norm(weight: float) -> float:
         # This is E[MᵀM] - 11ᵀ/W for the mixing matrix M = I - weight · L of a round's Laplacian L.
+        # Matchings are drawn independently, and each has L_e² = 2 L_e, so E[L²] = mean² + 2 spread.
         matrix = centring - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread)
         return float(np.linalg.norm(matrix, 2))
 

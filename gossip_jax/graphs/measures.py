@@ -65,6 +65,7 @@ def keeps_sum(graph: Graph, is_whole: bool, may_miss: bool) -> bool:
       may_miss: whether workers may be inactive. If so, the matrices must be symmetric.
     """
     matrices = [(graph.sources, graph.weights)]  # each as its routes' sources and weights
+    # A round whose routes all belong to one turn mixes with the `turn_weights`, so these count too.
     if not is_whole or graph.num_turns == 1:
         turn_starts = np.flatnonzero(np.diff(graph.turns)) + 1
         sources_by_turn = np.split(graph.sources, turn_starts)

@@ -102,7 +102,10 @@ def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
 
 
 def assembled(compressor: Compressor, messages: Array, like: Array) -> Array:
-    """Undoes the sharding and padding of `encoded`, after one or several messages [..., n] arrived."""
+    """Undoes the sharding and padding of `encoded`, after one or several messages [..., n] arrived.
+
+    `like` has the shape and dtype of the array that was encoded, which fix a message's true length.
+    """
     if not inner_axes():
         return messages
     whole = lax.with_sharding_constraint(_sharded(messages), jax.P())
@@ -119,7 +122,10 @@ def _sharded(messages: Array) -> Array:
 
 
 def _all_gather(messages: Any, axis_name: AxisName) -> Any:
-    """Returns all workers' messages, [W, n]. Under FSDP each device gathers only its part of them."""
+    """Maps each message [n] of a list to those of all workers, [W, n].
+
+    Under FSDP each device gathers only its part of them, unless the step runs with `check_vma=True`.
+    """
     gather = functools.partial(exchange.all_gather, axis_name=axis_name)
     axes = inner_axes()
     if not axes or axis.varying_over(messages):
@@ -176,6 +182,7 @@ def compressed_mean(
             residuals.append(residual)
         return structure.unflatten(buckets.split(means)), structure.unflatten(buckets.split(residuals))
 
+    # The key is equal on all workers, which this tells `jax.vmap`.
     key = axis.of_first_replica(key, axis.bound(axis_name))
     return with_auto_axes(average, (tree, key, scale), like=(tree, tree))
 
@@ -228,7 +235,8 @@ def _sum_sparse(
     """Implements `_sum_decoded` for top-k, without a dense copy of each message.
 
     `entries` holds the values of all messages and their positions, [W, n] each. The residual reads them
-    too, so that this worker's message is decoded only once.
+    too, so that this worker's message is decoded only once. An entry of a block's padding has a
+    position past the array's end, and is dropped.
     """
 
     def scatter_sum(values: Array, positions: Array) -> Array:

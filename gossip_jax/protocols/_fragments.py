@@ -120,7 +120,10 @@ def _contiguous_labels(leaves: Sequence[Any], count: int) -> list[int]:
 
 
 def _labels_by_rows(leaves: Sequence[Any], count: int, strided: bool) -> list[_Label]:
-    """Splits every leaf that has enough rows among all fragments."""
+    """Splits each leaf of at least `count` rows among all fragments. The other leaves stay whole.
+
+    If `strided`, row r goes to fragment r mod `count`. Otherwise each fragment gets consecutive rows.
+    """
 
     def label(leaf: Any) -> np.ndarray | None:
         if not leaf.ndim or leaf.shape[0] < count:
@@ -132,7 +135,10 @@ def _labels_by_rows(leaves: Sequence[Any], count: int, strided: bool) -> list[_L
 
 
 def _labels_by_layer(params: PyTree, count: int) -> list[_Label]:
-    """Puts layer n into fragment n mod `count`; n is the first number in a leaf's path."""
+    """Puts layer n into fragment n mod `count`; n is the first number in a leaf's path.
+
+    The leaves without a number go to the smallest fragments.
+    """
 
     def label(path: jax.tree_util.KeyPath) -> int | None:
         number = re.search(r"\d+", jax.tree_util.keystr(path))
@@ -143,7 +149,7 @@ def _labels_by_layer(params: PyTree, count: int) -> list[_Label]:
 
 
 def _label_remaining(labels: list[Any], leaves: Sequence[Any], count: int) -> list[_Label]:
-    """Assigns the unlabelled leaves, largest first, each to the smallest fragment so far."""
+    """Assigns the leaves whose label is None, largest first, each to the smallest fragment so far."""
     fragment_sizes = np.zeros(count)
     for label, leaf in zip(labels, leaves, strict=True):
         if label is not None:

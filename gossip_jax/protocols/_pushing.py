@@ -60,6 +60,7 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         point = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
 
         def shares(edges: Edges) -> Array:
+            """Returns the fraction of its receiver's new weight that arrives on each edge."""
             return arriving.at(edges) / axis.of_workers(_nonzero(new_weight), edges.receiver, axis_name)
 
         # Written as moves towards the senders, so that equal replicas stay bit-identical.
@@ -95,7 +96,9 @@ def pushing(owner: str, scale: Scale, axis_name: str, wire_dtype: Any) -> Protoc
         """Lets a worker keep all the mass that the wire rounds away, so that none is lost.
 
         That mass is `w (z - q)`, where q is z as it is sent. It must stay the same when the weight
-        changes from `old_weight` to `new_weight`.
+        changes from `old_weight` to `new_weight`, so the remainder `z - q` is scaled by their ratio.
+        `sent` is z before rounding. Its remainder counts once in the parameters already, so the updates
+        gain it times the ratio minus 1.
         """
         if wire_dtype is None:
             return updates

@@ -66,7 +66,7 @@ def all_reduce(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
 
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra_args: Any):
         del params
-        axis.bound(axis_name)
+        axis.bound(axis_name)  # raises ValueError if there is no such axis
         _arguments.check_floating("all_reduce", updates)
         _arguments.refuse_masked("all_reduce", extra_args.get("round"))
         _order.warn_if_after_local_step()
@@ -122,6 +122,8 @@ def behind_all_reduce(
         # Whether this step averages; None if every step does.
         is_due = None if is_active is None else is_active(params, extra_args)
         if multi_steps is not None:
+            # `MultiSteps` calls its inner optimizer at every micro-step, but uses only the result of
+            # the last one. So only that one needs the all-reduce.
             is_last = _accumulation.is_last_micro_step(multi_steps, local_state)
             is_last = axis.shared(is_last.astype(jnp.int32), axis_name) > 0
             is_due = is_last if is_due is None else is_due & is_last
@@ -156,9 +158,11 @@ def _when_due(
 
 
 def _mean_of_floats(tree: PyTree, axis_name: AxisName) -> PyTree:
-    """Averages the floating-point leaves, which the caller may have averaged already."""
+    """Averages the floating-point leaves over workers, and returns the others unchanged."""
     leaves, structure = jax.tree.flatten(tree)
     floats = [leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.floating) else None for leaf in leaves]
+    # The user may have averaged a value already. `exchange.mean` refuses one that shard_map knows to be
+    # equal on all workers, so all are typed as varying.
     means = exchange.mean(exchange.varying(floats, axis_name), axis_name)
     pairs = zip(leaves, means, strict=True)
     return structure.unflatten([leaf if mean is None else mean for leaf, mean in pairs])

@@ -103,7 +103,11 @@ def choco(
         return ChocoState(zeros, jax.tree.map(jnp.zeros_like, zeros))
 
     def advance(point: PyTree, state: ChocoState, round: Round, step_key: Array) -> ChocoState:
-        """Exchanges the compressed differences, and updates the public copies with them."""
+        """Exchanges the compressed differences q, and updates the public copy and the pull with them.
+
+        `point` is y, the parameters after the local step. No worker stores a neighbour's public copy:
+        each x_k grows by q_k, so the pull grows by Σ_k w_ik (q_k - q_i).
+        """
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
         public, structure = jax.tree.flatten(state.public)
@@ -147,6 +151,8 @@ def choco(
             weight = weights[route].astype(pull.dtype)
             return pull + weight * (decode(theirs, pull) - my_change), my_change, decode
 
+        # This runs only in a round that is not silent, and such a round uses all routes. Saying so
+        # spares `exchange.receive` its conditionals.
         num_routes = round.graph.num_routes
         all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
         old_pulls = buckets.join(jax.tree.leaves(state.pull))
@@ -169,6 +175,7 @@ def choco(
             updates, state = carry
             point = updated_params(params, updates)
             step_key = keys.for_compression(round.step, key)
+            # The key is equal on all workers, which this tells `jax.vmap`.
             step_key = axis.of_first_replica(step_key, axis.bound(axis_name))
             state = with_auto_axes(advance, (point, state, round, step_key), like=state)
             new_params = jax.tree.map(

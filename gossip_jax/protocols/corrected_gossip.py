@@ -108,11 +108,15 @@ def corrected_gossip(
         return CorrectionState(zeros, jnp.float32(1), jnp.float32(0))
 
     def learn(state: CorrectionState, pull: PyTree, step: Array, weight: Array) -> CorrectionState:
-        """Adds a pull to the correction: `c ← c + gain · d`, with d divided by the learning rate."""
+        """Adds a pull to the correction: `c ← c + gain · d`, with d divided by the learning rate.
+
+        `weight` is how much this worker counted in the exchange, and replaces the state's `weight`.
+        """
         current_gain = jnp.asarray(checks.at_step(gain, step), float)
         state = faded(state, current_gain)
         # A pull stays in the correction for about 1 / gain steps. If the rate rises meanwhile, as in a
         # warm-up or a warm restart, dividing by the present rate would magnify the pull without bound.
+        # So the divisor is the larger of the rates now and then. If it is 0, the pull is not added.
         steps_ahead = (1 / jnp.maximum(current_gain, _LEAST_GAIN)).astype(step.dtype)
         rate = jnp.fmax(rate_at(step), rate_at(step + steps_ahead))
         factor = current_gain / jnp.where(rate > 0, rate, jnp.inf)

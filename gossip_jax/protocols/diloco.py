@@ -153,6 +153,7 @@ def outer_mean(
         return state if error is None else CompressedOuterState(*state, error)
 
     def mean_gradient(change: PyTree, state: PyTree, round: Round) -> tuple[PyTree, PyTree]:
+        """Returns the mean outer gradient and the new state. `change` is this worker's `θ - φ`."""
         local_gradient = jax.tree.map(jnp.negative, change)
         gradient, error = average(local_gradient, getattr(state, "error", None), round)
         if error is not None:
@@ -211,7 +212,7 @@ class OuterMean:
         return None if self._compressor is None else jax.tree.map(jnp.zeros_like, params)
 
     def __call__(self, gradient: PyTree, error: Any, round: Round) -> tuple[PyTree, PyTree]:
-        """Returns the mean outer gradient and the new error-feedback buffer."""
+        """Returns the mean outer gradient, and the new `error` buffer or None without a compressor."""
         if self._compressor is None:
             return exchange.mean(gradient, self._axis_name, self._wire_dtype), None
         corrected = jax.tree.map(jnp.add, gradient, error)
@@ -248,7 +249,8 @@ def compressor_from_options(
 def _unset_by_default(option: Option) -> Option:
     """Returns the option with the default None, and with its former default shown in the help.
 
-    `compressor_from_options` fills in the former default if a compressor is chosen.
+    `compressor_from_options` fills in the former default if a compressor is chosen. A default of None
+    or False already counts as unset, and stays.
     """
     if not option.default:
         return option

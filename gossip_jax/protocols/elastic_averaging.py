@@ -45,8 +45,9 @@ def elastic_averaging(
 
     If `round.step % τ == 0`, worker i moves by `u_i - α (θ_i - c)` and the centre by `α Σ_i (θ_i - c)`,
     with θ from before the local step; otherwise worker i moves by `u_i`. The centre starts at the
-    worker's parameters, so all replicas must start equal. Only the local updates change the sum
-    `c + Σ_i θ_i`. The centre overshoots if `α W > 1`, and diverges if `α (W + 1) ≥ 2`.
+    worker's parameters, so all replicas must start equal, unless `init` runs under the worker axis: it
+    then starts at worker 0's. Only the local updates change the sum `c + Σ_i θ_i`. The centre
+    overshoots if `α W > 1`, and diverges if `α (W + 1) ≥ 2`.
 
     With `phase="staggered"`, worker i synchronises if `(round.step + ⌊i τ / W⌋) % τ == 0`: workers take
     turns, each every τ steps, as in asynchronous EASGD. Workers whose turns coincide (W > τ) see the
@@ -140,6 +141,11 @@ def elastic_averaging(
     def apply(
         local: Any, grads: PyTree, state: PyTree, params: PyTree, **extra_args: Any
     ) -> tuple[PyTree, PyTree]:
+        """Runs the local optimizer and the protocol for `apply_gradients`; returns (params, state).
+
+        With several workers and a large model, the step is compiled twice, with and without the pull,
+        so that a step at which no worker is due costs no more than the local optimizer.
+        """
         _arguments.check_all_trained(grads, params)
         round = checked(params, extra_args.get("round"))
 

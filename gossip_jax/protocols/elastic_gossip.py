@@ -106,6 +106,7 @@ def pulling(
         if isinstance(alpha, int | float) and not is_ambiguous:
             check_rate(alpha, round, owner=owner)
         rate = jnp.asarray(checks.at_step(alpha, round.step), float)
+        # Each contact gets the α of its receiver.
         contact_weights = EdgeWeights(lambda edges: axis.of_workers(rate, edges.receiver, axis_name))
         return symmetric_round, contact_weights
 
@@ -151,6 +152,7 @@ def highest_rate(round: Round, is_late: bool = False) -> float:
     if round.peer is not None or not route_counts or graph.inverse is None:
         return math.inf
     turn_sizes = np.bincount(graph.turns)
+    # The bound for a `delayed` protocol assumes an exchange at every step, and so no silent round.
     is_late = is_late and 0 not in round.num_routes
     if route_counts == {graph.num_routes}:  # every round uses the whole graph
         return _max_rate(graph, is_late=is_late)
@@ -161,7 +163,7 @@ def highest_rate(round: Round, is_late: bool = False) -> float:
 
 @functools.cache
 def _max_rate(graph: Graph, turn: int | None = None, is_late: bool = False) -> float:
-    """Returns the α above which replicas diverge, for one turn of a graph or all of its routes.
+    """Returns the α from which replicas diverge on one turn, or on all routes if `turn` is None.
 
     Let A be the adjacency matrix of the routes in use, and D the diagonal matrix of the degrees. An
     exchange multiplies the disagreement by 1 - α λ, for each eigenvalue λ of the Laplacian D - A.
@@ -174,6 +176,7 @@ def _max_rate(graph: Graph, turn: int | None = None, is_late: bool = False) -> f
     assert graph.inverse is not None
     adjacent = graph.receives & (is_used | is_used[graph.inverse])[:, None]
     has_disjoint_pairs = adjacent.sum(axis=0).max() <= 1
+    # Disjoint pairs allow any α, except if the protocol is delayed and they form the whole graph.
     if has_disjoint_pairs and (turn is not None or not is_late):
         return math.inf  # even α = 1 merely swaps the replicas of a pair
     laplacian = np.eye(graph.num_workers) - mixing_matrix_of(graph, adjacent.astype(float))

@@ -30,6 +30,7 @@ class TrackingState(NamedTuple):
 
     # c: this worker's estimate of the mean update minus its own; it sums to zero over workers. It
     # has the parameters' structure, in float32 or wider, because rounding errors would accumulate.
+    # With track="gradients", gradients take the place of the updates.
     correction: PyTree
 
 

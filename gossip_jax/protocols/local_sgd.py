@@ -24,9 +24,10 @@ def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -
     """Local SGD: workers train independently, and average their parameters every τ steps.
 
     If `round.step % τ == 0`, every worker takes the mean of all parameters after the local step. The
-    local optimizer's state, such as a momentum, is not averaged: with plain SGD and τ = 1 this is
-    All-reduce SGD, but with a momentum or Adam it is not. Steps after the last multiple of τ are not
-    averaged. Workers that the round marks as inactive do not enter the mean, but get it too (FedAvg).
+    local optimizer's state, such as a momentum, is not averaged. With τ = 1 this is All-reduce SGD if
+    the optimizer is linear in the gradients, as SGD is, even with a momentum; with Adam or clipping it
+    is not. Steps after the last multiple of τ are not averaged. Workers that the round marks as
+    inactive do not enter the mean, but get it too (FedAvg).
 
     Args:
       period: the communication period τ, 1 or more.

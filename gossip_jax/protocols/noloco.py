@@ -95,17 +95,18 @@ def noloco(
         start = float32_copy(params)
         return NolocoState(start, jax.tree.map(jnp.zeros_like, start))
 
-    def outer_step(delta: PyTree, state: NolocoState, round: Round) -> tuple[PyTree, NolocoState]:
+    def outer_step(change: PyTree, state: NolocoState, round: Round) -> tuple[PyTree, NolocoState]:
+        """Returns the new parameters and state. `change` is Δ = θ + u - φ."""
         zeros = jax.tree.map(jnp.zeros_like, state.params)
         # Mixing adds each value's distance to the pair's mean: this gives mean(Δ) and mean(φ) - φ_i.
-        mean_delta, gap_to_mean = exchange.mix(
-            (delta, zeros), (delta, state.params), round, edge_weights(round), axis_name
+        mean_change, gap_to_mean = exchange.mix(
+            (change, zeros), (change, state.params), round, edge_weights(round), axis_name
         )
 
-        def accelerate(move: Array, mean: Array, pull: Array) -> Array:
-            return a * move + b * mean + c * pull
+        def accelerate(move: Array, mean: Array, gap: Array) -> Array:
+            return a * move + b * mean + c * gap
 
-        move = jax.tree.map(accelerate, state.move, mean_delta, gap_to_mean)
+        move = jax.tree.map(accelerate, state.move, mean_change, gap_to_mean)
         new_state = NolocoState(jax.tree.map(jnp.add, state.params, move), move)
         return new_state.params, new_state
 

@@ -89,6 +89,7 @@ def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Proto
     update = _arguments.refuse_chaining(name)
     turns = Turns(
         is_due=lambda rounds: (rounds.step <= start) | (rounds.step % period == 0),
+        # The identities stand for the two averages, so that the state is still a triple.
         idle=lambda local: optax.chain(optax.identity(), local, optax.identity()),
     )
     return Protocol(
