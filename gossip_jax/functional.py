@@ -211,7 +211,8 @@ def easgd_exchange(
 
     def exchange() -> tuple[PyTree, PyTree]:
         to_center = _subtract(center, params)  # c - θ_i
-        # Under a `jax.vmap` over runs, this branch is also taken if only another run is active.
+        # An inactive run must not move: under a `jax.vmap` over runs, such as seeds, it takes this
+        # branch too if another run is active.
         to_center = jax.tree.map(lambda gap: jnp.where(active, gap, 0), to_center)
         to_workers = jax.tree.map(lambda gap: -_sum_over_workers(gap, axis_name), to_center)
         return _add_scaled(params, alpha, to_center), _add_scaled(center, alpha, to_workers)
@@ -224,6 +225,7 @@ def mean_gradient(grads: PyTree, axis_name: Axis = "workers") -> PyTree:
     grads = _checked("grads", grads)
     num_workers = _num_workers(axis_name)
     device_axes, _ = _split_axes(axis_name)
+    # `jax.shard_map` sums the gradient of parameters that the devices share. It is then replicated.
     if jax.tree.leaves(grads) and lax.axis_size(_replicated_axes(grads, device_axes)) > 1:
         raise ValueError("jax.shard_map has summed grads already: give each worker its own parameters")
 
@@ -310,7 +312,8 @@ def _move_by_ppermute(params: PyTree, peers: Array, rate: Array, axes: tuple[str
         swaps.append(partial(lax.ppermute, axis_name=ordered_axes, perm=matching))
 
     # All devices of a mesh enter a `ppermute` together, also those of other runs, such as other seeds.
-    # So a matching is in use if any run needs it.
+    # So a matching is in use if any run needs it. `run_axes` are the mesh's other axes along which
+    # `peers` may differ.
     run_axes = tuple(
         name for name in mesh_axes if name not in axes + _replicated_axes(peers, mesh_axes)
     )
@@ -354,7 +357,7 @@ def _move_by_gather(params: PyTree, replicas: PyTree, peers: Array, rate: Array,
         added = _add_scaled(moved, rate, _subtract(peer_params, params))
         return peer, _select(peer < num_workers, added, moved)
 
-    # The first peer is read outside the loop, which a pairing then never enters.
+    # The first peer is read outside the loop, which a pairing then never enters. -1 precedes all peers.
     carry = add_next_peer(0, (-1, _widen(params)))
     max_peers = peers.sum(axis=1).max()
     _, moved = lax.fori_loop(1, max_peers, add_next_peer, carry)
@@ -475,6 +478,7 @@ def _in_any_run_vmap(_size: int, _is_batched: PyTree, flags: Array) -> tuple[Arr
 
 def _mark_varying(tree: PyTree, axis_name: Axis) -> PyTree:
     """Changes no value, but tells `jax.shard_map` that the leaves may differ between workers."""
+    # The condition is always true. It only makes each leaf depend on the worker's index.
     return jax.tree.map(lambda leaf: jnp.where(lax.axis_index(axis_name) >= 0, leaf, leaf), tree)
 
 
@@ -503,7 +507,10 @@ def _num_workers(axis_name: Axis) -> int:
 
 
 def _checked(name: str, tree: PyTree, like: PyTree = None) -> PyTree:
-    """Converts the leaves to arrays, and checks that they are floats with the shapes of `like`."""
+    """Converts the leaves to arrays, and checks that they are real or complex floats.
+
+    If `like` is given, they must also have its shapes. `name` names the argument in an error.
+    """
 
     def check_leaf(path: jax.tree_util.KeyPath, template: ArrayLike, leaf: ArrayLike) -> Array:
         return _checked_array(name + jax.tree_util.keystr(path), leaf, "floating", jnp.shape(template))

@@ -135,7 +135,11 @@ def write_model(
 
 
 def original_of(base: Pretrained, model: str) -> weights.Checkpoint:
-    """Returns the unquantised weights that `--merge-into` names, or raises ValueError."""
+    """Returns the unquantised weights that `--merge-into` names, or raises ValueError.
+
+    `model` is a name or a folder, or "original" for `base` itself. It warns if `base` does not seem to
+    come from these weights.
+    """
     original = base if model == "original" else Pretrained(model)
     if original.is_quantised:
         raise ValueError(
@@ -185,11 +189,12 @@ def write_as_trained(base: Pretrained, encoder: Encoder, template_text: str, fol
 
 
 def _write_template(encoder: Encoder, template_text: str, folder: Path) -> None:
-    """Leaves the run's chat template as the only one that a reader of the export can find."""
+    """Writes the user's chat template, if any, and removes or replaces copies that could hide it."""
     if template_text:
         shutil.rmtree(folder / template.NAMED_FOLDER, ignore_errors=True)
         (folder / template.FILE).write_text(template_text, encoding="utf-8")
-    if (folder / template.FILE).exists():  # some readers prefer the older places below
+    if (folder / template.FILE).exists():  # the user's template, or the model's
+        # Some libraries prefer the two older places of a template, so those must not differ from it.
         (folder / "chat_template.json").unlink(missing_ok=True)
         path = folder / "tokenizer_config.json"
         config = hub.read_json(path, is_optional=True)

@@ -23,9 +23,8 @@ _TRIAL_CHATS: tuple[list[Message], ...] = (
     [_QUESTION, _ANSWER, _QUESTION, _ANSWER],
     [_QUESTION, {"role": "assistant", "content": "", "tool_calls": [_CALL]}],
 )
-_EQUAL_DISTANCE = (
-    0.02  # two rows within this distance, relative to a typical row's norm, count as equal
-)
+# Two rows of the output embedding within this distance, relative to a typical norm, count as equal.
+_EQUAL_DISTANCE = 0.02
 _TEMPERATURE = 0.7
 _ROWS = 4096  # rows of the output embedding that are converted to float32 at once
 

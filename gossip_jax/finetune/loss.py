@@ -41,17 +41,20 @@ def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> A
     else:
         tokens = batch
         segments = None
+    # The model returns the hidden states and a key-value cache.
     hidden = jnp.asarray(model.apply(variables, tokens[:, :-1], segments=segments)[0])
     targets = jnp.where(batch.counts, tokens, _IGNORED)[:, 1:] if is_packed else tokens[:, 1:]
     chunk_size = CHUNK
-    if not skipping_loop.is_partitioned():  # a batch that is sharded over devices retains its rows
+    # The sequences are joined into one row, unless the batch is sharded over devices by its rows.
+    if not skipping_loop.is_partitioned():
         hidden = hidden.reshape(1, targets.size, -1)
         targets = targets.reshape(1, -1)
         if is_packed:  # gather the tokens that count in the first chunks, so that the rest are skipped
             counted_first = jnp.argsort(targets[0] == _IGNORED)
             hidden = hidden[:, counted_first]
             targets = targets[:, counted_first]
-            chunk_size = min(chunk_size, targets.size // 4)  # only whole chunks are skipped
+            # Only whole chunks are skipped, so a small batch is still cut into four or more.
+            chunk_size = min(chunk_size, targets.size // 4)
     rows, length = targets.shape
     num_chunks = math.ceil(length / max(chunk_size // rows, 1))
 
@@ -131,7 +134,7 @@ def _forward(
 
 
 def _backward(may_skip: bool, gradients: Gradients, d_total: Array) -> tuple[Array | None, ...]:
-    """Scales the gradients that `_forward` has computed by the cotangent of the summed loss."""
+    """Scales the gradients of `_forward` by the cotangent of the summed loss. The targets get None."""
 
     def scale(gradient: Array) -> Array:
         return (d_total * gradient.astype(jnp.float32)).astype(gradient.dtype)

@@ -44,6 +44,9 @@ _PLAIN_TOKENS = 64  # tokens in the example of plain text
 def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> Config:
     """Checks the settings, shows the data, downloads the model, and compares the machines' texts.
 
+    It returns the settings of the run; for a dry run, without the task. `machines` is None if the run
+    has only this process.
+
     Raises:
       ValueError: a setting, the model or the data is invalid, or the machines do not meet.
       OSError: a file cannot be read or written.
@@ -77,12 +80,13 @@ def new_run(request: Request, machines: stream_sizes.Machines | None = None) -> 
             announce(f"reading the data again, since the machines agree on --context {agreed.context}")
             agreed_request = request.changed("finetuning", context=agreed.context)
             finetuning, new_reading = _read(agreed_request, must_fit=True)
+            # `_read` took the agreed context for one that the user gave, but it may still change.
             reading = new_reading._replace(context_is=reading.context_is)
             agreed = stream_sizes.agree(reading, machines, worker_counts)
         texts = agreed.texts
         if begun is None and agreed.begun is not None and agreed.begun.get("task") == settings.TASK:
-            # This process joins a run. The coordinator's settings lack the arguments that suit only one
-            # machine.
+            # This process joins a run. The coordinator's settings lack the arguments that may differ
+            # between machines, so those are taken from this command.
             local = [f"{name}={getattr(request.finetuning, name)}" for name in settings.TRAITS.local]
             begun = {**agreed.begun, "task_args": [*agreed.begun["task_args"], *local]}
             is_auto = request.finetuning.context == "auto"
@@ -118,6 +122,7 @@ def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_
     """Checks the settings, and reads and shows the data.
 
     With `must_fit`, a record that is longer than the context is an error, and is not just left out.
+    That is for a context that the other machines have chosen, and not the user.
     """
     pinned = lora.pinned(request.finetuning)
     config = request.config(request.training.steps)
@@ -130,7 +135,11 @@ def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, stream_
 
 
 def _fetch_weights(finetuning: Finetuning, is_dry_run: bool, is_new: bool) -> None:
-    """Downloads the weights. Raises ValueError if a new run cannot learn the model's template."""
+    """Downloads the weights, except in a dry run, and checks them against the template and config.
+
+    If LoRA cannot learn a token that ends answers, this raises ValueError for a new run with the
+    model's chat template, and otherwise warns.
+    """
     base = finetuning.base
     if not is_dry_run:
         base.download(*hub.WEIGHT_FILES)
@@ -179,6 +188,7 @@ def _as_begun(request: Request, begun: Mapping[str, Any]) -> Request:
     if training.eval_every is None:
         request = request.changed("training", eval_every=begun["eval_every"])
     unset = [name for name in ("revision", "chat_date", "drop") if not getattr(requested, name)]
+    # The settings in `KEPT` have no flag, so they always come from the run.
     inherited = {name: getattr(begun_config, name) for name in (*unset, *settings.KEPT)}
     inherited.update(_settled(requested, begun_config))
     return _with_warmup(request, begun["warmup"]).changed("finetuning", **inherited)
@@ -242,6 +252,7 @@ def _show_data(
     announce(describe(texts, dataset, finetuning.encoder))
     dataset.train.require_batch(batch_size // config.training.workers)
     text = stream_sizes.WorkerText.of(dataset.about["sha256"], dataset.train.num_sequences)
+    # Packed examples need at least this context, whereas plain text can take a smaller one.
     return stream_sizes.TextInContext(
         text, context, "least" if texts.train.tokens.is_packed else "most"
     )
@@ -284,6 +295,7 @@ def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
     config = stored.replace(**request.run_settings(), task_args=arguments)
     if datasets.is_pinned_as(stored.data.text_file, config.data.text_file):
         config = config.replace(text_file=stored.data.text_file)
+    # The stored steps are the default of --steps, so other steps show that the flag was given.
     if request.training.epochs is not None and config["steps"] != stored["steps"]:
         raise ValueError("give --steps or --epochs, not both")
     if request.text.dry_run or request.training.epochs is not None:
@@ -308,7 +320,10 @@ def resumed_run(path: Path, stored: Resolved, request: Request) -> Config:
 
 
 def _with_moved_paths(arguments: Sequence[str], requested: dict[str, Any]) -> tuple[str, ...]:
-    """Returns a stored run's task arguments with the requested paths and machine-specific arguments."""
+    """Returns a stored run's task arguments with the requested paths and machine-specific arguments.
+
+    Only an absolute path is replaced, and only by another one, so a Hub name stays as it is stored.
+    """
     stored = keywords.by_name(arguments) | {name: requested[name] for name in settings.TRAITS.local}
     for name in settings.TRAITS.paths:
         if Path(stored.get(name, "")).is_absolute() and Path(requested[name]).is_absolute():
@@ -317,7 +332,10 @@ def _with_moved_paths(arguments: Sequence[str], requested: dict[str, Any]) -> tu
 
 
 def _as_stored(config: FinetuneConfig) -> FinetuneConfig:
-    """Returns the settings without relative paths, so that the run resumes from any directory."""
+    """Returns the settings without relative paths, so that the run resumes from any directory.
+
+    The path of a chat template is replaced by the template's text.
+    """
     if config.eval_file and not datasets.parsed_name(Path(config.eval_file)):
         config = dataclasses.replace(config, eval_file=str(Path(config.eval_file).absolute()))
     if config.adapter:
@@ -333,7 +351,7 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     held_out = [name for text in texts.held_out for name in text.tokens.reading.files]
     sizes = f"{number_of(dataset.validation)} validation and {number_of(dataset.test)} test sequences"
     records = f"{reading.records:,}"
-    num_empty = reading.empty - reading.unwanted
+    num_empty = reading.empty - reading.unwanted  # `empty` includes the unwanted records
     if num_empty:
         records += f", {num_empty:,} empty"
     sequences = f"{dataset.train.num_sequences:,} of {context:,} tokens to train on"
@@ -405,7 +423,7 @@ def _example(text: Text, encoder: Encoder) -> str:
         example = packing.first_example(first)
     else:
         tokens = first[:_PLAIN_TOKENS]
-        example = Example(tokens, np.arange(len(tokens)) > 0)
+        example = Example(tokens, np.arange(len(tokens)) > 0)  # all tokens but the first are predicted
     shown = ""
     decoded = ""
     end = 0

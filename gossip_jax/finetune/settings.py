@@ -170,7 +170,7 @@ def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) 
     values = {"model": model, **vars(config)}
     if begun and keywords.by_name(begun).keys() != values.keys():
         _, begun_config = from_task_args(begun)
-        begun_values = {"model": None, **vars(begun_config)}
+        begun_values = {"model": None, **vars(begun_config)}  # so the model always counts as changed
         changed = {name: value for name, value in values.items() if value != begun_values[name]}
         values = keywords.by_name(begun) | changed
     return tuple(f"{name}={value}" for name, value in values.items())

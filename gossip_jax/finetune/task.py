@@ -2,6 +2,9 @@
 
 The *base* is the pretrained model, and the *context* is the number of tokens that it reads in one
 sequence. A token *counts* if it enters the loss; in a chat, usually only the answers count.
+
+`config.reader` and `config.uninspected_weights` record how the release that began a run behaved, so
+that the run resumes with the same tokens and weights.
 """
 
 import dataclasses
@@ -117,7 +120,7 @@ class Finetuning:
     @property
     def _quantises(self) -> bool:
         """Whether the projections are converted to 4 bits while they are loaded."""
-        if self.config.uninspected_weights:
+        if self.config.uninspected_weights:  # such a run believes the config, whatever the weights are
             return bool(self.config.base_bits) and not self.base.architecture.is_quantised
         return bool(self.config.base_bits) and not self.base.is_quantised
 
@@ -132,7 +135,10 @@ class Finetuning:
         return splits.ALL if setting == "all" else setting
 
     def unlearnable(self) -> list[str]:
-        """Returns the tokens that end answers, but that LoRA cannot learn. This reads the weights."""
+        """Returns the text of each token that ends answers, but that LoRA cannot learn.
+
+        This reads the weights. Call it after `split`, which finds whether the data has chats.
+        """
         if self.lora is None or not self.has_chats:
             return []
         checkpoint = weights.Checkpoint(self.base.folder, self.base.architecture)
@@ -186,6 +192,7 @@ class Finetuning:
             Path(text_file), encoding, field, reader=config.reader, train_split=config.split
         )
         eval_file = Path(config.eval_file) if config.eval_file else None
+        # Validation and test need a record each, except in older runs, in which they may share one.
         least_records = 1 if config.reader <= Reader.PARTIAL else 2
         hold_out = HoldOut(self._eval_sequences(has_held_out=False), least_records)
         if config.context != "auto":
@@ -204,7 +211,11 @@ class Finetuning:
         return texts
 
     def split(self, texts: splits.Texts) -> Dataset:
-        """Returns the training stream, the validation set and the test set."""
+        """Returns the training stream, the validation set and the test set.
+
+        It also sets `has_chats`, and stores a test sequence to prompt the sample. It raises ValueError
+        if a part of the records would be left out that `--drop` does not name.
+        """
         omissions.require_named(texts, self.config.drop)
         eval_sequences = self._eval_sequences(has_held_out=bool(texts.held_out))
         dataset = splits.split(texts, self.encoder.context, eval_sequences, self.config.reader)
@@ -214,7 +225,10 @@ class Finetuning:
         return dataclasses.replace(dataset, train=stream)
 
     def frozen(self, memory_limit: int | None = None) -> PyTree:
-        """Loads the pretrained weights. Raises ValueError if they are damaged or cannot fit."""
+        """Loads the pretrained weights. Raises ValueError if they are damaged or cannot fit.
+
+        `memory_limit` is the bytes that this process may use. Default: the limit of the host.
+        """
         checkpoint = self.base.checkpoint
         limit = memory_limit or memory.host_limit()
         needed_bytes = checkpoint.num_bytes(self._quantises)
@@ -231,6 +245,7 @@ class Finetuning:
                 f"out of memory: the pretrained weights need {decimal(needed_bytes)} on the host, and "
                 f"{decimal(int(limit))} are available{whom}; {remedies}"
             )
+        # Only a run with `uninspected_weights` can ask for 4 bits and not get them.
         if self.config.base_bits and not (self._quantises or self.base.is_quantised):
             progress.warning(
                 f"{flag('base_bits')} has had no effect in this run, which continues as it began"
@@ -244,7 +259,7 @@ class Finetuning:
         return self.lora.init(self.base.architecture, key)
 
     def loss(self, params: PyTree, batch: Array | Packed, frozen: PyTree) -> Array:
-        """The mean loss per counted token of sequences [B, context + 1], in the compute type."""
+        """The mean loss per counted token of sequences [B, context + 1]. The model runs in --dtype."""
         dtype = numerics.compute_type(self.config.dtype)
         remat = self.config.remat
         if remat is None:
@@ -314,7 +329,11 @@ class Finetuning:
         export.write_as_trained(self.base, self.encoder, self.config.chat_template_text, folder)
 
     def _prompt(self) -> list[int]:
-        """Returns the tokens of the user's prompt, in the form of the data, or else held-out tokens."""
+        """Returns the tokens that the sample continues.
+
+        They are the user's prompt, rendered as a question if the data has chats. Without a prompt, they
+        are the start of a test sequence.
+        """
         tokenizer = self.encoder.tokenizer
         text = self.config.prompt
         held_out = self._held_out

@@ -38,7 +38,7 @@ def encode(texts: Sequence[WorkerText]) -> str:
     """Returns the text of each worker as a setting, which is empty if all have the same."""
     if len(set(texts)) <= 1:
         return ""
-    return ",".join(f"{name}:{size}" for name, size in texts)
+    return ",".join(f"{name}:{sequences}" for name, sequences in texts)
 
 
 def decode(setting: str) -> list[WorkerText]:
@@ -51,8 +51,8 @@ def decode(setting: str) -> list[WorkerText]:
 def start(texts: Sequence[WorkerText], worker: int, size: int) -> int:
     """Returns where a worker starts in the order of its text, which has `size` sequences.
 
-    The readers of a text are evenly spaced. The readers of different texts are interleaved, since a
-    process that was absent may turn out to have the same text as another.
+    The readers of a text are evenly spaced. The readers of different texts are interleaved: a process
+    that was absent may turn out to have the same text as another, and they should not start together.
     """
     text = texts[worker]
     distinct = list(dict.fromkeys(texts))
@@ -64,9 +64,7 @@ def start(texts: Sequence[WorkerText], worker: int, size: int) -> int:
 
 def steps_for(passes: float, texts: Sequence[WorkerText], batch_size: int) -> int:
     """Returns the fewest steps that make these passes over every text, given the global batch size."""
-    max_sequences_per_worker = max(
-        text.sequences / texts.count(text) for text in set(texts)
-    )  # per worker
+    max_sequences_per_worker = max(text.sequences / texts.count(text) for text in set(texts))
     steps = passes * max_sequences_per_worker * len(texts) / batch_size
     return max(math.ceil(round(steps, 9)), 1)  # a floating-point error must not add a step
 
@@ -74,8 +72,8 @@ def steps_for(passes: float, texts: Sequence[WorkerText], batch_size: int) -> in
 def default_steps(texts: Sequence[WorkerText], batch_size: int, most: int) -> int:
     """Returns the steps of about three passes over every text, unless they repeat one too often.
 
-    The result is at most `most`. Above ten it is a multiple of ten, so that the run ends on an
-    evaluation and can be extended.
+    The result is at most `most`. Above ten it is rounded to a multiple of ten. The default interval
+    between evaluations then divides it, so the run ends on an evaluation and can be extended.
     """
     min_sequences_per_worker = min(
         text.sequences / texts.count(text) for text in set(texts) if text.sequences
@@ -116,7 +114,7 @@ class Agreement(NamedTuple):
     """What the processes of a run have agreed on."""
 
     context: int  # if this process has used another context, it must read its text and ask again
-    texts: list[WorkerText]  # the text of each worker
+    texts: list[WorkerText]  # the text of each worker; empty if this process must ask again
     begun: Mapping[str, Any] | None = None  # the settings of the run, if this process joins one
 
 
@@ -138,7 +136,10 @@ class Machines(Protocol):
 
 
 def agree(reading: TextInContext, machines: Machines, counts: Sequence[int]) -> Agreement:
-    """Waits until all processes have read their texts with the same context.
+    """Waits until the processes have read their texts with the same context, or one that a user gave.
+
+    It returns at once if the run has begun without this process, or if this process must read its text
+    again with another context.
 
     Args:
       reading: what this process has read.
@@ -147,10 +148,12 @@ def agree(reading: TextInContext, machines: Machines, counts: Sequence[int]) -> 
     """
     while True:
         reports, begun = machines.survey(reading)
-        if begun is not None:  # if it is another run, the coordinator will name the difference
+        if begun is not None:
+            # These settings are not checked here. If they are those of another run, the coordinator
+            # will name the difference.
             arguments = keywords.by_name(begun.get("task_args", ()))
             texts = decode(arguments.get("worker_texts", ""))
-            if len(texts) != sum(counts):
+            if len(texts) != sum(counts):  # the setting is empty if all workers have the same text
                 texts = [reading.text] * sum(counts)
             return Agreement(reading.context, texts, begun)
         context = _common_context(reports.values())
@@ -181,7 +184,10 @@ def _common_context(reports: Iterable[TextInContext]) -> int:
 
 
 def recorded_texts(local_text: WorkerText, run: Path, num_workers: int) -> list[WorkerText]:
-    """Returns the texts of a run without `worker_texts`, from the checksums that it recorded."""
+    """Returns the texts of a run without `worker_texts`, from the checksums that it recorded.
+
+    Each is taken to have as many sequences as `local_text`. Without checksums, all are `local_text`.
+    """
     match strict_json.read(run / "config.json"):
         case {"data": {"by_worker": dict(checksums)}}:
             names = (checksums.get(str(worker), local_text.name) for worker in range(num_workers))
@@ -193,12 +199,15 @@ def recorded_texts(local_text: WorkerText, run: Path, num_workers: int) -> list[
 def show(
     config: Config, local_text: WorkerText, texts: Sequence[WorkerText], epochs: float | None
 ) -> None:
-    """Prints the steps of a run, and the passes that they make over this machine's text."""
+    """Prints the steps of a run and their passes over this machine's text, and warns of too many.
+
+    `epochs` is the value of `--epochs`, or None if the flag was not given.
+    """
     steps = config["steps"]
     batch_size = config["batch_size"]
     shares = config["shares"]
     if local_text not in texts:  # its process was absent at the start
-        absent = min(texts, key=lambda text: text.sequences)
+        absent = min(texts, key=lambda text: text.sequences)  # its placeholder has 0 sequences
         texts = [local_text if text == absent else text for text in texts]
     passes = passes_over(local_text, texts, steps, batch_size, shares)
     bound = "at most " if config["balance"] and not shares else ""

@@ -68,6 +68,8 @@ class ChatTemplate:
     ) -> str:
         """Returns the text of a chat; with `to_answer`, followed by the start of the assistant's turn.
 
+        `variables` are the template's other inputs, such as `tools`.
+
         Raises:
           ValueError: there is no template, or it fails.
         """

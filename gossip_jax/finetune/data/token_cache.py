@@ -91,7 +91,8 @@ class Tokens:
         stride = context + 1 if self.is_packed else context
         for row, number in zip(rows, numbers.ravel().tolist(), strict=True):
             row[:] = self._tokens[number * stride : number * stride + context + 1]
-            # Mapped pages count as resident memory, which would grow to the size of the file.
+            # Release the mapped pages. They count as resident memory, which would otherwise grow to
+            # the size of the file.
             self._map.madvise(mmap.MADV_DONTNEED)
         rows = rows.reshape(*numbers.shape, context + 1)
         return packing.unpack(rows) if self.is_packed else rows.view(np.int32)
@@ -107,6 +108,11 @@ class HoldOut(NamedTuple):
 def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) -> Tokens:
     """Returns the tokens of data, from the user's cache if they are there and undamaged.
 
+    Args:
+      source: the file or folder, and how to read it.
+      encoder: turns the records into tokens.
+      hold_out: if given, some examples are held out and stored last. It does not apply to plain text.
+
     Raises:
       ValueError: the data is invalid.
       OSError: it cannot be read, or the tokens cannot be written.
@@ -120,7 +126,8 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
         )
         excluded_version = version(source.without) if source.without else None
         version_key = _key([version(path), excluded_version])
-    # Plain text, whose `packed_by` is None, does not depend on the encoder.
+    # Stored tokens are reused if they are plain text (None), which depends only on the tokenizer, or if
+    # they were packed with the same encoder and `hold_out`.
     usable_encoders = (None, _key([encoder.identity, hold_out]))
     if directory is None or not (path.is_file() or path.is_dir()):
         key = _key([name, version_key])
@@ -150,7 +157,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
     """Tokenises data into an empty file, and opens the result."""
     reading = Reading()
     tally = Tally()
-    held_out_sizes: list[int] = []
+    held_out_sizes: list[int] = []  # these three are filled in as `pieces` is consumed
     rest = reader.read(source, reading)
     first = next(rest)
     records = itertools.chain([first], rest)
@@ -196,7 +203,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         "tally": dataclasses.asdict(tally),
     }
     trailer = json.dumps(about).encode() + file.tell().to_bytes(_OFFSET_BYTES)
-    digest.update(trailer)
+    digest.update(trailer)  # "sha256" above covers the tokens; the checksum covers the trailer too
     _append(file, trailer + digest.digest())
     return Tokens(file)
 

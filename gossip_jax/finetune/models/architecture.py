@@ -114,7 +114,9 @@ class Rope:
             fast = head_dim / 2 * math.log(rotations[0] / self.beta_fast, self.rope_theta)
             slow = head_dim / 2 * math.log(rotations[0] / self.beta_slow, self.rope_theta)
             scaled_share = _ramp(pairs, max(math.floor(fast), 0), min(math.ceil(slow), head_dim - 1))
-        else:  # "dynamic" scales only beyond max_position_embeddings, which a context cannot exceed
+        else:
+            # "default" does not scale. "dynamic" scales only beyond max_position_embeddings, which a
+            # context cannot exceed.
             scaled_share = 0.0
         return unscaled * (1 - scaled_share + scaled_share / self.factor)
 
@@ -320,7 +322,7 @@ def _for_layers(config: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
             f"rope_parameters.{name}", rope_by_kind[name], f"{_FULL} and {_SLIDING} only"
         )
     parameters = rope_by_kind.get(kind) or {}
-    if kind == _SLIDING:
+    if kind == _SLIDING:  # the top-level rope_theta and rope_scaling apply only to full attention
         theta = _positive(config, "rope_local_base_freq", 10_000.0)
         return {"rope_parameters": parameters, "rope_theta": theta}
     layer_config: dict[str, Any] = {**config, "rope_parameters": parameters}
@@ -341,6 +343,7 @@ def _rope(config: Mapping[str, Any], max_positions: int) -> Rope:
     rope_type = parameters.pop("rope_type", older_type)
     if rope_type not in ROPE_TYPES:
         raise _unsupported(f"{section}.rope_type", rope_type, ", ".join(ROPE_TYPES))
+    # These two fields are supported only at their neutral values. Other values are refused as unknown.
     for name, neutral in (("partial_rotary_factor", 1.0), ("truncate", True)):
         if parameters.get(name) == neutral:
             del parameters[name]

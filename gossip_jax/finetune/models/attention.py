@@ -97,7 +97,8 @@ def _block_for(length: int) -> int:
 
     On a CPU, smaller blocks are faster: they stay in the cache, and leave out more masked scores.
     """
-    # A supervisor traces one token for the shapes of the weights, and must create no backend.
+    # `is_on_cpu` may create a backend, so it is not called for one token: a supervisor traces one token
+    # for the shapes of the weights, and must create no backend.
     if length > 1 and is_on_cpu():
         return min(max(length // 8, 128), BLOCK)
     return BLOCK
@@ -180,8 +181,9 @@ def _forward(
       scale: multiplies the scores.
       pairs: the pairs of blocks in which a query may attend to a key.
     """
-    # The masks are equal in all layers. Unless they depend on the queries, differentiation moves them
-    # out of the scan over layers, and stores those of all pairs.
+    # The barrier makes the indices, and so the masks, seem to depend on the queries. The masks are
+    # equal in all layers, so differentiation would otherwise move them out of the scan over layers, and
+    # store those of all pairs.
     query, indices = lax.optimization_barrier((query, jnp.array(pairs)))
 
     def step(pair: Array, carry: Triple) -> Triple:
@@ -200,6 +202,7 @@ def _forward(
         return _put(peaks, i, new_peak), _put(totals, i, total), _put(weighted_sums, i, weighted)
 
     zeros = jnp.zeros_like(query, jnp.float32)
+    # For each query: its largest score so far, the sum of its weights, and the weighted sum of values.
     start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
     peak, total, weighted = skipping_loop.sparse_loop(len(pairs), step, start, is_needed)
     output = checkpoint_name((weighted / total).astype(query.dtype), RESULT)
@@ -210,7 +213,10 @@ def _forward(
 def _backward(
     scale: float, pairs: Pairs, saved: Saved, d_output: Array
 ) -> tuple[Array, Array, Array, None, None]:
-    """Returns the gradients of the blocks of queries, keys and values, one pair of blocks at a time."""
+    """Returns the gradients of the blocks of queries, keys and values, one pair of blocks at a time.
+
+    `reach` and `is_needed` get None.
+    """
     (query, key, value, reach, output, log_total), is_needed = saved
     indices = jnp.array(pairs)
     # For each query, the mean of the weights' gradients under those weights.
@@ -246,6 +252,7 @@ def _backward(
     )
 
 
+# `_forward` without its residuals. The static arguments are `scale` and `pairs`.
 _flash = jax.custom_vjp(lambda *arguments: _forward(*arguments)[0], nondiff_argnums=(5, 6))
 _flash.defvjp(_forward, _backward)
 
@@ -302,7 +309,10 @@ def agrees(
     scale: float,
     window: int | None,
 ) -> bool:
-    """Whether a kernel runs on this device, with the result and gradients of blockwise attention."""
+    """Whether a kernel runs on this device, with the result and gradients of blockwise attention.
+
+    The kernel is `(query, key, value, scale, window) -> output`.
+    """
 
     @jax.jit
     def relative_errors(seed: Array) -> Array:

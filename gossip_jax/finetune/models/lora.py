@@ -115,14 +115,15 @@ def pinned(config: FinetuneConfig) -> FinetuneConfig:
     A run stores these, so that it can tell when it resumes whether the adapter has changed.
 
     Raises:
-      ValueError: a setting is neither the default nor the adapter's.
+      ValueError: a setting is neither the default nor the adapter's, or the adapter's weights do not
+        have the stored checksum.
     """
     if not config.adapter:
         return config
     adapter = Adapter(config.adapter)
     default = FinetuneConfig()
     targets = ",".join(adapter.targets)
-    # The default targets are all linear layers.
+    # The targets may be the default, which is all linear layers, or those of the adapter.
     compatible_targets = (set(LORA_TARGETS), set(adapter.targets))
     checks = (
         ("lora_rank", adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),

@@ -122,7 +122,8 @@ def require_nf4(config: object) -> None:
 def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     """Assembles a weight from the tensors of bitsandbytes. Raises ValueError if they do not fit.
 
-    `tensor` reads the tensor whose name is the weight's name with a suffix, such as ".absmax".
+    `tensor(suffix)` reads the tensor whose name is the weight's name with that suffix, such as
+    ".absmax". The suffix "" gives the packed codes.
     """
     state = parse_state(tensor(STATE))
     num_entries = math.prod(state.shape)
@@ -136,7 +137,8 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
             raise ValueError(f"its {suffix[1:]} has shape {array.shape}, not {(length,)}")
         return array
 
-    # The levels may have been saved in 16 bits. bitsandbytes computes with the exact ones.
+    # The levels may have been saved in 16 bits, so they need only be close to `LEVELS`. They are not
+    # used otherwise, since bitsandbytes too computes with the exact ones.
     if not np.allclose(vector(".quant_map", 16).astype(np.float32), LEVELS, rtol=2**-8):
         raise ValueError("its quant_map is not that of NF4")
     scales = vector(".absmax", _ceil_divide(num_entries, state.blocksize))
@@ -152,6 +154,7 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     codes = tensor("").ravel().view(np.uint8)  # a model saved for FSDP stores its codes as floats
     if len(codes) != (num_entries + 1) // 2:
         raise ValueError(f"it has {len(codes)} bytes, not {(num_entries + 1) // 2}")
+    # A stored block may span several blocks of `BLOCK` entries, each of which then gets its scale.
     return Quantised(
         np.pad(codes, (0, -len(codes) % (BLOCK // 2))),
         scales.astype(np.float32)[np.arange(blocks) // (state.blocksize // BLOCK)],

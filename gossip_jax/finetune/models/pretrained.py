@@ -90,7 +90,7 @@ class Pretrained:
 
     def _description_checksum(self) -> str:
         """Returns a checksum of the config and the tokenizer's files."""
-        # The weights themselves say whether they are quantised.
+        # The quantization_config is left out, since the weights themselves say if they are quantised.
         config = hub.read_json(self.folder / hub.CONFIG) | {"quantization_config": None}
         checksums = {}
         for pattern in hub.TOKENIZER_FILES:

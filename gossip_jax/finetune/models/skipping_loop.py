@@ -19,7 +19,7 @@ def sparse_loop[Carry](
       is_needed: bool [count], or None for all. An iteration that is not needed may still run, and
         must then leave the result as it is.
     """
-    # With FSDP the body holds collectives, which all workers must run equally often.
+    # FSDP skips nothing: the body then holds collectives, which all workers must run equally often.
     if is_needed is None or count == 1 or is_partitioned():
         return lax.fori_loop(0, count, body, start)
     is_needed = jnp.asarray(_in_any_replica(is_needed))
@@ -36,11 +36,13 @@ def is_partitioned() -> bool:
 def _in_any_replica(flags: Array) -> Array:
     """Returns the flags as they are or, under `vmap`, their union over the replicas.
 
-    A loop whose length differed between replicas would copy its whole carry in every iteration.
+    The union gives all replicas the same number of iterations. A loop whose length differed between
+    them would copy its whole carry in every iteration.
     """
     return flags
 
 
 @_in_any_replica.def_vmap
 def _union(axis_size: int, is_batched: Sequence[bool], flags: Array) -> tuple[Array, bool]:
+    """Returns the union over the mapped axis, and False to tell `vmap` that it has no such axis."""
     return _in_any_replica(flags.any(axis=0)), False

@@ -20,6 +20,7 @@ from gossip_jax.finetune.models.architecture import Architecture
 from gossip_jax.runner.util.files import brief
 
 _CONFIG = "tokenizer_config.json"
+# The flags of an added token in tokenizer.json, with the value that an absent one gets.
 _FLAGS = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
 _PIECE = 8192  # characters encoded in one call
 # This many of a text's last tokens are searched for the end-of-sequence token, since white space may
@@ -51,7 +52,7 @@ class Tokenizer:
 
     Attributes:
       start: the tokens that the tokenizer puts before a text, such as Llama's BOS.
-      end: the end-of-sequence token, if the model has one.
+      end: a list with the end-of-sequence token; empty if the model has none.
       dtype: the smallest type that holds a token.
       checksum: identifies the mapping from documents to tokens.
       markers: the added tokens and `end`, which no ordinary text is spelt with.
@@ -82,7 +83,8 @@ class Tokenizer:
         stored.update(replaced)
         self.changes: dict[str, dict[str, Any]] = {path.name: replaced}
         if _is_llama(config) and "Metaspace" not in str(stored.get("pre_tokenizer")):
-            # Unlike Llama's class, this one uses tokenizer.json as it is.
+            # The export names transformers' generic class, which uses tokenizer.json as it is. Llama's
+            # class would replace the pre-tokenizer.
             self.changes[_CONFIG] = {"tokenizer_class": "PreTrainedTokenizerFast"}
         # Some files were saved with truncation or padding switched on.
         content = json.dumps(stored | {"truncation": None, "padding": None})
@@ -148,6 +150,8 @@ class Tokenizer:
         self, documents: Iterable[Iterable[str]], always_enclose: bool = False
     ) -> Iterator[np.ndarray]:
         """Yields the tokens of documents, each between `start` and `end`, in bounded memory.
+
+        An array holds the tokens of up to `_BATCH` pieces, whichever documents they belong to.
 
         Args:
           documents: each as consecutive parts of its text, which may be split anywhere.

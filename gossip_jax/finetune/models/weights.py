@@ -125,6 +125,9 @@ class Checkpoint:
         bfloat16 arrays are viewed as uint16, so that XLA on CPU does not convert whole stacks of them
         to float32; `llama.cast` restores them. `quantise` converts the projections to NF4, one at a
         time, unless the model was saved in NF4.
+
+        A projection in NF4 has "codes" and "scales" in place of its "weight". If some layers store it
+        unquantised, their codes and scales are zero, and their weights are under `llama.UNQUANTISED`.
         """
         loaded = {}
         report = Reporter()
@@ -218,6 +221,7 @@ class Checkpoint:
             return nf4.assemble(lambda suffix: self._raw(name + suffix))
 
     def _raw(self, name: str) -> np.ndarray:
+        """Reads a tensor as it is stored, such as a part of an NF4 weight, without checking it."""
         if name not in self._stored:
             raise ValueError(f"{name} is missing")
         return _unchecked(self._stored[name].file, name)
